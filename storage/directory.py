@@ -134,7 +134,7 @@ class ClusterFolder:
     def read_head(self, incarnation: int) -> "Head":
         return read_record(self.archive_folder(incarnation) / "head", Head) or Head()
 
-    def read_all_heads(self) -> dict[int, "Head"]:
+    def read_all_archive_heads(self) -> dict[int, "Head"]:
         numbers = sorted(int(path.name) for path in list_folder(self.folder / "archive", "[0-9]*"))
         return {number: self.read_head(number) for number in numbers}
 
@@ -147,8 +147,8 @@ class ClusterFolder:
         paths = sorted(path for path in list_folder(self.folder / "incarnations") if path.name.isdigit())
         return [found for path in paths if (found := read_record(path, Reservation))]
 
-    def require_current(self, incarnation: Incarnation) -> None:
-        """Raise Fenced unless `incarnation` is the highest reserved one."""
+    def require_latest_incarnation(self, incarnation: Incarnation) -> None:
+        """Raise Fenced if `incarnation` may not write, because it is not the highest one reserved in the storage."""
         rules.require_current_incarnation(
             incarnation, *rules.look_up_reservation(incarnation, self.read_reservations())
         )
@@ -189,7 +189,7 @@ class DirectoryIncarnations(IncarnationStorage):
     @_run_on_executor("looking for activity in")
     def activity(self) -> Activity:
         highest = max((each.incarnation.number for each in self.cluster.read_reservations()), default=0)
-        heads = self.cluster.read_all_heads().values()
+        heads = self.cluster.read_all_archive_heads().values()
         sizes = []
         for path in list_folder(self.cluster.snapshots):
             with suppress(FileNotFoundError):  # the file may have been deleted since the listing
@@ -237,14 +237,15 @@ class DirectorySink(SnapshotSink):
             self._unsynced_bytes += len(chunk)
             if self._unsynced_bytes >= GROUP_BYTES:
                 os.fdatasync(file.fileno())  # syncing early keeps the final sync short
-                self.cluster.require_current(self._header.incarnation)  # a fenced writer stops early
+                # Stop writing the snapshot early if the cluster was restored elsewhere.
+                self.cluster.require_latest_incarnation(self._header.incarnation)
                 self._unsynced_bytes = 0
 
     @override
     @_run_on_executor("finishing a snapshot in", lock=True)
     def finish(self) -> StoredSnapshot:
         digest = self._digest
-        self.cluster.require_current(self._header.incarnation)
+        self.cluster.require_latest_incarnation(self._header.incarnation)
         end = _TRAILER.pack(digest.chunks, digest.size_bytes, digest.digest())
         with self._open_for_append() as file:
             file.write(_CHUNK.pack(0, bytes(CHECKSUM_BYTES)) + end + _LENGTH.pack(crc32(end)))
@@ -281,19 +282,19 @@ class DirectorySnapshots(SnapshotStorage):
     def begin(self, header: SnapshotHeader) -> SnapshotSink:
         rules.check_header(header)
         cluster = self.cluster
-        cluster.require_current(header.incarnation)
+        cluster.require_latest_incarnation(header.incarnation)
         make_folder(cluster.snapshots)
         part = cluster.snapshots / f"{header.snapshot_id}{PARTIAL_SUFFIX}"
         if path_exists(part) or path_exists(part.with_suffix(COMPLETE_SUFFIX)):
             raise SnapshotTaken(header.snapshot_id)
-        for path, other in self._iter_unfinished():
+        for path, other in self._iter_unfinished_snapshots():
             if other is None or (other.node_id, other.incarnation) == (header.node_id, header.incarnation):
                 path.unlink()
         body = msgspec.msgpack.encode(header)
         part.write_bytes(_LENGTH.pack(len(body)) + body + _LENGTH.pack(crc32(body)))
         return DirectorySink(cluster, header)
 
-    def _iter_unfinished(self) -> Iterator[tuple[Path, SnapshotHeader | None]]:
+    def _iter_unfinished_snapshots(self) -> Iterator[tuple[Path, SnapshotHeader | None]]:
         """Yield (path, header) for each unfinished snapshot file. The header is None if it is incomplete or corrupt."""
         for path in list_folder(self.cluster.snapshots, f"*{PARTIAL_SUFFIX}"):
             with path.open("rb") as file:
@@ -333,15 +334,15 @@ class DirectorySnapshots(SnapshotStorage):
     @_run_on_executor("pruning snapshots in", lock=True)
     def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> list[str]:
         cluster = self.cluster
-        cluster.require_current(incarnation)
+        cluster.require_latest_incarnation(incarnation)
         complete = self.cluster.list_complete()
         to_delete = [
             cluster.snapshots / f"{each}{COMPLETE_SUFFIX}"
             for each in rules.select_snapshots_to_delete(complete, retention, now_ms)
         ]
         below = rules.find_obsolete_cutoff(complete, retention)
-        for path, header in self._iter_unfinished():
-            if header is None or rules.is_obsolete(header, below):
+        for path, header in self._iter_unfinished_snapshots():
+            if header is None or rules.is_snapshot_obsolete(header, below):
                 to_delete.append(path)
         for path in to_delete:
             path.unlink(missing_ok=True)
@@ -422,7 +423,7 @@ _ENTRY = struct.Struct(f"<QQQI{CHECKSUM_BYTES}s")
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One file of the archive. All of its entries belong to the same span."""
+    """One file of archived log entries. All of its entries belong to the same span (contiguous range of entries)."""
 
     first_index: int
     last_index: int
@@ -438,7 +439,10 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The authoritative record of what one incarnation has archived. It is written after the entries are durable."""
+    """The index file of one incarnation's archive, which lists the segment files and their committed content.
+
+    It is written after the entries are durable, and only what it lists counts as archived.
+    """
 
     term: int = 0
     writes: int = 0
@@ -450,7 +454,7 @@ class Head:
 def _append_to_segments(
     folder: Path, incarnation: int, head: Head, entries: Sequence[ArchivedEntry]
 ) -> tuple[Segment, ...]:
-    """Durably write `entries` after the head's last span, and return the updated list of segments."""
+    """Durably append `entries` to the archive's segment files, and return the updated list of segments."""
     parts = []
     for entry in entries:
         checksum = entry_checksum(incarnation, entry)
@@ -524,7 +528,7 @@ class DirectoryArchive(ArchiveStorage):
     @override
     @_run_on_executor("resuming the archive in", lock=True)
     def resume(self, writer: Writer) -> Span | None:
-        head = self._require_writer(writer)
+        head = self._require_current_writer(writer)
         for left_by_a_crash in self.cluster.archive_folder(writer.incarnation.number).glob(f"*{UNFINISHED}"):
             left_by_a_crash.unlink(missing_ok=True)
         self._save_head(writer, head)
@@ -533,7 +537,7 @@ class DirectoryArchive(ArchiveStorage):
     @override
     @_run_on_executor("beginning a span of the archive in", lock=True)
     def begin_span(self, writer: Writer, first_index: int) -> Span:
-        head = self._require_writer(writer)
+        head = self._require_current_writer(writer)
         complete = self.cluster.list_complete()
         snapshot_indexes = [each.header.index for each in complete if each.header.incarnation == writer.incarnation]
         last_span = head.spans[-1] if head.spans else None
@@ -548,7 +552,7 @@ class DirectoryArchive(ArchiveStorage):
         rules.check_entry_batch(writer, entries)
         number = writer.incarnation.number
         last = entries[-1]
-        head = self._require_writer(writer)
+        head = self._require_current_writer(writer)
         last_span = head.spans[-1] if head.spans else None
         rules.require_entries_follow_span(writer, last_span, entries)
         grown = _append_to_segments(self.cluster.archive_folder(number), number, head, entries)
@@ -577,15 +581,17 @@ class DirectoryArchive(ArchiveStorage):
     @_run_on_executor("trimming the archive in", lock=True)
     def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
         own = writer.incarnation.number
-        self._save_head(writer, self._require_writer(writer))
-        spans = {number: head.spans for number, head in self.cluster.read_all_heads().items()}
+        self._save_head(writer, self._require_current_writer(writer))
+        spans = {number: head.spans for number, head in self.cluster.read_all_archive_heads().items()}
         needed = rules.find_first_indexes_to_keep(spans, self.cluster.list_complete(), own=own, below_index=below_index)
         for number, index in needed.items():
-            self._delete_below(number, index, keep_last=number == own)
+            self._delete_segments_below(number, index, keep_last=number == own)
         return list(self.cluster.read_head(own).spans)
 
-    def _delete_below(self, number: int, needed_index: int, *, keep_last: bool) -> None:
-        """Delete the segment files that lie entirely below `needed_index`, after removing them from the head."""
+    def _delete_segments_below(self, number: int, needed_index: int, *, keep_last: bool) -> None:
+        """Delete the segment files that hold only entries below `needed_index`, after removing them from the archive's
+        index.
+        """
         folder = self.cluster.archive_folder(number)
         head = self.cluster.read_head(number)
         spans = rules.trim_spans(head.spans, needed_index, keep_last=keep_last)
@@ -602,12 +608,11 @@ class DirectoryArchive(ArchiveStorage):
                 path.unlink()
         sync_folder(folder)
 
-    def _require_writer(self, writer: Writer) -> Head:
-        """Return the head of the writer's archive.
-
-        Raise Fenced if a later incarnation or term has replaced `writer`.
+    def _require_current_writer(self, writer: Writer) -> Head:
+        """Return the index (`Head`) of the writer's archive. Raise Fenced if a restore or a newer leader replaced
+        `writer`.
         """
-        self.cluster.require_current(writer.incarnation)
+        self.cluster.require_latest_incarnation(writer.incarnation)
         folder = self.cluster.archive_folder(writer.incarnation.number)
         make_folder(folder)
         head = self.cluster.read_head(writer.incarnation.number)
@@ -615,7 +620,9 @@ class DirectoryArchive(ArchiveStorage):
         return head
 
     def _save_head(self, writer: Writer, head: Head) -> None:
-        """Store `head` with the writer's term, and count the write for `activity`."""
+        """Store the archive's index `head` with the writer's term, and increase the write counter that `activity`
+        reports.
+        """
         head = replace(head, term=writer.term, writes=head.writes + 1)
         write_record(self.cluster.archive_folder(writer.incarnation.number) / "head", head)
 
@@ -632,7 +639,9 @@ class DirectoryStorage(Storage):
         self.cluster = ClusterFolder(root / f"{PREFIX}{cluster_id}", executor)
         self.snapshots = DirectorySnapshots(self.cluster)
         self.archive = DirectoryArchive(self.cluster)
-        self.history = self._history = DirectoryHistory(self.cluster.folder / "history", self.cluster.require_current)
+        self.history = self._history = DirectoryHistory(
+            self.cluster.folder / "history", self.cluster.require_latest_incarnation
+        )
         self.incarnations = DirectoryIncarnations(self.cluster)
 
     @override

@@ -175,7 +175,7 @@ class DirectoryHistory(HistoryStorage):
     # --- the head -----------------------------------------------------------------------------------------------------
 
     def _read_current_head(self) -> Head:
-        """Read the head, and adjust it for any files that users have changed, added or deleted."""
+        """Read `head.json`, and adjust its content for any history files that users have changed, added or deleted."""
         return self._reconcile_with_files(self._read_stored_head(), self._read_file_sizes())
 
     def _read_stored_head(self) -> Head:
@@ -230,7 +230,9 @@ class DirectoryHistory(HistoryStorage):
 
     @contextmanager
     def _lock_for_writing(self, incarnation: Incarnation) -> Iterator[Head]:
-        """Lock out other writers, truncate any bytes left by a crash, and yield the head. Raises Fenced."""
+        """Lock out other writers, truncate any bytes left by a crash, and yield the content of `head.json`. Raises
+        Fenced.
+        """
         with lock_folder(self._folder):
             self._require(incarnation)
             stored = self._read_stored_head()
@@ -244,7 +246,7 @@ class DirectoryHistory(HistoryStorage):
             yield head
 
     def _write_rows(self, head: Head, rows: Sequence[HistoryRow]) -> dict[dt.date, int]:
-        """Durably append the rows to their days' files, and return the new file sizes to store in the head."""
+        """Durably append each row to the file for its day, and return the new file sizes to store in `head.json`."""
         lines = defaultdict(list)
         for row in map(history.sanitize_row, rows):
             lines[_to_utc_date(row.at_ms)].append(_encode_row(row))

@@ -21,10 +21,10 @@ class StorageRefused(StorageError):
 
 
 class Fenced(StorageRefused):
-    """A later term or incarnation has replaced the writer, which must stop writing.
+    """The write was refused, because a newer leader or a restored cluster has replaced the writer, which must stop.
 
-    `incarnation` is the number of the highest reserved incarnation. `term` is the latest term that wrote in the
-    writer's incarnation. Either may be 0.
+    `incarnation` is the highest incarnation number that is reserved in the storage. `term` is the latest Raft term that
+    wrote in the writer's incarnation. Either may be 0.
     """
 
     def __init__(self, reason: str, *, incarnation: int, term: int = 0) -> None:
@@ -34,7 +34,10 @@ class Fenced(StorageRefused):
 
 
 class IncarnationTaken(StorageRefused):
-    """Another caller has already reserved this incarnation or a later one. `highest` is the highest reserved number."""
+    """Another cluster or restore has already reserved this incarnation number, or a higher one.
+
+    Each restore starts a new incarnation of the cluster. `highest` is the highest reserved number.
+    """
 
     def __init__(self, number: int, highest: int) -> None:
         super().__init__(
@@ -56,7 +59,10 @@ class ArchiveMoved(StorageRefused):
 
 
 class SpanUncovered(StorageRefused):
-    """A new span cannot start at this index: no complete snapshot covers the gap, or it would not leave a gap."""
+    """A new span (contiguous range of archived entries) cannot start at this index.
+
+    A new span must leave a gap after the previous span, and a complete snapshot must cover that gap.
+    """
 
 
 class EntriesMissing(StorageRefused):
@@ -83,7 +89,7 @@ class SnapshotTaken(StorageRefused):
 
 
 class HistoryMoved(StorageRefused):
-    """Another append has changed the history's position, so the writer must read the extent again.
+    """An append to the history was refused, because another append came first. The writer must read the extent again.
 
     The other append may be the same writer's earlier call, whose response was lost.
     """

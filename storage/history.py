@@ -17,7 +17,10 @@ from garbagetruck.storage.errors import HistoryMoved
 from garbagetruck.storage.records import INTEGER_MAX, Incarnation
 
 GAPS_MAX = 256
-"""The most gaps that an extent lists. Beyond this, the two oldest are merged, including the time between them."""
+"""The most gaps (periods with missing rows) that the history lists.
+
+Beyond this, the two oldest gaps are merged into one, which also covers the time between them.
+"""
 PAGE_ROWS_MAX = 1_000
 TIME_MS_MAX = 253_402_214_400_000
 """The latest storable time, which is the last day of the year 9999. Times are clamped between 0 and this."""
@@ -71,8 +74,8 @@ class Gap:
 class Extent:
     """The period that the history covers, and the gaps in it in ascending order.
 
-    Outside the gaps, the history is complete strictly between `begins_at_ms` and `position.at_ms`. Rows of those two
-    milliseconds may be missing, because several log entries can have the same time.
+    Outside the gaps, the history is complete after `begins_at_ms` and before `position.at_ms`. Rows with exactly one of
+    those two times may be missing, because several log entries can have the same time.
     """
 
     begins_at_ms: int
@@ -232,7 +235,10 @@ def extent_after_append(
     rows: Sequence[HistoryRow],
     gap: Gap | None,
 ) -> Extent:
-    """Return the extent that results from an append. Raise HistoryMoved unless the position is still `seen`."""
+    """Return the period that the history covers after an append.
+
+    Raise HistoryMoved if the history no longer ends at `seen`, the position that the writer last read.
+    """
     assert reached.incarnation == incarnation.number and reached.at_ms == clamp_time_ms(reached.at_ms)
     current_position = None if extent is None else extent.position
     if seen != current_position:
@@ -267,6 +273,9 @@ def _merge_gaps(first: Gap, second: Gap) -> Gap:
 
 
 def extent_after_expiry(extent: Extent, before_ms: int) -> Extent:
-    """Return the extent with its start moved forward to `before_ms`, but not past its current position."""
+    """Return the period that the history covers after the rows before `before_ms` are deleted.
+
+    The period's start never moves past its end.
+    """
     begins_at_ms = max(extent.begins_at_ms, min(before_ms, extent.position.at_ms))
     return Extent(begins_at_ms, extent.position, tuple(extent.gaps_within(begins_at_ms)))

@@ -78,8 +78,8 @@ class KeptCluster:
     writes: int = 0
     written_at_ms: int | None = None
 
-    def require_current(self, incarnation: Incarnation) -> None:
-        """Raise Fenced unless `incarnation` is the highest reserved one."""
+    def require_latest_incarnation(self, incarnation: Incarnation) -> None:
+        """Raise Fenced if `incarnation` may not write, because it is not the highest one reserved in the storage."""
         rules.require_current_incarnation(
             incarnation, *rules.look_up_reservation(incarnation, self.incarnations.values())
         )
@@ -125,10 +125,10 @@ class MemorySink(SnapshotSink):
     def _require_writable(self) -> KeptSnapshot:
         """Return the snapshot that is being written.
 
-        Raise Fenced if superseded, or SnapshotUnknown if it was deleted.
+        Raise Fenced if a restored cluster has replaced the writer, and SnapshotUnknown if the snapshot was deleted.
         """
         assert self._kept.whole is None
-        self._cluster.require_current(self._kept.header.incarnation)
+        self._cluster.require_latest_incarnation(self._kept.header.incarnation)
         if self._cluster.snapshots.get(self._kept.header.snapshot_id) is not self._kept:
             raise SnapshotUnknown(self._kept.header.snapshot_id)
         return self._kept
@@ -142,7 +142,7 @@ class MemorySnapshots(SnapshotStorage):
     async def begin(self, header: SnapshotHeader) -> SnapshotSink:
         rules.check_header(header)
         cluster = self._cluster
-        cluster.require_current(header.incarnation)
+        cluster.require_latest_incarnation(header.incarnation)
         if header.snapshot_id in cluster.snapshots:
             raise SnapshotTaken(header.snapshot_id)
         for snapshot_id, kept in list(cluster.snapshots.items()):
@@ -174,12 +174,12 @@ class MemorySnapshots(SnapshotStorage):
 
     @override
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
-        self._cluster.require_current(incarnation)
+        self._cluster.require_latest_incarnation(incarnation)
         complete = self._cluster.list_complete()
         to_delete = rules.select_snapshots_to_delete(complete, retention, now_ms)
         below = rules.find_obsolete_cutoff(complete, retention)
         for snapshot_id, kept in self._cluster.snapshots.items():
-            if kept.whole is None and rules.is_obsolete(kept.header, below):
+            if kept.whole is None and rules.is_snapshot_obsolete(kept.header, below):
                 to_delete.append(snapshot_id)
         for snapshot_id in to_delete:
             del self._cluster.snapshots[snapshot_id]
@@ -190,22 +190,22 @@ class MemoryArchive(ArchiveStorage):
     def __init__(self, cluster: KeptCluster) -> None:
         self._cluster = cluster
 
-    def _require_writer(self, writer: Writer) -> KeptArchive:
-        self._cluster.require_current(writer.incarnation)
+    def _require_current_writer(self, writer: Writer) -> KeptArchive:
+        self._cluster.require_latest_incarnation(writer.incarnation)
         archive = self._cluster.archives[writer.incarnation.number]
         rules.require_current_term(writer, archive.term)
         return archive
 
     @override
     async def resume(self, writer: Writer) -> Span | None:
-        archive = self._require_writer(writer)
+        archive = self._require_current_writer(writer)
         archive.term = writer.term
         self._cluster.writes += 1
         return archive.spans[-1] if archive.spans else None
 
     @override
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
-        archive = self._require_writer(writer)
+        archive = self._require_current_writer(writer)
         complete = self._cluster.list_complete()
         snapshot_indexes = [each.header.index for each in complete if each.header.incarnation == writer.incarnation]
         last_span = archive.spans[-1] if archive.spans else None
@@ -218,7 +218,7 @@ class MemoryArchive(ArchiveStorage):
     @override
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
         rules.check_entry_batch(writer, entries)
-        archive = self._require_writer(writer)
+        archive = self._require_current_writer(writer)
         last_span = archive.spans[-1] if archive.spans else None
         rules.require_entries_follow_span(writer, last_span, entries)
         number = writer.incarnation.number
@@ -243,15 +243,14 @@ class MemoryArchive(ArchiveStorage):
         last_index = rules.find_last_index_to_read(archive.spans, incarnation, from_index, to_index)
         for index in range(from_index, last_index + 1):
             if index not in archive.entries:
-                rules.find_last_index_to_read(
-                    archive.spans, incarnation, index
-                )  # raises if the entry was trimmed meanwhile
+                # This call raises EntriesMissing if the entry was trimmed meanwhile.
+                rules.find_last_index_to_read(archive.spans, incarnation, index)
                 raise ArchiveDamaged(incarnation, index, "it is not there")
             yield rules.verify_entry(incarnation, *archive.entries[index])
 
     @override
     async def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
-        own = self._require_writer(writer)
+        own = self._require_current_writer(writer)
         number = writer.incarnation.number
         spans = {each: archive.spans for each, archive in self._cluster.archives.items()}
         needed = rules.find_first_indexes_to_keep(
@@ -283,7 +282,7 @@ class MemoryHistory(HistoryStorage):
         gap: Gap | None = None,
     ) -> Extent:
         cluster = self._cluster
-        cluster.require_current(incarnation)
+        cluster.require_latest_incarnation(incarnation)
         cluster.extent = history.extent_after_append(cluster.extent, incarnation, seen, reached, rows, gap)
         for row in map(history.sanitize_row, rows):
             cluster.rows_written += 1
@@ -303,7 +302,7 @@ class MemoryHistory(HistoryStorage):
     @override
     async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
         cluster = self._cluster
-        cluster.require_current(incarnation)
+        cluster.require_latest_incarnation(incarnation)
         if cluster.extent is not None:
             cluster.extent = history.extent_after_expiry(cluster.extent, before_ms)
             cutoff_ms = min(before_ms, cluster.extent.begins_at_ms)

@@ -84,7 +84,8 @@ class SnapshotStorage(Protocol):
     async def delete(self, snapshot_id: str) -> bool:
         """Delete a complete or unfinished snapshot, and return False if it did not exist.
 
-        This method is for operators, so it checks neither the fence nor the retention policy.
+        This method is for operators. So it ignores the retention policy, and does not check which incarnation may
+        write.
         """
 
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
@@ -109,10 +110,11 @@ class ArchiveStorage(Protocol):
         """
 
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
-        """Start an empty span at `first_index`. It must be the first span, or leave a gap after the previous one.
+        """Start a new, empty span (contiguous range of archived entries) at `first_index`.
 
-        Unless `first_index` is 1, this incarnation must have a complete snapshot at index `first_index - 1` or later.
-        Raises SpanUncovered if these conditions are not met, and Fenced.
+        The span must be the incarnation's first, or leave a gap after the previous span. Unless `first_index` is 1,
+        this incarnation must have a complete snapshot at index `first_index - 1` or later. Raises SpanUncovered if
+        these conditions are not met, and Fenced.
         """
 
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
@@ -124,7 +126,10 @@ class ArchiveStorage(Protocol):
         """
 
     async def spans(self, incarnation: int) -> Sequence[Span]:
-        """Return an incarnation's spans in ascending order. A restore can reach the end of the last span."""
+        """Return the contiguous ranges of entries that an incarnation has archived, in ascending order.
+
+        A restore can reach the end of the last range.
+        """
 
     def read(self, incarnation: int, from_index: int, to_index: int | None = None) -> AsyncIterator[ArchivedEntry]:
         """Yield every entry from `from_index` to `to_index` inclusive, stopping at the end of their span.
@@ -185,7 +190,11 @@ class HistoryStorage(Protocol):
 
 
 class IncarnationStorage(Protocol):
-    """Stores which incarnations of one cluster are reserved. Only the highest reserved incarnation may write."""
+    """Stores which incarnations of one cluster are reserved. Each restore starts a new incarnation, with a higher
+    number.
+
+    Only the highest reserved incarnation may write, so a restore locks the old cluster out of the storage.
+    """
 
     async def reserve(self, incarnation: Incarnation, *, by: str) -> None:
         """Permanently reserve an incarnation that is higher than all reserved ones. Idempotent for the same id.

@@ -44,7 +44,10 @@ class Incarnation:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The record that an incarnation has claimed its number in the storage, which fences all lower incarnations."""
+    """The record that an incarnation (the cluster since its creation or last restore) has reserved its number.
+
+    From then on, the storage refuses the writes of all incarnations with lower numbers.
+    """
 
     incarnation: Incarnation
     reserved_by: str
@@ -123,9 +126,10 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """A marker for detecting writes: if two marks are equal, the cluster wrote nothing between the two reads.
+    """A marker for detecting writes to the storage. If two reads return equal markers, the cluster wrote nothing
+    between.
 
-    The mark does not depend on any clock.
+    The marker does not depend on any clock.
     """
 
     mark: str
@@ -141,9 +145,15 @@ class Retention:
     """
 
     count_min: int
-    """How many of the newest snapshots are kept regardless of age. As many are kept of the previous incarnation."""
+    """How many of the newest snapshots are kept regardless of age.
+
+    The same number of snapshots from before the last restore is kept as well.
+    """
     count_max: int
-    """The most snapshots to keep, besides those of the previous incarnation. Any excess is thinned out by age."""
+    """The most snapshots to keep, not counting those that are kept from before the last restore.
+
+    If there are more, some are deleted, so that the remaining ones are spaced more widely the older they are.
+    """
     age_ms_max: int
     """The age beyond which a snapshot is deleted, unless `count_min` protects it."""
 

@@ -38,7 +38,7 @@ from garbagetruck.storage.records import (
 
 
 def look_up_reservation(incarnation: Incarnation, reservations: Iterable[Reservation]) -> tuple[str | None, int]:
-    """Return the id reserved under the incarnation's number, or None, and the highest reserved number."""
+    """Return (the id reserved for this incarnation's number or None, the highest reserved incarnation number)."""
     ids = {each.incarnation.number: each.incarnation.id for each in reservations}
     return ids.get(incarnation.number), max(ids, default=0)
 
@@ -95,7 +95,7 @@ def require_entries_follow_span(writer: Writer, span: Span | None, entries: Sequ
 
 
 def require_valid_span_start(first_index: int, span: Span | None, furthest_snapshot: int | None) -> None:
-    """Raise SpanUncovered unless a new span may start at `first_index`.
+    """Raise SpanUncovered unless a new span (contiguous range of archived entries) may start at `first_index`.
 
     `span` is the incarnation's last span, and `furthest_snapshot` is the index of its newest complete snapshot.
     """
@@ -221,11 +221,11 @@ def select_snapshots_to_delete(newest_first: Sequence[StoredSnapshot], retention
     protected = _find_previous_incarnation_snapshots(newest_first)[: retention.count_min]
     candidates = [each.header for each in newest_first[retention.count_min :] if each not in protected]
     unexpired = [each for each in candidates if now_ms - each.taken_at_ms <= retention.age_ms_max]
-    kept = _thin_out(unexpired, retention.count_max - retention.count_min, now_ms)
+    kept = _choose_spaced_snapshots_to_keep(unexpired, retention.count_max - retention.count_min, now_ms)
     return [each.snapshot_id for each in candidates if each.snapshot_id not in kept]
 
 
-def _thin_out(newest_first: Sequence[SnapshotHeader], count: int, now_ms: int) -> set[str]:
+def _choose_spaced_snapshots_to_keep(newest_first: Sequence[SnapshotHeader], count: int, now_ms: int) -> set[str]:
     """Choose `count` snapshots to keep, spaced more widely the older they are, and return their ids.
 
     Each round drops the snapshot whose removal leaves the smallest gap, measured in the square root of age. The oldest
@@ -243,11 +243,11 @@ def _thin_out(newest_first: Sequence[SnapshotHeader], count: int, now_ms: int) -
 
 
 def _find_previous_incarnation_snapshots(newest_first: Sequence[StoredSnapshot]) -> list[StoredSnapshot]:
-    """Return the snapshots of the second-newest incarnation that has any.
+    """Return the snapshots from before the last restore: those of the second-newest incarnation that has any snapshots.
 
     The newest of them are kept regardless of age. If a cluster was restored from the wrong disk or to the wrong time,
-    its new snapshots would otherwise displace the only copies of the lost data within hours, perhaps before anybody
-    notices.
+    they are the only copies of the lost data. The new cluster's snapshots would otherwise displace them within hours,
+    perhaps before anybody notices.
     """
     numbers = sorted({each.header.incarnation.number for each in newest_first}, reverse=True)
     return [each for each in newest_first if each.header.incarnation.number in numbers[1:2]]
@@ -256,9 +256,10 @@ def _find_previous_incarnation_snapshots(newest_first: Sequence[StoredSnapshot])
 def find_first_indexes_to_keep(
     spans: Mapping[int, Sequence[Span]], snapshots: Sequence[StoredSnapshot], *, own: int, below_index: int
 ) -> dict[int, int]:
-    """Return the first log index to keep for each incarnation that has spans, up to the writer's incarnation `own`.
+    """Return the first archived log index that trimming must keep, for each incarnation up to the writer's (`own`).
 
-    If the previous incarnation has no snapshot but its archive starts at entry 1, that whole archive is kept.
+    Incarnations without archived entries are left out. If the previous incarnation has no snapshot but its archive
+    starts at entry 1, that whole archive is kept.
     """
     oldest: dict[int, int] = {}
     for snapshot in snapshots:
@@ -306,6 +307,6 @@ def find_obsolete_cutoff(newest_first: Sequence[StoredSnapshot], retention: Rete
     return newest_first[retention.count_min - 1].age_key[:2]
 
 
-def is_obsolete(header: SnapshotHeader, below: tuple[int, int]) -> bool:
+def is_snapshot_obsolete(header: SnapshotHeader, below: tuple[int, int]) -> bool:
     """Return True if the snapshot is older than the cutoff `below`, which comes from `find_obsolete_cutoff`."""
     return (header.incarnation.number, header.index) < below

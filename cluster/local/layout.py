@@ -342,7 +342,7 @@ def _build_handler_config(folder: Path, options: UpOptions) -> tuple[dict[str, A
     greeting = f"handlers: {', '.join((*uses, *user_defined))}; see `garbagetruck docs handlers`"
     if file is None or not file.is_file() or str(file).startswith(_PER_PROCESS_PATHS):
         return {"handlers": merge_handler_tables(defaults, further)}, greeting
-    return {"handlers": defaults, "cleanup": {"handlers_file": str(_path_of_handlers_copy(file, folder))}}, greeting
+    return {"handlers": defaults, "cleanup": {"handlers_file": str(_get_handlers_copy_path(file, folder))}}, greeting
 
 
 def _may_delete_directories(folder: Path, options: UpOptions) -> bool:
@@ -369,12 +369,12 @@ def copy_handlers(folder: Path, options: UpOptions) -> None:
     if file is not None and file.is_file() and not str(file).startswith(_PER_PROCESS_PATHS):
         with file.open("rb") as stream:
             content = stream.read(TOML_BYTES_MAX + 1)  # the nodes report a file that is too large
-        copy = _path_of_handlers_copy(file, folder)
+        copy = _get_handlers_copy_path(file, folder)
         if not copy.exists() or copy.read_bytes() != content:
             replace_file(copy, content, mode=PRIVATE)
 
 
-def _path_of_handlers_copy(file: Path, folder: Path) -> Path:
+def _get_handlers_copy_path(file: Path, folder: Path) -> Path:
     return folder / f"copy-of-{file.name}"
 
 

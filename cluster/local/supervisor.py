@@ -38,7 +38,12 @@ from garbagetruck.cluster.handlers.file.markers import release_root_reservation
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.layout import EMBEDDED, LocalCluster, LocalNode, UpError, UpOptions, UpUsageError
-from garbagetruck.storage.embedded.server import EmbeddedPostgres, EmbeddedPostgresError, find_binaries, version_of
+from garbagetruck.storage.embedded.server import (
+    EmbeddedPostgres,
+    EmbeddedPostgresError,
+    find_binaries,
+    read_server_major_version,
+)
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
 # -- PostgreSQL --------------------------------------------------------------------------------------------------------
@@ -58,7 +63,9 @@ def set_up_postgres(options: UpOptions, folder: Path) -> Iterator[Mapping[str, o
     elif options.postgres in {"", EMBEDDED}:
         with contextlib.ExitStack() as stack:
             try:
-                server = EmbeddedPostgres(folder / _SERVER, find_binaries(version=version_of(folder / _SERVER)))
+                server = EmbeddedPostgres(
+                    folder / _SERVER, find_binaries(version=read_server_major_version(folder / _SERVER))
+                )
                 stack.callback(server.stop)  # registered first, so that an interrupted start also stops the server
                 server.start()
             except (EmbeddedPostgresError, OSError) as error:

@@ -61,17 +61,17 @@ class AddressBook:
         except FileNotFoundError:
             return None
         except (OSError, ValueError) as error:
-            raise self._damaged_file_error(str(error)) from error
+            raise self._build_damaged_file_error(str(error)) from error
         if not isinstance(content, dict) or content.get("format") != BOOK_FORMAT:
-            raise self._damaged_file_error(f"its format is not {BOOK_FORMAT}")
+            raise self._build_damaged_file_error(f"its format is not {BOOK_FORMAT}")
         index = content.get("index")
         rows = content.get("members")
         if content.get("crc32") != _checksum(index, rows):
-            raise self._damaged_file_error("its checksum is wrong")
+            raise self._build_damaged_file_error("its checksum is wrong")
         try:
             return msgspec.convert({"index": index, "places": rows}, SavedAddresses)
         except msgspec.ValidationError as error:
-            raise self._damaged_file_error(f"it has invalid or missing fields ({error})") from error
+            raise self._build_damaged_file_error(f"it has invalid or missing fields ({error})") from error
 
     def store(self, saved: SavedAddresses) -> None:
         """Replace the saved addresses atomically. Raise `DiskFailed` if the file cannot be written."""
@@ -82,7 +82,7 @@ class AddressBook:
         except OSError as error:
             raise DiskFailed(self._path, "writing", error) from error
 
-    def _damaged_file_error(self, reason: str) -> IdentityError:
+    def _build_damaged_file_error(self, reason: str) -> IdentityError:
         return IdentityError(
             f"{self._path} is damaged: {reason}. It holds only the members' addresses: remove it, check that"
             " cluster.members names them, and start the node again"

@@ -86,7 +86,9 @@ class MemberDirectory(ApplyListener):
         """The members' addresses that peers have reported, for at most `REPORTED_MEMBERS_MAX` members."""
         self._leader_known = False
         self.elsewhere: frozenset[str] = frozenset()
-        """The ids of the members that are currently dialled at their configured addresses instead of the known ones."""
+        """The ids of the members that are dialled at the address in the configuration, instead of their last known
+        address.
+        """
         self._listeners: list[AddressListener] = []
         self.disks: Mapping[str, str] = {}
         """The recorded disk id of each member, by node id."""
@@ -266,16 +268,16 @@ def members_to_dial(
 # -- Finding members that have moved -----------------------------------------------------------------------------------
 
 ASK_EVERY_S = 1.0
-"""The interval between two rounds of `MemberFinder`."""
+"""The interval at which `MemberFinder` polls the peers for the members' addresses."""
 ANSWER_S_MAX = 1.0
 ELSEWHERE_ONE_IN = 4
-"""Disconnected members are dialled at their configured addresses in one out of this many polling rounds."""
+"""In one of this many polling rounds, a disconnected member is dialled at its address in the configuration file."""
 
 
 COPY_CHECK_ONE_IN = 3
-"""While a leader is known, peers are still polled in one out of this many rounds, to detect a copied data folder.
+"""While a leader is known, the peers are polled only in one of this many rounds.
 
-See `PeerRuns`.
+These polls detect another process that runs on a copy of this node's data folder. See `PeerRuns`.
 """
 
 

@@ -9,7 +9,7 @@ Invariants:
 - After any crash or power loss, `node.json` is either complete or absent.
 - Only one process uses the folder at a time. The lock is held until `unlock` is called or the process ends.
 
-This module must not depend on the journal's contents.
+This module does not deal with the contents of the Raft journal.
 """
 
 import json
@@ -111,7 +111,7 @@ class DataFolder:
         given and the folder is empty, create an identity for `join_incarnation`. Raise `IdentityError`, and release the
         lock, if the folder cannot be used.
         """
-        vacant = bootstrap_disk_id is None and self._is_unused()
+        vacant = bootstrap_disk_id is None and self._is_folder_unused()
         if vacant and join_disk_id is None:
             raise IdentityError(
                 f"{self.path} holds no node's data. To begin a new cluster, start each of its members once with"
@@ -157,7 +157,7 @@ class DataFolder:
         an incomplete folder cannot be used and has to be deleted. Raise `IdentityError` if the folder is not empty or
         not writable. Exceptions from `fill` propagate.
         """
-        if not self._is_unused():
+        if not self._is_folder_unused():
             raise FolderTakenError(
                 f"{self.path} is not empty, and nothing is ever written over; name an empty folder. If the folder has"
                 f" no {_IDENTITY} and was left by an interrupted restore, it can be deleted"
@@ -228,7 +228,7 @@ class DataFolder:
     def __exit__(self, *_: object) -> None:
         self.unlock()
 
-    def _is_unused(self) -> bool:
+    def _is_folder_unused(self) -> bool:
         """Return True if the folder is missing, empty, or contains only the leftovers of an interrupted bootstrap."""
         try:
             names = {entry.name for entry in self.path.iterdir()}
@@ -272,7 +272,7 @@ class DataFolder:
                 f"{self.path} already belongs to node {found.node_id} of cluster {found.cluster_id};"
                 " start it without --bootstrap"
             )
-        if not self._is_unused():
+        if not self._is_folder_unused():
             raise IdentityError(f"{self.path} is not empty; --bootstrap needs an empty folder")
         return self._create_identity(cluster_id, node_id, disk_id, joined=False, incarnation=FIRST_INCARNATION)
 

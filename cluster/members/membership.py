@@ -9,7 +9,7 @@ Invariants:
   previous one stopped.
 - A failed step is retried only after a delay or a change. `waits` explains why a membership change is stalled.
 
-This module must not depend on how Raft changes its voters, or on who requested the change.
+This module does not deal with how Raft changes its voters, or with who requested the change.
 """
 
 import asyncio
@@ -197,11 +197,11 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         return ""
 
     async def _finalize_voters(self, epoch: int) -> None:
-        """Make the current set of voters final, so that no restarted node counts votes by the previous configuration.
+        """Make the current set of Raft voters final, so that a node that restarts cannot fall back to the previous set.
 
-        This must happen before the member record is completed, because a removed member may then exit, or an old voter
-        may be lost. Every leader repeats this step, because it cannot know how far its predecessor got, or what the
-        other nodes have stored.
+        This must happen before the membership change is recorded as complete, because a removed member may then exit,
+        or an old voter may be lost. Every leader repeats this step, because it cannot know how far its predecessor got,
+        or what the other nodes have stored.
         """
         await self.log.change_voters(SealVoters(), term=epoch)
 
@@ -273,7 +273,7 @@ class SettingsMemberCheck(MemberCheck):
 # - A node never serves from a disk other than the recorded one, because it would have forgotten its votes and
 #   acknowledgements.
 #
-# This code must not depend on files, or on how operations reach the leader.
+# This code does not deal with files, or with how operations reach the leader.
 
 REGISTER_TIMEOUT_S = 5.0
 RETRY_S = 0.2
@@ -352,7 +352,7 @@ class Enrolment(ApplyListener):
                 self._check_identity()
                 if self._identity.joined and self._get_stored_record() is None and not self._was_member:
                     refusal = None
-                    self._log_waiting("this node has not been added to the cluster yet")
+                    self._log_registration_wait_once("this node has not been added to the cluster yet")
                     await asyncio.sleep(RETRY_S)
                     continue
                 if refusal is not None:
@@ -363,7 +363,7 @@ class Enrolment(ApplyListener):
                 # A refusal is raised only in the next round, after checking that this node has not been removed.
                 refusal = outcome if isinstance(outcome, Refused) else None
             except OperatingError as error:
-                self._log_waiting(str(error))
+                self._log_registration_wait_once(str(error))
                 await asyncio.sleep(RETRY_S)
 
     async def keep_record_current(self, gateway: NodeGateway) -> None:
@@ -388,7 +388,7 @@ class Enrolment(ApplyListener):
                 _log.error("record_refused", reason=outcome.message)
                 return  # a retry would be refused too, so the node continues with the outdated record
 
-    def _log_waiting(self, reason: str) -> None:
+    def _log_registration_wait_once(self, reason: str) -> None:
         """Log why this node cannot register yet. Only the first call logs anything."""
         if self._waiting_logged:
             return
@@ -446,7 +446,7 @@ class Enrolment(ApplyListener):
             self.gone.clear()
             current = replace(stored, role=self.record.role) == self.record
             self._count_foreign_changes(stored, current=current)
-            if not current and (self.registered or stored.peer != self.record.peer) and self._full_records_enabled():
+            if not current and (self.registered or stored.peer != self.record.peer) and self._can_record_peer_address():
                 self._record_outdated.set()
         elif self._was_member:
             self.gone.set()
@@ -475,9 +475,9 @@ class Enrolment(ApplyListener):
 
     def _build_supported_record(self) -> MemberRecord:
         """Return this node's member record, without the peer address if the feature level does not support that yet."""
-        return self.record if self._full_records_enabled() else replace(self.record, peer="")
+        return self.record if self._can_record_peer_address() else replace(self.record, peer="")
 
-    def _full_records_enabled(self) -> bool:
+    def _can_record_peer_address(self) -> bool:
         """Return True if all members, including this node, support member records that have a peer address."""
         return features.for_level(min(self._machine.feature_level, self.record.feature_level)).full_member_records
 

@@ -42,9 +42,9 @@ _log = structlog.get_logger(__name__)
 # -- Admission ---------------------------------------------------------------------------------------------------------
 
 NO_LONGER = "no longer a member"
-"""The refusal reason for a removed node.
+"""The reason for refusing a connection from a node that was removed from the cluster.
 
-It is logged by node id, which is safe because there are few former members.
+These refusals are logged separately for each node id, which is safe because there are few former members.
 """
 JOINED_AS_ANOTHER = "joined under the name of another disk"
 """The refusal reason for a node that joined with an empty data folder under the name of an existing voter."""
@@ -102,7 +102,7 @@ class Admission:
         self._peer_ids = peer_ids
         self._disks = disks
         self._former: set[str] = set()
-        """The ids of nodes that were once peers. They are refused with the reason `NO_LONGER`."""
+        """The ids of nodes that used to be peers. Their connections are refused as "no longer a member"."""
 
     def set_peers(self, peer_ids: frozenset[str]) -> None:
         self._former = (self._former | self._peer_ids) - peer_ids
@@ -129,7 +129,7 @@ class Admission:
             answers_checks=True,
         )
 
-    def should_keep_incoming(self, hello: Hello) -> bool:
+    def should_keep_incoming_connection(self, hello: Hello) -> bool:
         """Return True if the sender's connection is kept when two nodes dial each other concurrently. The greater id
         wins.
         """
@@ -166,7 +166,7 @@ class Admission:
         ids are propagated.
         """
         own = self._identity
-        mismatch = self._cluster_mismatch(hello)
+        mismatch = self._find_cluster_mismatch(hello)
         if mismatch is not None:
             return mismatch
         if not self.is_allowed_sender(hello):
@@ -175,9 +175,9 @@ class Admission:
             return "certificate of another node"
         if expected is not None and expected != hello.node_id:
             return "another node at this address"
-        return self._disk_or_log_mismatch(hello)
+        return self._find_disk_or_log_mismatch(hello)
 
-    def _disk_or_log_mismatch(self, hello: Hello) -> str | None:
+    def _find_disk_or_log_mismatch(self, hello: Hello) -> str | None:
         """Return the refusal reason if the sender has an unexpected disk id or a different log, and otherwise None."""
         origin = self._origin
         is_different_log = origin is not None and origin.is_different_log(hello.origin)
@@ -196,7 +196,7 @@ class Admission:
         if reason == FOUNDED_ANEW and self._origin is not None and is_authenticated:
             self._origin.on_duplicate_bootstrap(by)
 
-    def _cluster_mismatch(self, hello: Hello) -> str | None:
+    def _find_cluster_mismatch(self, hello: Hello) -> str | None:
         """Return the refusal reason if the `Hello` is for another protocol, cluster or node, and otherwise None."""
         own = self._identity
         if hello.protocol != self._protocol:
@@ -235,7 +235,9 @@ class PeerConnection:
         self.counts = True
         """True if the peer's node id and disk id are as expected, so that its votes and acknowledgements count."""
         self.asked = self.answered = 0
-        """The numbers of the last health check sent to the peer, and of the last one that it answered."""
+        """The number of the last health check sent to the peer (`asked`), and of the last one that it answered
+        (`answered`).
+        """
 
     @property
     def name(self) -> str:
@@ -247,7 +249,10 @@ class ConnectionListener(Protocol):
     """The callbacks for events on connections whose peer has been admitted."""
 
     def on_connected(self, connection: PeerConnection) -> None:
-        """Handle a new connection. This is called again if the peer's responses start to count only later."""
+        """Handle a new connection to a peer.
+
+        If the peer's votes and acknowledgements are ignored at first, this is called again when they start to count.
+        """
 
     def on_peer_message(self, connection: PeerConnection, message: Frame) -> None: ...
 
@@ -282,11 +287,12 @@ class Connections:
         self.connected: frozenset[str] = frozenset()
         """The ids of the connected peers whose node id and disk id are as expected, so that their responses count."""
         self.vacant: dict[str, asyncio.Event] = {}
-        """An event for each peer, which is set while it has no connection, not even in a handshake. The dialler awaits
-        it.
+        """For each peer, an event that is set while there is no connection to it, not even one in its handshake.
+
+        The task that dials the peer waits for this event.
         """
         self._vacant_ns: dict[str, int] = {}
-        """The time at which each peer's event in `vacant` was last set."""
+        """For each peer, the time since which there has been no connection to it."""
         self.set_peers(admission.peer_ids)
 
     def set_peers(self, peer_ids: frozenset[str]) -> None:
@@ -300,17 +306,17 @@ class Connections:
             self._vacant_ns.pop(peer_id, None)
         for peer_id in peer_ids - self.vacant.keys():
             self.vacant[peer_id] = asyncio.Event()
-            if peer_id not in self._established:  # a new member may already be connected as a guest
+            if peer_id not in self._established:  # a node may have connected before it became a known member
                 self._mark_unconnected(peer_id)
         for connection in [*self._by_link.values()]:
             if (
                 connection.peer_id is not None
                 and connection.peer_id not in peer_ids
-                and not self._is_still_allowed(connection)
+                and not self._is_peer_still_allowed(connection)
             ):
                 self._send_refusal(connection, NO_LONGER)
 
-    def _is_still_allowed(self, connection: PeerConnection) -> bool:
+    def _is_peer_still_allowed(self, connection: PeerConnection) -> bool:
         return connection.hello is not None and self._admission.is_allowed_sender(connection.hello)
 
     def recheck_admission(self) -> None:
@@ -321,7 +327,7 @@ class Connections:
         for connection in [*self._established.values()]:
             assert connection.hello is not None
             assert connection.peer_id is not None
-            if not self._is_still_allowed(connection):
+            if not self._is_peer_still_allowed(connection):
                 self._send_refusal(connection, NO_LONGER)
                 continue
             counts = self._admission.should_count_responses(connection.hello)
@@ -345,7 +351,7 @@ class Connections:
         """Return how long a peer has been without a connection. The result is valid only while it has none."""
         return (self._monotonic_ns() - self._vacant_ns[peer_id]) // NS_PER_MS
 
-    def pop_was_connected(self, peer_id: str) -> bool:
+    def check_and_clear_connected_flag(self, peer_id: str) -> bool:
         """Return True if a connection to this peer was established since the previous call, and reset that flag."""
         met = peer_id in self._recently_connected
         self._recently_connected.discard(peer_id)
@@ -479,7 +485,7 @@ class Connections:
             del self._established[peer_id]
             self.connected -= {peer_id}
             self._listener.on_disconnected(connection)
-        if not self._has_link(peer_id) and peer_id in self.vacant:
+        if not self._has_connection_to(peer_id) and peer_id in self.vacant:
             self._mark_unconnected(peer_id)
 
     def _mark_unconnected(self, peer_id: str) -> None:
@@ -493,7 +499,7 @@ class Connections:
         reason: str | None = "no greeting"
         if hello is not None:
             reason = self._admission.reason_to_refuse(hello, link.expected, link.names)
-            reason = reason or self._reason_to_defer(connection, hello)
+            reason = reason or self._find_temporary_refusal_reason(connection, hello)
             if reason is None:
                 self._establish_connection(connection, hello)
                 return
@@ -502,23 +508,27 @@ class Connections:
         self._refusals.refuse(reason, name, greeting=hello)
         self._send_refusal(connection, reason)
 
-    def _reason_to_defer(self, connection: PeerConnection, hello: wire.Hello) -> str | None:
+    def _find_temporary_refusal_reason(self, connection: PeerConnection, hello: wire.Hello) -> str | None:
         """Return the reason for temporarily refusing a node that is otherwise allowed to connect, or None."""
         is_incoming = connection.link.expected is None
-        if is_incoming and not self._admission.should_keep_incoming(hello) and self._dialled_recently(hello.node_id):
+        if (
+            is_incoming
+            and not self._admission.should_keep_incoming_connection(hello)
+            and self._dialled_recently(hello.node_id)
+        ):
             return "connected already"
         return "too many guests" if self._exceeds_guest_limit(hello.node_id) else None
 
     def _dialled_recently(self, peer_id: str) -> bool:
         """Return True if this node dialled the peer so recently that both may have been dialling concurrently.
 
-        A peer that dials later has lost that connection, or is a second process on a copy of the peer's folder. Such a
-        copy is detected only if both processes are admitted.
+        If the peer dials later than that, it has either lost the connection, or is a second process that runs on a copy
+        of the peer's data folder. Such a copy can be detected only if both processes are admitted.
         """
         since_ns = self._monotonic_ns() - self._settings.handshake_ms_max * NS_PER_MS
         return any(each.link.expected == peer_id and each.opened_ns > since_ns for each in self._by_link.values())
 
-    def _has_link(self, peer_id: str) -> bool:
+    def _has_connection_to(self, peer_id: str) -> bool:
         return any(each.peer_id == peer_id for each in self._by_link.values())
 
     def _exceeds_guest_limit(self, node_id: str) -> bool:
@@ -587,7 +597,7 @@ class Peering:
         self._on_bug = on_bug
         self._network: Network | None = None
         self._wire_format = wire_format
-        self._own, self._peers = self._split_members(members)
+        self._own, self._peers = self._split_into_self_and_peers(members)
         self.connections = Connections(
             admission=make_admission(self._peer_ids),
             settings=settings,
@@ -603,7 +613,7 @@ class Peering:
         self._tasks: set[asyncio.Task[None]] = set()
         """All running dial and probe tasks, including cancelled ones that have not finished yet."""
 
-    def _split_members(self, members: Iterable[RaftMember]) -> tuple[RaftMember | None, list[RaftMember]]:
+    def _split_into_self_and_peers(self, members: Iterable[RaftMember]) -> tuple[RaftMember | None, list[RaftMember]]:
         """Split `members` into this node and its peers. A peer whose address is unsafe is logged and left out."""
         own = None
         peers = []
@@ -639,7 +649,7 @@ class Peering:
 
     def set_members(self, members: Iterable[RaftMember]) -> None:
         """Replace the members, at any time. A change of this node's own address takes effect at the next start."""
-        _, self._peers = self._split_members(members)
+        _, self._peers = self._split_into_self_and_peers(members)
         self.connections.set_peers(self._peer_ids)
         self._set_dial_targets(self._peers)
 
@@ -721,7 +731,7 @@ class Peering:
                 )
             else:
                 await vacancy.wait()
-                if self.connections.pop_was_connected(peer.node_id):
+                if self.connections.check_and_clear_connected_flag(peer.node_id):
                     backoff.reset()
             await asyncio.sleep(backoff.next_s())
 

@@ -200,7 +200,7 @@ class ReadOnlyDisk:
         return REAL_DISK.list_names(folder)
 
     def create(self, path: Path) -> DiskFile:
-        raise _read_only_error(path)
+        raise _build_read_only_error(path)
 
     def open(self, path: Path) -> DiskFile:
         return RealFile(path, 0, access=os.O_RDONLY)
@@ -209,16 +209,16 @@ class ReadOnlyDisk:
         raise OSError(errno.EROFS, os.strerror(errno.EROFS), source, None, target)
 
     def unlink(self, path: Path) -> None:
-        raise _read_only_error(path)
+        raise _build_read_only_error(path)
 
     def sync_folder(self, folder: Path) -> None:
-        raise _read_only_error(folder)
+        raise _build_read_only_error(folder)
 
     def free_bytes(self, folder: Path) -> int:
         return REAL_DISK.free_bytes(folder)
 
 
-def _read_only_error(path: Path) -> OSError:
+def _build_read_only_error(path: Path) -> OSError:
     return OSError(errno.EROFS, os.strerror(errno.EROFS), path)
 
 

@@ -17,7 +17,7 @@ pause or a partition would depose a healthy leader. The adapter disables that ti
 
 `Journal.setCurrentTerm` stores the vote itself, and `transport` sends it once it is durable.
 
-This module does no I/O: the clock and the random generator are passed in. It must not depend on connections or on
+This module does no I/O: the clock and the random generator are passed in. It does not deal with connections or with
 pysyncobj.
 """
 
@@ -134,8 +134,10 @@ class Election:
         self._transfer_term = term + 1
         return True
 
-    def is_transfer(self, term: int) -> bool:
-        """Return True if this node started the election for `term` because the previous leader asked it to."""
+    def is_election_for_transfer(self, term: int) -> bool:
+        """Return True if this node started the election for `term` because the previous leader is transferring its
+        leadership.
+        """
         return term == self._transfer_term
 
     # -- This node's rounds --------------------------------------------------------------------------------------------
@@ -220,7 +222,7 @@ class Election:
         return own > (request.last_term, request.last_index, candidate)
 
     def _defer_to_other_candidate(self) -> None:
-        """Abandon this node's PreVote round and delay its timer, so that another candidate can go first.
+        """Abandon this node's PreVote round and delay its election timer, so that another candidate can go first.
 
         The timer is delayed only once, because that candidate may never win.
         """

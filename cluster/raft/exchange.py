@@ -71,9 +71,10 @@ class EchoRound:
 
 
 DISK_MS_MAX = 10_000
-"""The time for which pending disk writes may make no progress before a leader steps down.
+"""A leader steps down if its pending disk writes make no progress for this long.
 
-A disk that is merely slow syncs much sooner. That matters, because all nodes' disks may be slow at the same time.
+A disk that is merely slow syncs much sooner. Slowness must not make a leader step down, because all nodes' disks may be
+slow at the same time.
 """
 
 
@@ -123,7 +124,9 @@ class Watchdog:
 
     @property
     def is_ping_due(self) -> bool:
-        """True if no results have carried a ping to the main loop for so long that one must be sent separately."""
+        """True if a ping must be sent to the main loop on its own, because no batch of results has carried one for a
+        while.
+        """
         return self._ping.answered and self._since_ping_ns > self._silence_ns_max // 2
 
     @property
@@ -199,7 +202,7 @@ class _PendingTransfer:
     term: int
     deadline_ns: int
     ask_ns: int
-    """The earliest time at which the next `TimeoutNow` is sent to the intended new leader."""
+    """The earliest time at which the intended new leader is next asked to start an election (with `TimeoutNow`)."""
 
 
 class Exchange:
@@ -228,7 +231,7 @@ class Exchange:
         self._low_on_space: set[str] = set()
         """The peers that reported low disk space in their last `Echo`."""
         self._reported: object = None
-        """The last reported status without its `last_index`, which is kept in order to detect changes."""
+        """The last status that was sent to the main loop, without its `last_index`. It is used to detect changes."""
         self._round: EchoRound | None = None
         self._probed_ns = 0
         self._transfer: _PendingTransfer | None = None

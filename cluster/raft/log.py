@@ -10,7 +10,7 @@ Every implementation guarantees:
   committed. It may serve once an entry that it proposed in this term has been applied.
 - All calls and callbacks run on the node's main loop.
 
-This module must not depend on the meaning of payloads, or on pysyncobj.
+This module does not deal with the meaning of payloads, or with pysyncobj.
 """
 
 import enum
@@ -95,9 +95,9 @@ class RemoveVoter:
 
 @dataclass(frozen=True, slots=True)
 class SealVoters:
-    """A request to repeat the current voters in a new entry, which proves that the previous change is committed.
+    """A request to write the current voters to the log again, which proves that the previous voter change is committed.
 
-    Once this node has applied that entry, no majority counts votes by an older configuration.
+    Once this node has applied the new entry, no majority of nodes can still be using an older set of voters.
     """
 
 

@@ -216,7 +216,7 @@ class ResolvingLoop(Loop):
             if len(self._lookups) >= LOOKUPS_MAX:
                 raise socket.gaierror(socket.EAI_AGAIN, f"{LOOKUPS_MAX} other DNS lookups are still pending")
             try:
-                self._make_thread(partial(self._look_up, query), f"resolve-{host}").start()
+                self._make_thread(partial(self._run_dns_lookup, query), f"resolve-{host}").start()
             except RuntimeError as error:  # the process cannot start another thread
                 raise socket.gaierror(socket.EAI_AGAIN, str(error)) from error
             self._lookups[query] = self.create_future()
@@ -234,9 +234,8 @@ class ResolvingLoop(Loop):
             options["server_hostname"] = host
         failure = OSError(f"{host} has no address")
         for *_, place in await self.getaddrinfo(host, port, family=options.get("family", 0), type=socket.SOCK_STREAM):
-            address, _ = socket.getnameinfo(
-                place, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV
-            )  # keeps the IPv6 scope id
+            # Formatting the address with `getnameinfo` keeps its IPv6 scope id.
+            address, _ = socket.getnameinfo(place, socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)
             try:
                 return await super().create_connection(protocol_factory, address, port, **options)
             except ssl.SSLError:
@@ -245,7 +244,7 @@ class ResolvingLoop(Loop):
                 failure = error
         raise failure
 
-    def _look_up(self, query: tuple[Any, ...]) -> None:
+    def _run_dns_lookup(self, query: tuple[Any, ...]) -> None:
         """Call the blocking `getaddrinfo` on the lookup's own thread, and pass the result or exception to the loop."""
         answer: object
         try:
@@ -352,7 +351,7 @@ class TcpNetwork:
         loop = asyncio.get_running_loop()
         while True:
             try:
-                accepted, address = await self._accept_one(listening)
+                accepted, address = await self._accept_next_connection(listening)
             except OSError as error:
                 if error.errno not in _TRANSIENT_ACCEPT_ERRNOS:
                     self._refuse("accept failed", "", str(error))
@@ -371,7 +370,7 @@ class TcpNetwork:
             task.add_done_callback(partial(self._on_handshake_done, accepted))
 
     @staticmethod
-    async def _accept_one(listening: socket.socket) -> tuple[socket.socket, Any]:
+    async def _accept_next_connection(listening: socket.socket) -> tuple[socket.socket, Any]:
         """Wait for a connection and accept it. Unlike the loop's `sock_accept`, this leaks no socket when cancelled."""
         while True:
             await _wait_until_readable(listening)

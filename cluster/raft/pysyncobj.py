@@ -96,7 +96,14 @@ from garbagetruck.cluster.raft.journal.format import LogTuple
 from garbagetruck.cluster.raft.journal.log import Journal
 from garbagetruck.cluster.raft.log import Entry, Role
 from garbagetruck.cluster.raft.settings import APPEND_BATCH_BYTES, RaftSettings
-from garbagetruck.cluster.raft.voters import MARK, VoterChange, Voters, committed_voters, decode_change, encode_change
+from garbagetruck.cluster.raft.voters import (
+    MARK,
+    VoterChange,
+    Voters,
+    decode_change,
+    encode_change,
+    find_committed_voters,
+)
 
 NEVER_S = 10.0**9  # this timeout disables pysyncobj's election timer, which `election` replaces
 
@@ -408,10 +415,13 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         self.on_snapshot: Callable[[int, Mapping[str, str] | None], None] = voters.restore
         """The callback for each installed snapshot. It receives the snapshot's index and voters."""
         self.voters_differ = False
-        """True while pysyncobj's voters differ from the log's. `load_snapshot` at the applied index corrects them."""
+        """True while pysyncobj's set of voters differs from the set in the log.
+
+        Calling `load_snapshot` at the applied index corrects pysyncobj's set.
+        """
         self._between = between
         self.transport = make_transport(self)
-        voting = committed_voters(journal.voter_changes_after(voters.index), journal.getRaftCommitIndex())
+        voting = find_committed_voters(journal.voter_changes_after(voters.index), journal.getRaftCommitIndex())
         super().__init__(
             Node(node_id),
             [Node(each) for each in sorted((voting or voters.others) - {node_id})],

@@ -45,7 +45,7 @@ from garbagetruck.cluster.raft.membership import Changed, ChangeVoters, Membersh
 from garbagetruck.cluster.raft.network import Network, Refusals, ResolvingLoop
 from garbagetruck.cluster.raft.pysyncobj import Consensus
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings, check_members
-from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, placeholder_entries
+from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, build_placeholder_entries
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.snapshots.taking import SnapshotSchedule, capture_and_write_snapshot
 from garbagetruck.cluster.raft.snapshots.transfer import SnapshotTransfer
@@ -76,8 +76,10 @@ class Vitals:
     is_space_low: bool = False
     is_full: bool = False
     is_starved: bool = False
-    """True if the Raft thread stalled for an election timeout twice within `STARVED_S`, even if checks passed
-    between.
+    """True if the Raft thread seems starved of CPU: it stalled twice within `STARVED_S`, each time for an election
+    timeout.
+
+    This holds even if health checks passed between the two stalls.
     """
 
 
@@ -133,9 +135,13 @@ class Replica:
         self._running = False
         self._stop_requested = False
         self._asking: list[asyncio.Future[Confirmation]] = []
-        """The futures of the `confirm` calls whose round of confirmation is in progress."""
+        """The futures of the `confirm` calls for which the leader is currently asking a majority to confirm its
+        leadership.
+        """
         self._waiting: list[asyncio.Future[Confirmation]] = []
-        """The futures of the `confirm` calls that arrived during a round of confirmation. They share the next round."""
+        """The futures of the `confirm` calls that arrived while a leadership check was in progress. They share the next
+        check.
+        """
         self._sequence = 0
         self._transfer: asyncio.Future[bool] | None = None
         self._changes: dict[int, asyncio.Future[None]] = {}
@@ -602,7 +608,7 @@ class Engine:
     def _build_snapshots(self, restored: Restored | None, random: Random) -> None:
         if restored is not None:
             self.exchange.restore(restored)
-            self.consensus.compaction.set_snapshot_to_load(*placeholder_entries(restored.header))
+            self.consensus.compaction.set_snapshot_to_load(*build_placeholder_entries(restored.header))
         self.schedule = SnapshotSchedule(
             identity=self._identity,
             settings=self._settings,

@@ -99,7 +99,7 @@ class RaftSettings:
     Up to twice this much of the log is kept on disk and in memory.
     """
     snapshot_interval_ms: int = 60_000
-    """The age of the last snapshot after which an eighth of the usual log growth triggers a new one.
+    """Once the last snapshot is this old, a new one is taken after only an eighth of the usual log growth.
 
     This keeps the restart of an idle node fast.
     """
@@ -128,21 +128,21 @@ class RaftSettings:
         }
         for name, (bound, reason) in minimums.items():
             if getattr(self, name) < bound:
-                raise self._out_of_bounds_error(name, f"at least {bound}", reason)
+                raise self._build_out_of_bounds_error(name, f"at least {bound}", reason)
         if self.proposal_bytes_max > PROPOSAL_BYTES_MAX:
             reason = "larger entries stall heartbeats; split the batch"
-            raise self._out_of_bounds_error("proposal_bytes_max", f"at most {PROPOSAL_BYTES_MAX}", reason)
+            raise self._build_out_of_bounds_error("proposal_bytes_max", f"at most {PROPOSAL_BYTES_MAX}", reason)
         for rule in TIMING_RULES:
             value_ms = getattr(self, rule.name)
             bound_ms = rule.bound_ms(self)
             is_violated = value_ms < bound_ms if rule.limit == "at least" else value_ms > bound_ms
             if is_violated:
                 reason = f"that is {rule.factor} x {rule.other}; otherwise {rule.harm}"
-                raise self._out_of_bounds_error(rule.name, f"{rule.limit} {bound_ms}", reason)
+                raise self._build_out_of_bounds_error(rule.name, f"{rule.limit} {bound_ms}", reason)
         if self.tls is not None and self.insecure_plaintext:
             raise ValueError("raft insecure_plaintext is set, and so is tls: remove one of them, since they conflict")
 
-    def _out_of_bounds_error(self, name: str, bound: str, reason: str) -> ValueError:
+    def _build_out_of_bounds_error(self, name: str, bound: str, reason: str) -> ValueError:
         return ValueError(f"raft {name} is {getattr(self, name)}, and must be {bound}: {reason}")
 
     @property

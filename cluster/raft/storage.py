@@ -28,11 +28,11 @@ from garbagetruck.cluster.raft.disk import READ_ONLY_DISK, REAL_DISK, Disk
 from garbagetruck.cluster.raft.errors import FoundedTwice, JournalDamaged
 from garbagetruck.cluster.raft.journal.format import LogTuple, Replay, Tip
 from garbagetruck.cluster.raft.journal.log import Journal
-from garbagetruck.cluster.raft.journal.recovery import missing_entries_error, read
+from garbagetruck.cluster.raft.journal.recovery import build_missing_entries_error, read
 from garbagetruck.cluster.raft.journal.writer import NONCE_BYTES, Owner, Site, convert_disk_errors
 from garbagetruck.cluster.raft.log import Entry
 from garbagetruck.cluster.raft.settings import Identity, RaftSettings
-from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, placeholder_entries
+from garbagetruck.cluster.raft.snapshots.format import Restored, SnapshotHeader, Snapshots, build_placeholder_entries
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore, parse_snapshot_index
 from garbagetruck.cluster.raft.voters import Voters
 from garbagetruck.cluster.raft.wire import REGULAR
@@ -107,8 +107,9 @@ class Founding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     It is empty until an entry is applied, or if the first entry had already been compacted.
     """
     refuted_by: str = ""
-    """The id of a peer that has a log and has another disk id on record for this founder. If set, the node cannot
-    start.
+    """The id of the peer which reported that this node was bootstrapped a second time, on a new disk.
+
+    That peer has a log, and has another disk id on record for this node. If this field is set, the node cannot start.
     """
     checksum: str = ""
     """The checksum of the other fields. It is set only in the stored file, and is empty in memory."""
@@ -181,7 +182,7 @@ class PeerDisks:
         """Return True if `disk_id` is the disk on record for `node_id`, or if that node has no disk on record yet.
 
         A new node's disk is recorded, unless it belonged to a removed voter. The result is always False for a node that
-        does not claim to be a founder. Raises JournalDamaged and DiskFailed.
+        does not claim to be one of the initial voters. Raises JournalDamaged and DiskFailed.
         """
         if not is_founder:
             return False
@@ -270,10 +271,11 @@ class VoterDisks:
         self._record_of = record_of
 
     def accepts_disk(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
-        """Return True if `disk_id` is acceptable for `node_id`. Raises JournalDamaged and DiskFailed.
+        """Return True if the node `node_id` may connect with the data folder whose id is `disk_id`.
 
-        A joining node that does not know the real voters yet counts no votes. It can therefore accept a non-founder
-        under a founder's name, and does not record that disk.
+        While this node is joining and does not know the real voters, it counts no votes. So it can accept a node that
+        joined under the name of an initial voter, but does not record that node's disk. Raises JournalDamaged and
+        DiskFailed.
         """
         known = self._voters.disks.get(node_id)
         if known is None:
@@ -346,7 +348,7 @@ def open_log(store: SnapshotStore, journal: Journal, decode: Callable[[Iterator[
     store.set_newest_and_clean_up(header)
     if header is None:
         return None
-    journal.align_to_snapshot(*placeholder_entries(header), keep_from=store.keep_from)
+    journal.align_to_snapshot(*build_placeholder_entries(header), keep_from=store.keep_from)
     return Restored(header, state)
 
 
@@ -373,10 +375,10 @@ class Origin:
         self._founding = founding
         self._awaits_first = False
         if founding.refuted_by:
-            raise self._founded_twice_error(founding.refuted_by)
+            raise self._build_founded_twice_error(founding.refuted_by)
 
     def prepare_for_replay(self, *, at_first: bool) -> None:
-        """Prepare to compute the origin from the first applied entry.
+        """Prepare to compute the hash that identifies this log, from the first entry that is applied.
 
         `at_first` is True if the node will apply the log from its start, rather than from a snapshot.
         """
@@ -393,42 +395,47 @@ class Origin:
         return self._founding.founders_digest
 
     def on_applied(self, entries: Sequence[Entry]) -> None:
-        """Compute and store the origin if `entries` starts with the log's first payload. Raises DiskFailed."""
+        """If `entries` starts with the log's first payload, store its hash, which identifies the log. Raises
+        DiskFailed.
+        """
         if self._awaits_first and entries:
             self._awaits_first = False
             salt = entries[0].index.to_bytes(8, "big")
-            self.store_if_unknown(hashlib.blake2b(entries[0].payload, digest_size=16, salt=salt).hexdigest())
+            self.store_origin_if_unknown(hashlib.blake2b(entries[0].payload, digest_size=16, salt=salt).hexdigest())
 
     def on_snapshot(self, name: str) -> None:
-        """Store the origin `name` of the leader that sent a snapshot, unless this node has one. Raises DiskFailed."""
-        self._awaits_first = False
-        self.store_if_unknown(name)
+        """Adopt the log id `name` of the leader that sent a snapshot, unless this node's is known.
 
-    def store_if_unknown(self, name: str) -> None:
+        Raises DiskFailed.
+        """
+        self._awaits_first = False
+        self.store_origin_if_unknown(name)
+
+    def store_origin_if_unknown(self, name: str) -> None:
         if name and not self.name:
             self._store(replace(self._founding, origin=name))
 
     def is_different_log(self, name: str) -> bool:
-        """Return True if a peer's origin `name` shows that it has a different log.
+        """Return True if the hash `name`, which identifies a peer's log, differs from ours.
 
-        False if either origin is unknown.
+        False if either is unknown.
         """
         return bool(self.name and name) and name != self.name
 
     def on_duplicate_bootstrap(self, by: str) -> None:
-        """Handle a report from the peer `by`, which has a log, that it has another disk on record for this node.
+        """Handle the peer `by` reporting that it has a log, and has another disk id on record for this node.
 
-        If this node is a founder, raise FoundedTwice. If it also has no origin yet, first record the report, so that
-        later starts fail too.
+        If this node is one of the initial voters, it was bootstrapped twice, so raise FoundedTwice. If the node does
+        not know its log's identifying hash yet, first store the report, so that later starts fail too.
         """
         founding = self._founding
         if not founding.is_founder:
             return
         if not founding.origin:
             self._store(replace(founding, refuted_by=by))
-        raise self._founded_twice_error(by)
+        raise self._build_founded_twice_error(by)
 
-    def _founded_twice_error(self, by: str) -> FoundedTwice:
+    def _build_founded_twice_error(self, by: str) -> FoundedTwice:
         return FoundedTwice(self._identity.cluster_id, self._identity.node_id, by)
 
     def _store(self, founding: Founding) -> None:
@@ -444,7 +451,7 @@ class Origin:
 #
 # Invariants: damage is never skipped, except for a snapshot that an older one and the log can replace.
 #
-# This code must not depend on the meaning of states and entries. It may run on any thread, while no node uses the
+# This code does not deal with the meaning of states and entries. It may run on any thread, while no node uses the
 # folder.
 
 StateT = TypeVar("StateT")
@@ -511,7 +518,7 @@ def _read_journal(storage: Storage, owner: Owner, header: SnapshotHeader | None)
     site = Site(storage.disk, folder, owner, segment_bytes=0, make_nonce=bytes)
     replay = read(site, keep_from=keep_from)
     if replay.first_index > keep_from:
-        raise missing_entries_error(folder, replay.first_index, keep_from - 1)
+        raise build_missing_entries_error(folder, replay.first_index, keep_from - 1)
     if header is not None and not _log_continues_snapshot(replay, header):
         known_index = min(replay.tip.next_index - 1, replay.tip.metadata.commit_index)
         if header.index <= known_index:

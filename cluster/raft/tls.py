@@ -12,7 +12,7 @@ them, so each node should have its own.
 Certificates are renewed on disk while nodes run. Each new connection uses the current files, and open connections are
 not affected.
 
-This module must not depend on `connections`.
+This module does not deal with opening or admitting connections, which `connections` does.
 """
 
 import ssl
@@ -30,9 +30,9 @@ from garbagetruck.base.reading import pem_path
 
 _SPIFFE_PARTS = 3
 _INVALID_PURPOSE = 26
-"""OpenSSL's X509_V_ERR_INVALID_PURPOSE."""
+"""OpenSSL's error code for a certificate that may not be used for this purpose (X509_V_ERR_INVALID_PURPOSE)."""
 _NOT_YET_VALID = 9
-"""OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID."""
+"""OpenSSL's error code for a certificate that is not valid yet (X509_V_ERR_CERT_NOT_YET_VALID)."""
 _ROUNDS = 2
 """The number of times that each side must run `do_handshake` to complete a TLS 1.3 handshake."""
 _PRODUCT = "garbagetruck"

@@ -50,7 +50,7 @@ from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.network import Refusals
 from garbagetruck.cluster.raft.pysyncobj import Consensus, StockTransport
 from garbagetruck.cluster.raft.settings import RaftSettings
-from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader, is_placeholder, placeholder_entries
+from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader, build_placeholder_entries, is_placeholder
 from garbagetruck.cluster.raft.wire import AppendEntries, Frame, NextIndex
 
 ENTRIES_MAX = 4_096
@@ -71,9 +71,9 @@ _COUNTED_ANSWERS = (
     wire.SnapshotWanted,
     wire.SnapshotUnfit,
 )
-"""The responses that are valid only if the sender still has its expected data folder.
+"""The Raft responses that count only if the sender still has the data folder that the cluster expects.
 
-They are ignored unless `PeerConnection.counts` is True for the sender.
+A node with a new data folder has lost its votes and entries. See `PeerConnection.counts`.
 """
 
 NeedsDurableTerm = NextIndex | wire.Vote | wire.RequestVote | wire.SnapshotWanted | wire.SnapshotUnfit
@@ -289,9 +289,9 @@ class GuardedTransport(StockTransport):
     # -- Notices: heartbeats and commit index updates, which carry no entries ------------------------------------------
 
     def mark_heartbeats_due(self) -> None:
-        """Have the queued heartbeats and commit index updates sent at the end of the next tick, even under load.
+        """Send the queued heartbeats and commit index updates at the end of the next tick, even under load.
 
-        A read on a follower needs this, because it waits for the commit index.
+        A read on a follower needs this, because the read waits for the new commit index.
         """
         self._are_notices_due = True
 
@@ -351,7 +351,9 @@ class GuardedTransport(StockTransport):
                     answer = message if self._fitted is None else self._fitted.limit_acknowledgement(message)
                     self._acknowledge(node_id, answer)
             case wire.RequestVote():
-                self.send_when_durable(node_id, replace(message, transfer=self.election.is_transfer(message.term)))
+                self.send_when_durable(
+                    node_id, replace(message, transfer=self.election.is_election_for_transfer(message.term))
+                )
             case wire.Vote():
                 self.election.on_vote_granted()
                 self.send_when_durable(node_id, message)
@@ -369,10 +371,11 @@ class GuardedTransport(StockTransport):
             self.connections.send(connection, message)
 
     def _limit_commit_index(self, message: AppendEntries) -> AppendEntries:
-        """Keep the message's commit index below a voter change until this leader has stored that commit index.
+        """Cap the message's commit index, so that it announces no voter change before this leader has stored that
+        commit.
 
-        A node exits permanently when its removal is committed. A leader that restarted and forgot the commit would wait
-        for that node's vote.
+        A node exits permanently when it learns that its removal is committed. If the leader then restarted and had
+        forgotten the commit, it would wait for that node's vote.
         """
         consensus = self._consensus
         pending = consensus.journal.voter_changes_after(consensus.voters.index)
@@ -460,7 +463,7 @@ class GuardedTransport(StockTransport):
     def install_verified_snapshot(self, leader_id: str, header: SnapshotHeader) -> None:
         """Load a verified, durable snapshot into pysyncobj, and acknowledge the log only up to the snapshot's index."""
         self._consensus.on_snapshot(header.index, header.voters)
-        self._load_snapshot_and_acknowledge(leader_id, *placeholder_entries(header))
+        self._load_snapshot_and_acknowledge(leader_id, *build_placeholder_entries(header))
 
     def _load_snapshot_and_acknowledge(self, leader_id: str, previous: LogTuple, last: LogTuple) -> None:
         self._fitted = Fitted(AppendEntries(self._consensus.term, last[1], 0, 0, []), last[1])

@@ -71,12 +71,12 @@ def decode_change(payload: bytes) -> VoterChange:
     return _decoder.decode(payload[1:])
 
 
-def committed_voters(changes: Sequence[tuple[int, bytes]], commit_index: int) -> frozenset[str]:
+def find_committed_voters(changes: Sequence[tuple[int, bytes]], commit_index: int) -> frozenset[str]:
     """Return the voters after the last committed entry in `changes`, or an empty set if none is committed.
 
-    pysyncobj is started with these voters. The list with which a node joined may include a non-voter, which no entry
-    removes. If all nodes started with such a list, each would wait for a leader to correct it, and none could be
-    elected.
+    pysyncobj is started with these voters, rather than with the list that the node had when it joined. That list may
+    include a non-voter, which no log entry would remove. If all nodes started with such a list, each would wait for a
+    leader to correct it, and no leader could be elected.
     """
     committed = [command for index, command in changes if index <= commit_index]
     return frozenset(decode_change(committed[-1][1:]).voters) if committed else frozenset()
@@ -96,11 +96,11 @@ class Voters:
         self._history: list[tuple[int, Mapping[str, str]]] = [(0, {})]
         """The recent configurations, oldest first, each as (first index, disk id by voter). The last one is current."""
         self._founding: Mapping[str, str] | None = None
-        """The item of `_history` that holds the initial voters, or None. It is compared by identity."""
+        """The initial voters, or None. This is the same object as in `_history`, where it is recognised by identity."""
         self.is_certain = False
-        """True if the voters come from the log, a snapshot or this node's bootstrap.
+        """True if the set of voters comes from the log, a snapshot or this node's bootstrap.
 
-        False for a joining node's guess.
+        False while a joining node only has the unverified list that it was started with.
         """
         self.removed = False
         """True if this node has applied its own removal from the voters."""

@@ -6,7 +6,7 @@ declared here, and refuses anything else as a whole. No pickle is ever read from
 Invariants: the entries of a message are consecutive from `prev_index + 1`, and of the three known kinds. An oversized
 frame is refused by its announced length. A reader buffers at most one frame and the rest of one read.
 
-This module does no I/O, and must not depend on connections or on pysyncobj.
+This module does no I/O, and does not deal with connections or with pysyncobj.
 """
 
 from collections.abc import Callable, Iterator
@@ -54,9 +54,15 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     voter.
     """
     founding: str | None = None
-    """A hash of the initial voters' names, or "" if the sender joined later. None on non-Raft connections."""
+    """A hash of the names of the cluster's initial voters, or "" if the sender joined later.
+
+    It is None on connections that do not carry Raft's messages.
+    """
     origin: str = ""
-    """The hash that identifies the sender's log (see `Origin`), or "" if the sender does not know it yet."""
+    """A hash of the first entry in the sender's log, or "" if the sender does not know it yet.
+
+    It tells apart two logs that were bootstrapped separately. See `Origin`.
+    """
     answers_checks: bool = False
     """True if the sender responds to health checks (`Alive.asks`). Nodes before version 0.6 do not."""
 

@@ -11,7 +11,7 @@ Invariants:
 - Every entry is applied exactly once, in order. `applied_index` is never ahead of the machine.
 - An exception from `apply` or from a listener is a bug. Nothing more is applied, and the node exits.
 
-This module must not depend on which node proposed an entry, or which node is the leader.
+This module does not deal with which node proposed an entry, or which node is the leader.
 """
 
 import asyncio
@@ -106,7 +106,9 @@ class Applier(LogListener):
         self._applied_index = 0
         self._leader_known = False
         self._last_update_ns: int | None = None
-        """The arrival time of the last backlog item that was processed while a leader was known, or None."""
+        """When the last applied update from a leader arrived, or None if there has been none. `age_ms` is computed from
+        it.
+        """
         self._waiters: dict[asyncio.Future[None], int] = {}
         """The futures of pending `wait_applied` calls, each with the log index that it waits for."""
         self._next_event: asyncio.Future[None] | None = None

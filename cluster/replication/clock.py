@@ -17,7 +17,7 @@ Invariants (I7):
 Reads are truncated to whole milliseconds, so two reads may differ by almost a millisecond more than the real time
 between them. Code that starts a period at one timestamp and ends it at another must allow the holder that millisecond.
 
-This module must not depend on the event loop, the commit queue or the log. It starts no tasks and never waits.
+This module does not deal with the event loop, the commit queue or the log. It starts no tasks and never waits.
 """
 
 from collections import deque
@@ -27,12 +27,12 @@ from garbagetruck.base.units import NS_PER_MS
 
 PPM = 1_000_000
 LATE_STEPS = 4
-"""A probe counts as late if it takes longer than this many clock steps.
+"""A probe (the leader's test that renewals get through) is late if it takes longer than this many `clock.step`s.
 
 Such a delay indicates a stall or an overload rather than network latency, so cluster time must not keep up with it.
 """
 RECENT_PROBES = 8
-"""The number of recent probes from which the round-trip time is estimated."""
+"""How many of the leader's recent probes (tests that renewals get through) are used to estimate the round-trip time."""
 
 
 class NotLeadingError(AssertionError):
@@ -57,7 +57,7 @@ class ClusterClock:
         self._credited_ns = 0
         self._credited_at_ns = 0
         self._proved_at_ns = 0
-        """When the last successful probe was sent.
+        """When the leader sent its last successful probe (a test that renewals get through).
 
         The response's arrival time would not prove leadership, because this process may have been paused in between.
         """
@@ -109,11 +109,11 @@ class ClusterClock:
         return (now_ns - self._proved_at_ns) // NS_PER_MS
 
     def record_probe(self, sent_ns: int) -> bool:
-        """Record a successful probe, which lets the clock advance further. `sent_ns` is when the probe was sent.
+        """Record a successful probe (a test that renewals get through), which lets the clock advance further.
 
-        Return False, and change nothing, if the probe is outdated. A probe is outdated if it was sent before the last
-        credited probe was sent, or if it is late and was sent before the last credit. Raise `NotLeadingError` if this
-        node does not lead.
+        `sent_ns` is when the probe was sent. Return False, and change nothing, if the probe is outdated. It is outdated
+        if a probe that was sent later has already been recorded. A late probe (see `LATE_STEPS`) is also outdated if
+        another probe was recorded while it was in flight. Raise `NotLeadingError` if this node does not lead.
         """
         now_ns = self._monotonic_ns()
         clock_ns = self._now_ns(now_ns)

@@ -15,7 +15,7 @@ Invariants:
 - A sealed operation fails with `OutcomeUnknown` at its deadline. It fails with `NotLeader` if an entry of a later epoch
   is applied first, because `apply` would then refuse it.
 
-This module must not depend on what operations mean, where the callers are, or why the epoch began.
+This module does not deal with what operations mean, which node the callers are on, or how this node became the leader.
 """
 
 import asyncio
@@ -63,7 +63,7 @@ from garbagetruck.cluster.raft.errors import RaftError
 from garbagetruck.cluster.raft.log import ReplicatedLog
 
 HEARTBEATS = (NoteRefusal, RenewLeases, RenewSessions)
-"""The operations that have a lane of their own in the commit queue, so that they never wait behind other operations."""
+"""The heartbeat operations. They wait in a separate FIFO queue, so that other operations never delay them."""
 RENEWALS = (*HEARTBEATS, ReleaseLeases)
 """The operations that may use the queue's reserved capacity, because they keep leases alive or free up space."""
 
@@ -95,11 +95,14 @@ GATHER_STEPS_MAX = 6
 A log entry costs as much as several calls. So under load, the next batch stays open as long as new calls keep arriving.
 """
 LATE_S = 0.0005
-"""A gathering step counts as late if its timer fires more than this many seconds after it was due."""
+"""While a batch is kept open for more calls, its timer counts as late if it fires more than this many seconds
+overdue.
+"""
 LATE_STEP_REFUND = 0.5
-"""The fraction of a late gathering step that does not count against `GATHER_STEPS_MAX`.
+"""The fraction of a waiting step that is not counted against `GATHER_STEPS_MAX` if the step's timer fired late.
 
-A late step means that the event loop is busy, so the callers would have had to wait anyway.
+A batch is kept open for more calls in such steps. A late timer means that the event loop is busy, so the callers would
+have had to wait anyway.
 """
 GATHERED_MIN = 8
 """A batch with fewer calls than this counts as small, which means that waiting for more calls did not pay off."""
@@ -109,7 +112,10 @@ SMALL_BATCHES_MAX = 4
 With only a few callers, that would just make them wait for each other.
 """
 GATHER_TRIAL_BATCHES = 16
-"""After this many batches with concurrent calls, the queue tries again to keep a batch open for more calls."""
+"""How often the queue tests whether keeping a batch open for more calls pays off again.
+
+The test is made after this many batches that contained concurrent calls.
+"""
 OWN_ENTRY_OPERATIONS_MIN = 16
 """A call with at least this many operations is large enough to get its own log entry.
 
@@ -175,7 +181,7 @@ class CommitQueue:
     - `low_on_space` and `low_on_memory` return the ids of the nodes whose disk or memory is almost full.
     - `not_enabled` returns a refusal for operations that need a higher feature level than the cluster has.
     - `meter` is called when a batch is sealed. It returns a callback, which is called when that batch is applied.
-    - `after_rest` is `TurnBudget.call_after_pause`, which pauses bulk work so that the event loop can accept new calls.
+    - `call_after_pause` (see `TurnBudget`) pauses bulk work so that the event loop can accept new calls.
     """
 
     def __init__(
@@ -193,7 +199,7 @@ class CommitQueue:
     ) -> None:
         self.called_ms = -math.inf
         """The cluster time of the latest batch that contained an application's call (one of `CALLS`)."""
-        self._after_rest = call_after_pause
+        self._call_after_pause = call_after_pause
         self._is_proposing_paused = False
         self._not_enabled = not_enabled
         self._meter = meter
@@ -214,11 +220,14 @@ class CommitQueue:
         self._full_sequence = 0
         """The sequence number of the latest batch that is expensive to apply.
 
-        While it is in flight, no other is sent.
+        No other batch is proposed until that batch has been applied.
         """
         self._sweep_behind = False
         self._concurrent_batches = 0
-        """The number of batches with concurrent calls since a batch was last kept open or contained a large call."""
+        """Counts the batches that contained concurrent calls, for comparison with `GATHER_TRIAL_BATCHES`.
+
+        The count restarts when a batch is kept open for more calls, or contains a large call.
+        """
         self._small_batches = SMALL_BATCHES_MAX
         self._gathering: asyncio.TimerHandle | None = None
         self._batch_scheduled = False
@@ -241,8 +250,9 @@ class CommitQueue:
         return self._stamped_ms if self._in_flight else None
 
     def open(self, epoch: int) -> None:
-        """Start accepting operations for `epoch`. Its first entry must have been applied, and the clock must be
-        running.
+        """Start accepting operations as the leader of `epoch` (a Raft term).
+
+        The epoch's first log entry must have been applied, and the cluster clock must be running.
         """
         assert self._epoch == 0 < epoch, "a queue serves one epoch at a time"
         self._epoch = epoch
@@ -257,11 +267,11 @@ class CommitQueue:
         self._stop_gathering()
         parts, probes = self._room.clear()
         for part in parts:
-            self._fail_submission(part.submission, _leadership_lost_error)
+            self._fail_submission(part.submission, _build_leadership_lost_error)
         for batch in self._in_flight.values():
             probes.extend(batch.probes)
             batch.probes.clear()
-        _fail_probes(probes, _leadership_lost_error)
+        _fail_probes(probes, _build_leadership_lost_error)
         self._outcome_unknown.update(self._in_flight)
         self._in_flight.clear()
 
@@ -272,11 +282,11 @@ class CommitQueue:
         applied, and `OutcomeUnknown` if the operations may have been applied. If the caller is cancelled, its
         operations that are not in a batch yet are removed from the queue.
         """
-        self._check_open()
+        self._require_leadership()
         if not operations:
             return ()
         try:
-            self._check_space(operations)
+            self._refuse_new_leases_if_low_on_space(operations)
             submission = self._enqueue(operations)
         except (StorageLow, MemoryLow, Overloaded) as no_room:
             # A holder that returns after an expiry must not be refused (I12). Only the state machine can identify
@@ -325,7 +335,7 @@ class CommitQueue:
         or with the last batch in flight. Raise `Overloaded` if a renewal would be refused, and `NotLeader` if
         leadership is lost meanwhile.
         """
-        self._check_open()
+        self._require_leadership()
         probe: Probe = asyncio.get_running_loop().create_future()
         self._room.admit_probe(probe)
         self._schedule_next_batch()
@@ -345,11 +355,11 @@ class CommitQueue:
                 if is_full and (applied.sweep_behind or any(part.lane is None for part in batch.parts)):
                     # More heartbeats may be waiting inside gRPC, where they have no priority. Pause to let them in.
                     self._is_proposing_paused = True
-                    self._after_rest(self._resume_proposing)
+                    self._call_after_pause(self._resume_proposing)
         if self._outcome_unknown:
             superseded = [number for number, batch in self._outcome_unknown.items() if batch.epoch < epoch]
             for sequence in superseded:
-                self._fail_batch(self._outcome_unknown.pop(sequence), _leadership_lost_error)
+                self._fail_batch(self._outcome_unknown.pop(sequence), _build_leadership_lost_error)
         self._schedule_next_batch()
 
     def fail_pending_after_snapshot(self) -> None:
@@ -366,15 +376,15 @@ class CommitQueue:
                         " it may or may not be applied"
                     )
                     part.submission.future.set_exception(OutcomeUnknown(message))
-            _fail_probes(batch.probes, _leadership_lost_error)
+            _fail_probes(batch.probes, _build_leadership_lost_error)
 
     # -- sealing ----------------------------------------------------------------------------------------------
 
-    def _check_open(self) -> None:
+    def _require_leadership(self) -> None:
         if not self._epoch:
             raise NotLeader("this node does not lead; nothing was applied")
 
-    def _check_space(self, operations: Sequence[Operation]) -> None:
+    def _refuse_new_leases_if_low_on_space(self, operations: Sequence[Operation]) -> None:
         """Raise an error for new leases and sessions while any node's disk or memory is almost full.
 
         Other operations, such as renewals and releases, are still accepted.
@@ -445,14 +455,14 @@ class CommitQueue:
         while self._can_propose_batch():
             parts, probes = self._room.take_batch()
             if parts or self._tick_wanted:
-                self._seal_and_propose(parts, probes)
+                self._build_and_propose_batch(parts, probes)
             elif self._in_flight:
                 newest_batch = next(reversed(self._in_flight.values()))
                 newest_batch.probes.extend(probes)
             else:
                 _complete_probes(probes)
 
-    def _seal_and_propose(self, parts: list[Part], probes: list[Probe]) -> None:
+    def _build_and_propose_batch(self, parts: list[Part], probes: list[Probe]) -> None:
         """Make a batch of `parts`, stamp it with the current cluster time, and propose it to the log."""
         self._tick_wanted = False
         batch = _Batch(self._epoch, parts, probes, self._meter())
@@ -471,9 +481,9 @@ class CommitQueue:
         if self._sweep_behind or sum(part.items for part in parts) > SLICE_ITEMS // 2:
             self._full_sequence = sequence
         self._stop_gathering()
-        self._start_gathering_if_busy(parts)
+        self._keep_next_batch_open_if_busy(parts)
 
-    def _start_gathering_if_busy(self, parts: list[Part]) -> None:
+    def _keep_next_batch_open_if_busy(self, parts: list[Part]) -> None:
         """Keep the next batch open for more calls, if the batch just proposed suggests that many small calls are
         coming.
         """
@@ -490,10 +500,12 @@ class CommitQueue:
     # -- outcomes ---------------------------------------------------------------------------------------------
 
     def _deliver_outcomes(self, batch: _Batch, applied: Applied) -> None:
-        """Give each caller in an applied batch its outcomes, or fail all callers if the batch's epoch was stale."""
+        """Give each caller in an applied batch its outcomes, or fail all callers if the batch came from an outdated
+        leader.
+        """
         if applied.refused is not None:
             assert applied.refused.reason is Reason.STALE_EPOCH, f"this node's batch was refused: {applied.refused}"
-            self._fail_batch(batch, _leadership_lost_error)
+            self._fail_batch(batch, _build_leadership_lost_error)
             return
         start = 0
         for part in batch.parts:
@@ -556,7 +568,7 @@ def may_be_comeback(operation: Operation) -> bool:
     return isinstance(operation, OpenSession) and (operation.resumes or bool(operation.ticket_id))
 
 
-def _leadership_lost_error() -> NotLeader:
+def _build_leadership_lost_error() -> NotLeader:
     return NotLeader("this node lost leadership before the operation was applied; nothing was applied")
 
 
@@ -629,11 +641,11 @@ class WaitingRoom:
             part = Part(submission, piece, piece_bytes, piece_items, lane, next(self._serials))
             self._lanes.setdefault(lane, OrderedDict())[part] = None
             submission.parts.append(part)
-            self._update_totals(part, 1)
+            self._update_waiting_totals(part, 1)
         return submission
 
     def admit_probe(self, probe: Probe) -> None:
-        """Queue a probe at the position that a new renewal would get.
+        """Queue a probe (a marker that tests whether renewals get through) where a new renewal would wait.
 
         Raise `Overloaded` if a renewal would be refused.
         """
@@ -641,13 +653,14 @@ class WaitingRoom:
         self._probes.append((next(self._serials), probe))
 
     def withdraw(self, submission: Submission) -> None:
-        """Remove those parts of the submission that are still waiting."""
+        """Remove the submission's operations from the queue, except for those that are already in a batch."""
         while submission.parts:
             self._remove(submission.parts[0])
 
     def take_batch(self) -> tuple[list[Part], list[Probe]]:
-        """Remove and return the parts that fit into one batch, and the probes that have no heartbeat left ahead of
-        them.
+        """Remove and return the waiting operations that fit into one batch, as a list of `Part`s.
+
+        Also remove and return the probes (markers that wait like renewals) that have no heartbeat left ahead of them.
         """
         parts: list[Part] = []
         operations = size_bytes = items = 0
@@ -701,9 +714,9 @@ class WaitingRoom:
         if not self._lanes[part.lane]:
             del self._lanes[part.lane]
         part.submission.parts.remove(part)
-        self._update_totals(part, -1)
+        self._update_waiting_totals(part, -1)
 
-    def _update_totals(self, part: Part, change: int) -> None:
+    def _update_waiting_totals(self, part: Part, change: int) -> None:
         """Add a part to the totals of waiting operations and bytes (`change` is 1), or subtract it (`change` is -1)."""
         self.operations += change * len(part.operations)
         self._size_bytes += change * part.size_bytes

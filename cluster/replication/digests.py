@@ -108,7 +108,7 @@ class DigestWatch(ApplyListener):
         """
         noted = next((each for each in self._machine.digest_notes() if each.index == report.index), None)
         if noted is not None and noted.digest != report.digest:
-            self._hold_cleanups(noted, report.node_id, report.digest)
+            self._stop_cleanups_for_mismatch(noted, report.node_id, report.digest)
             self._forwarded_report = report, self._monotonic_ns()
 
     async def stop(self) -> None:
@@ -149,7 +149,7 @@ class DigestWatch(ApplyListener):
             if self._exit_if_diverged(noted, own):
                 self._stopped = True
                 return
-            if self._should_report(noted, own):
+            if self._should_report_mismatch(noted, own):
                 report = ReportDigest(noted.index, self._node_id, own)
         report = report or self._find_overdue_report(notes)
         self._release_cleanups_if_resolved(notes)
@@ -158,7 +158,7 @@ class DigestWatch(ApplyListener):
         if report is not None:
             _log.warning("reporting_digest", index=report.index, node=report.node_id, digest=f"{report.digest:016x}")
             self._proposal.send(self._reports.submit, (report,))
-        elif (note := self._build_note_if_due()) is not None:
+        elif (note := self._build_digest_operation_if_due()) is not None:
             self._proposal.send(self._queue.submit, (note,))
 
     # -- comparing -----------------------------------------------------------------------------------------------------
@@ -166,14 +166,14 @@ class DigestWatch(ApplyListener):
     def _compare_digests(self, noted: DigestNote, own: int) -> None:
         """Stop cleanups if this node's digest, or a reported one, differs from the leader's digest in `noted`."""
         if own != noted.digest:
-            self._hold_cleanups(noted, self._node_id, own)
+            self._stop_cleanups_for_mismatch(noted, self._node_id, own)
         elif noted.noted_by != self._node_id:
             self.agreed_index = max(self.agreed_index, noted.index)
         for node_id, digest in noted.reports:
             if digest != noted.digest:
-                self._hold_cleanups(noted, node_id, digest)
+                self._stop_cleanups_for_mismatch(noted, node_id, digest)
 
-    def _hold_cleanups(self, noted: DigestNote, node_id: str, digest: int) -> None:
+    def _stop_cleanups_for_mismatch(self, noted: DigestNote, node_id: str, digest: int) -> None:
         """Stop this node's cleanups and log the mismatch, unless they are already stopped for this or a later index."""
         if self._mismatch_index is not None and self._mismatch_index >= noted.index:
             return
@@ -191,9 +191,10 @@ class DigestWatch(ApplyListener):
     def _release_cleanups_if_resolved(self, notes: Sequence[DigestNote]) -> None:
         """Allow this node to start cleanups again if the digest mismatch has been resolved.
 
-        A mismatch is resolved when an operator has resumed cleanups. If no report reached the log, the cluster never
-        paused. The mismatch then counts as resolved once a later digest from another node matches, or the mismatched
-        note has left the state. That is safe because a node that has diverged will also differ at a later note.
+        Normally an operator resolves a mismatch by resuming cleanups. But if no report of the mismatch reached the log,
+        the cluster never paused. The mismatch then counts as resolved once a later digest from another node matches, or
+        once the state no longer stores the mismatched digest. That is safe because a node that has diverged will also
+        differ at a later digest.
         """
         if self._mismatch_index is None:
             return
@@ -229,17 +230,17 @@ class DigestWatch(ApplyListener):
         is_overdue = self._monotonic_ns() - received_ns >= REPORT_WAIT_MS * NS_PER_MS
         return report if is_overdue else None
 
-    def _should_report(self, noted: DigestNote, own: int) -> bool:
+    def _should_report_mismatch(self, noted: DigestNote, own: int) -> bool:
         """Return True if there is a mismatch at this index, and the log does not have this node's digest for it yet."""
         reported = membership.digests_by_node(noted).get(self._node_id)
         return reported != own and (own != noted.digest or noted.has_mismatch)
 
     # -- notes and reports ---------------------------------------------------------------------------------------------
 
-    def _build_note_if_due(self) -> NoteDigest | None:
-        """Return the operation that writes the leader's latest digest to the log, or None if that is not due.
+    def _build_digest_operation_if_due(self) -> NoteDigest | None:
+        """Return the operation that writes the leader's latest state digest to the log, or None if none is due.
 
-        No digest is written while there is an unresolved mismatch for which the majority's digest is known.
+        No digest is written while a mismatch is unresolved and a majority of the voters agree on the correct digest.
         """
         last_index, seen_ns = self._last_note
         index = next(reversed(self._own_digests), 0)

@@ -10,7 +10,7 @@ Invariants:
 - Cluster time advances only after a probe has passed through the commit queue like a renewal, and a majority has
   confirmed this node's term.
 
-This module must not depend on what operations mean, or on how followers reach the leader.
+This module does not deal with what operations mean, or with how followers reach the leader.
 """
 
 import asyncio
@@ -49,9 +49,10 @@ SILENT_PROBES_MAX = 3
 A batch that was proposed in that situation would most likely have an unknown outcome.
 """
 STUCK_S_MAX = 10.0
-"""The timeout of a clock probe, after which the leader assumes that the log has dropped a batch.
+"""The timeout of a clock probe (the leader's test that renewals get through).
 
-The leader then gives up the batches in flight, and proposes `EnterEpoch` again.
+After this time, the leader assumes that the log has dropped a batch. It gives up the batches in flight, and proposes
+`EnterEpoch` again to restart its leadership.
 """
 
 
@@ -274,7 +275,7 @@ class Leadership(ApplyListener):
         entered_term = self._entering[0] if self._entering is not None else 0
         if leads_term and leads_term != entered_term and not (self._stopped or self._hand_over_task):
             self._propose_enter_epoch(leads_term)
-        self._wake_waiters_if_changed()
+        self._wake_waiters_if_leadership_changed()
 
     @override
     def on_applied(self, applied: Applied) -> None:
@@ -327,7 +328,7 @@ class Leadership(ApplyListener):
         self._probes.start(self._send_probes(self._epoch), f"clock-probes-{self._epoch}")
         for observer in self._observers:
             observer.started_leading(self._epoch)
-        self._wake_waiters_if_changed()
+        self._wake_waiters_if_leadership_changed()
 
     def _stop_leading(self) -> None:
         if not self._epoch:
@@ -340,7 +341,7 @@ class Leadership(ApplyListener):
         self._probes.cancel()
         for observer in self._observers:
             observer.stopped_leading(epoch)
-        self._wake_waiters_if_changed()
+        self._wake_waiters_if_leadership_changed()
 
     def _restart_epoch(self) -> None:
         """Abandon the batches in flight. If Raft still has this node as its leader, propose `EnterEpoch` again."""
@@ -348,7 +349,7 @@ class Leadership(ApplyListener):
         self._entering = None
         self.on_status(self._log.status)
 
-    def _wake_waiters_if_changed(self) -> None:
+    def _wake_waiters_if_leadership_changed(self) -> None:
         status = self._log.status
         seen = (self._epoch, status.leader, status.term)
         if seen != self._seen:
@@ -369,7 +370,7 @@ class Leadership(ApplyListener):
     # -- clock probes -----------------------------------------------------------------------------------------
 
     async def _send_probes(self, epoch: int) -> None:
-        """Start a clock probe at every probe interval, until cancelled.
+        """Test at regular intervals whether renewals would get through, until cancelled. Each test is called a probe.
 
         Probes run concurrently. If each waited for the previous one, cluster time would lose the time that they take.
         """
@@ -397,9 +398,10 @@ class Leadership(ApplyListener):
 # -- Ticks -------------------------------------------------------------------------------------------------------------
 
 DEADLINE_TICK_MS_MIN = 20
-"""The minimum interval between ticks for deadlines. Deadlines that are closer together share one log entry.
+"""The minimum interval between two log entries that the leader writes only because a deadline has come.
 
-This limits both how fast the log grows and how late a lease can expire.
+Deadlines that are closer together share one entry. This limits both how fast the log grows and how late a lease can
+expire.
 """
 
 
@@ -451,7 +453,7 @@ class Ticker:
             self._timer = asyncio.get_running_loop().call_later(delay_s, self._schedule_or_die)
 
     def _next_tick_ms(self) -> int:
-        """Return the cluster time at which the next tick is due."""
+        """Return the cluster time at which the next batch must be proposed to advance the state machine's clock."""
         machine = self._machine
         clock_ms = machine.clock_ms
         deadline_ms = machine.next_deadline_ms()

@@ -52,8 +52,12 @@ class MachineSnapshots(StateMachine):
         executor: Executor,
         call_after_pause: Callable[[Callable[[], None]], None],
     ) -> None:
-        """Create the adapter. `executor` encodes the captured rows, and `after_rest` is `TurnBudget.call_after_pause`."""
-        self._after_rest = call_after_pause
+        """Create the adapter. `executor` encodes the captured rows.
+
+        `call_after_pause` runs a callback after a pause in which the event loop can accept new calls (see
+        `TurnBudget`).
+        """
+        self._call_after_pause = call_after_pause
         self._machine = machine
         self._applier = applier
         self._executor = executor
@@ -86,7 +90,7 @@ class MachineSnapshots(StateMachine):
                 yield piece
             if now_s() >= rest_at_s:
                 rested = asyncio.Event()
-                self._after_rest(rested.set)
+                self._call_after_pause(rested.set)
                 await rested.wait()
                 rest_at_s = now_s() + WORK_S_MAX
         if buffer:

@@ -9,7 +9,7 @@ Invariants:
   applied.
 - A linearizable read is answered only after this node has applied the commit index that the leader confirmed.
 
-This module must not depend on protobuf, gRPC, or how batches are built.
+This module does not deal with protobuf, gRPC, or how batches are built.
 """
 
 import asyncio
@@ -44,7 +44,10 @@ LEADER_WAIT_SHARE = 0.8
 LEADER_WAIT_S_MAX = 5.0
 """The longest time to wait for a leader, regardless of the caller's timeout."""
 RETRY_PAUSE_S = 0.03
-"""The delay between retries. A timer is needed because an error may clear without any change that this node can see."""
+"""The delay before a call to the leader is retried.
+
+The retry needs a timer, because the cause of the error may go away without any event on this node.
+"""
 
 AnswerT = TypeVar("AnswerT")
 

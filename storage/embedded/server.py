@@ -96,7 +96,7 @@ class Account:
             return bool(status.st_mode & stat.S_IXGRP)
         return bool(status.st_mode & stat.S_IXOTH)
 
-    def require(self, folder: Path) -> None:
+    def require_folder_access(self, folder: Path) -> None:
         """Raise PostgresNotStarted unless this account has permission to enter `folder`."""
         if not self.can_enter(folder):
             raise PostgresNotStarted(
@@ -252,7 +252,7 @@ _OPTIONS = {"shared_buffers": "32MB", "max_connections": "50", "jit": "off", "un
 _NOT_DURABLE = {"fsync": "off", "full_page_writes": "off"}
 
 
-def version_of(folder: Path) -> int | None:
+def read_server_major_version(folder: Path) -> int | None:
     """Return the major PostgreSQL version that created the server in `folder`, or None if there is no server.
 
     Raises OSError.
@@ -352,9 +352,9 @@ class EmbeddedPostgres:
         self._folder.mkdir(parents=True, exist_ok=True)
         if account.user is not None:
             self._folder.chmod(0o711)  # the server's account may traverse the folder, but not list it
-        account.require(self._folder)
-        account.require(self._binaries.folder)
-        made_by = version_of(self._folder)
+        account.require_folder_access(self._folder)
+        account.require_folder_access(self._binaries.folder)
+        made_by = read_server_major_version(self._folder)
         if made_by is None:
             self._create_data_folder(account)
         elif made_by != self._binaries.version:
@@ -382,7 +382,7 @@ class EmbeddedPostgres:
             command.append("--no-sync")
         result = subprocess.run(  # noqa: S603  # runs an installed binary with arguments that we built
             command,
-            **_process_options(),
+            **_build_subprocess_options(),
             capture_output=True,
             text=True,
             errors="replace",
@@ -426,7 +426,7 @@ class EmbeddedPostgres:
             command += ["-c", f"{name}={value}"]
         with self.log_file.open("ab") as log:
             self._process = subprocess.Popen(  # noqa: S603  # runs an installed binary with arguments that we built
-                command, **_process_options(), stdout=log, stderr=log, start_new_session=True
+                command, **_build_subprocess_options(), stdout=log, stderr=log, start_new_session=True
             )
 
     def _wait_until_ready(self) -> bool:
@@ -505,7 +505,7 @@ class EmbeddedPostgres:
         return content[-LOG_TAIL_BYTES:].decode(errors="replace").strip()
 
 
-def _process_options() -> dict[str, Any]:
+def _build_subprocess_options() -> dict[str, Any]:
     """Return common arguments for `subprocess`. `PG*` variables are dropped, as they are meant for other servers."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PG")}
     return {"cwd": "/", "env": {**environment, "LC_ALL": "C"}, "stdin": subprocess.DEVNULL}

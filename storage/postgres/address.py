@@ -3,8 +3,8 @@
 It accepts URIs as libpq and managed services write them, and decides how each parameter is applied. No error and no
 `repr` contains a password. A parameter that requests a security feature is never dropped silently.
 
-This module is pure. It must not import the driver, which is an optional dependency, or depend on what the database is
-used for.
+This module is pure. It must not import the driver, which is an optional dependency, and it does not deal with what
+the database is used for.
 """
 
 import re

@@ -172,7 +172,10 @@ class PostgresHistory(HistoryStorage):
         raise schema_error
 
     async def _lock_for_writing(self, session: Session, incarnation: Incarnation) -> tuple[Extent | None, int]:
-        """Lock out other writers, and return the extent and the number of rows written so far. Raises Fenced."""
+        """Lock out other writers, and return the period that the history covers and its count of written rows.
+
+        Raises Fenced if a restored cluster has replaced the writer.
+        """
         rows_written = await session.fetch_value("history_lock", self._cluster_id)
         fence = await session.fetch_row("incarnation_fence", self._cluster_id, incarnation.number)
         rules.require_current_incarnation(incarnation, fence["reserved_id"], fence["highest"])
@@ -196,9 +199,9 @@ class PostgresHistory(HistoryStorage):
         )
 
     async def _store_extent(self, session: Session, before: Extent | None, extent: Extent, rows_written: int) -> None:
-        """Store the new extent and its gaps.
+        """Store the period that the history now covers, and its gaps.
 
-        Raises HistoryMoved if another writer wins the race for the very first append, when there is no row to lock yet.
+        The very first append has no row to lock yet, so two writers can race. The loser raises HistoryMoved.
         """
         cluster_id = self._cluster_id
         position = extent.position

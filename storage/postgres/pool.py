@@ -13,7 +13,7 @@ Invariants:
 - A commit that returns is durable, regardless of `synchronous_commit`. The stronger `remote_apply` is left in place.
 - A connection whose state is unknown is closed instead of reused. The server rolls back what was not committed.
 
-This module must not depend on what the database is used for. It raises driver and OS errors, which callers translate.
+This module does not deal with what the database is used for. It raises driver and OS errors, which callers translate.
 All calls must come from one event loop.
 """
 
@@ -107,13 +107,17 @@ class Pool:
         self._address = settings.address
         self._pool: Any = None
         self._hosts = list(settings.address.hosts)
-        """The hosts in the order to try. A host that fails moves to the end, so that its timeout is paid only once."""
+        """The hosts in the order to try. A host that fails moves to the end, so that later connections do not wait for
+        it.
+        """
         default_role = "read-write" if len(self._hosts) > 1 else "any"
         wanted = settings.address.target_session_attrs or default_role
         self._required_role = "read-write" if settings.writable else wanted
         """The role that the server must have, as a value of `target_session_attrs`."""
         self._has_pooler = False
-        """Whether any connection has gone through a pooler such as PgBouncer. If so, all later ones are assumed to."""
+        """True once a connection has gone through a pooler such as PgBouncer. All later connections are then assumed to
+        use it.
+        """
         self._is_serializable = False
         """Whether the server's default isolation level was serializable when the newest connection was made."""
 

@@ -61,7 +61,7 @@ class PostgresIncarnations(IncarnationStorage):
             await session.execute("cluster_add", cluster_id)
             await session.fetch_rows("cluster_lock", cluster_id)
             await session.fetch_rows("incarnation_lock_highest", cluster_id)
-            reserved_id, highest = await _read_fence(session, cluster_id, incarnation)
+            reserved_id, highest = await _fetch_reserved_id_and_highest_number(session, cluster_id, incarnation)
             if rules.may_reserve(incarnation, reserved_id, highest):
                 await session.execute("incarnation_insert", cluster_id, number, incarnation.id, by)
 
@@ -79,20 +79,35 @@ class PostgresIncarnations(IncarnationStorage):
 
 
 async def _lock_for_snapshot_write(session: Session, cluster_id: str, incarnation: Incarnation) -> None:
-    """Raise Fenced if `incarnation` was superseded. Otherwise block new reservations until the transaction ends."""
+    """Keep a restore from reserving a new incarnation until the transaction ends.
+
+    Raise Fenced if a restore has already replaced `incarnation`.
+    """
     await session.fetch_rows("incarnation_lock_for_snapshot", cluster_id, incarnation.number)
-    rules.require_current_incarnation(incarnation, *await _read_fence(session, cluster_id, incarnation))
+    rules.require_current_incarnation(
+        incarnation, *await _fetch_reserved_id_and_highest_number(session, cluster_id, incarnation)
+    )
 
 
 async def _lock_for_archive_write(session: Session, cluster_id: str, writer: Writer) -> None:
-    """Raise Fenced if `writer` was superseded. Otherwise block reservations and archive writers until the commit."""
+    """Lock out other archive writers, and keep a restore from reserving a new incarnation, until the transaction ends.
+
+    Raise Fenced if a newer leader or a restore has already replaced `writer`.
+    """
     term = await session.fetch_value("incarnation_lock_for_archive", cluster_id, writer.incarnation.number)
-    rules.require_current_incarnation(writer.incarnation, *await _read_fence(session, cluster_id, writer.incarnation))
+    rules.require_current_incarnation(
+        writer.incarnation, *await _fetch_reserved_id_and_highest_number(session, cluster_id, writer.incarnation)
+    )
     rules.require_current_term(writer, term)
 
 
-async def _read_fence(session: Session, cluster_id: str, incarnation: Incarnation) -> tuple[str | None, int]:
-    """Return the id reserved under the incarnation's number, or None, and the highest reserved number."""
+async def _fetch_reserved_id_and_highest_number(
+    session: Session, cluster_id: str, incarnation: Incarnation
+) -> tuple[str | None, int]:
+    """Return (the id reserved for this incarnation's number or None, the highest reserved incarnation number).
+
+    The two values show whether the incarnation may still write.
+    """
     row = await session.fetch_row("incarnation_fence", cluster_id, incarnation.number)
     return row["reserved_id"], row["highest"]
 
@@ -161,7 +176,9 @@ class PostgresSink(SnapshotSink):
             return  # a later `begin` or `prune` deletes the snapshot
 
     async def _flush_chunks(self, session: Session) -> None:
-        """Write the buffered chunks, after checking the fence and that the snapshot still exists."""
+        """Write the buffered chunks, after checking that no restore has replaced the writer and that the snapshot
+        exists.
+        """
         await _lock_for_snapshot_write(session, self._cluster_id, self._header.incarnation)
         if not self._group:
             return
@@ -371,11 +388,11 @@ class PostgresArchive(ArchiveStorage):
         for number, index in rules.find_first_indexes_to_keep(
             spans, snapshots, own=own, below_index=below_index
         ).items():
-            while await self._trim_batch(writer, number, index):
+            while await self._delete_batch_of_old_entries(writer, number, index):
                 pass
         return await self.spans(own)
 
-    async def _trim_batch(self, writer: Writer, number: int, needed_index: int) -> bool:
+    async def _delete_batch_of_old_entries(self, writer: Writer, number: int, needed_index: int) -> bool:
         """Delete one batch of entries below `needed_index`, and return True if there may be more to delete.
 
         A snapshot that finishes concurrently may need these entries. That is harmless, because a newer snapshot exists.
@@ -397,7 +414,9 @@ class PostgresArchive(ArchiveStorage):
         return (0, None) if row is None else (row["span"], _span_from_row(row))
 
     async def _record_write(self, session: Session, writer: Writer, at_ms: int | None) -> None:
-        """Store the writer's term, and count the write for `activity`. `at_ms` is the time of an append."""
+        """Store the writer's term, and increase the write counter that `activity` reports. `at_ms` is the time of an
+        append.
+        """
         await session.execute("incarnation_written", self._cluster_id, writer.incarnation.number, writer.term, at_ms)
 
 

@@ -104,14 +104,20 @@ _log = structlog.get_logger(__name__)
 
 
 class IncarnationNotReady(Exception):
-    """The incarnation has no id yet, so nothing can be written to the storage. The message gives the reason."""
+    """Nothing can be written to the storage, because the incarnation (the cluster since its last restore) has no id
+    yet.
+
+    The message gives the reason.
+    """
 
 
 @dataclass(kw_only=True, eq=False)
 class IncarnationKeeper:
-    """Gives the cluster's incarnation an id, reserves it in the storage, and stops cleanups if it is superseded.
+    """Reserves the cluster's incarnation in the storage, and stops cleanups if a restored cluster has replaced this
+    one.
 
-    Runs on the node's main loop.
+    An incarnation is the cluster since its creation or last restore. This class also gives the incarnation its id. Runs
+    on the node's main loop.
     """
 
     node_id: str
@@ -125,9 +131,14 @@ class IncarnationKeeper:
 
     def __post_init__(self) -> None:
         self._finding = ""
-        """A description of the conflicting incarnation or diverged archive that this process has detected, if any."""
+        """Why this process has stopped cleanups: the storage holds a conflicting copy of the cluster. Empty if it does
+        not.
+        """
         self.superseded = False
-        """True once a conflict was detected. This process then starts no more cleanups. Any thread may read this."""
+        """True once this process has found a conflicting copy of the cluster in the storage.
+
+        This process then starts no more cleanups. Any thread may read this flag.
+        """
 
     @property
     def holds_cleanups(self) -> bool:
@@ -144,15 +155,16 @@ class IncarnationKeeper:
     def pause_reason(self) -> str:
         """The reason why cleanups are paused, or an empty string if they are not.
 
-        A conflict that this process detected takes precedence over the reason in the log. An operator's resume clears
-        the logged reason, which may be the only other evidence of the conflict.
+        If this process has found a conflicting copy of the cluster in the storage, that conflict is returned instead of
+        the reason in the log. Otherwise the conflict could go unnoticed, because resuming cleanups clears the reason in
+        the log.
         """
         return self._finding or self.machine.cleanups_pause_reason
 
     async def reserve(self) -> Incarnation:
-        """Reserve this cluster's incarnation and return it.
+        """Reserve this cluster's incarnation number in the storage, so that no other cluster writes under that number.
 
-        Raises IncarnationNotReady, IncarnationTaken, StorageFailed, OperatingError.
+        Returns the incarnation. Raises IncarnationNotReady, IncarnationTaken, StorageFailed, OperatingError.
         """
         machine = self.machine
         if not machine.incarnation_id:
@@ -234,11 +246,11 @@ def format_rollback_message(span: Span) -> str:
 async def log_diverges_from_archive(
     storage: Storage, cursor: LogCursor, incarnation: int, span: Span, pause_reason: str, up_to: int | None = None
 ) -> bool:
-    """Return True if the log's entry differs from the archive's at the end of `span`, or at `up_to` if that is earlier.
+    """Return True if the log and the archive have different entries at the same index, as after a disk rollback.
 
-    Returns False if either has no entry at that index. If the log has been compacted past the entry, returns whether
-    `pause_reason`, the reason why cleanups are paused, records that a difference was found earlier. Raises
-    StorageError.
+    The compared index is the last index of `span`, or `up_to` if that is lower. Returns False if the log or the archive
+    has no entry there. If the log's entry was already compacted away, returns True only if `pause_reason` (why cleanups
+    are paused) records an earlier mismatch. Raises StorageError.
     """
     index = span.last_index if up_to is None else min(span.last_index, up_to)
     run = await cursor.read(index)
@@ -246,7 +258,7 @@ async def log_diverges_from_archive(
         return format_rollback_message(span) in pause_reason
     if run.entries and span.first_index <= index:
         own = run.entries[0]
-        with suppress(ArchiveDamaged):  # a damaged entry proves nothing
+        with suppress(ArchiveDamaged):  # a damaged entry does not show that the log has diverged
             async for entry in storage.archive.read(incarnation, index, index):
                 return (entry.term, entry.payload) != (own.term, own.payload)
     return False
@@ -413,7 +425,10 @@ class ArchiveProgress:
         self._waiting: deque[tuple[int, int]] = deque()
         """Samples of unarchived entries in ascending order, as (index, when this node noticed that it was applied)."""
         self.archived_index = 0
-        """The last index that this node knows to be archived. It can decrease when a new incarnation begins."""
+        """The last log index that this node knows to be archived.
+
+        The index can decrease after the cluster is restored.
+        """
         self.failure = ""
         """The reason why archiving is currently failing, or an empty string if it works."""
 
@@ -521,7 +536,7 @@ class Archiver(LeadershipObserver):
         while self._epoch == epoch:
             span = await self._archive_pending_entries(writer, span)
             self._record_success()
-            await self._trim_if_due(writer)
+            await self._trim_archive_if_due(writer)
             await self._sleep_until_woken(self.interval_s)
 
     async def _log_matches_archive(self, writer: Writer, span: Span) -> bool:
@@ -535,7 +550,8 @@ class Archiver(LeadershipObserver):
         return not await log_diverges_from_archive(self.storage, self.cursor, writer.incarnation.number, span, reason)
 
     async def _archive_pending_entries(self, writer: Writer, span: Span | None) -> Span | None:
-        """Archive the entries that have been applied so far, and return the last span.
+        """Archive the entries that have been applied so far, and return the archive's last span (contiguous range of
+        entries).
 
         Entries that are applied meanwhile are left to the next call, so that this call ends even on a busy cluster.
         """
@@ -565,17 +581,20 @@ class Archiver(LeadershipObserver):
             span = await self.storage.archive.append(
                 writer, [ArchivedEntry(each.index, each.term, each.payload, now_ms) for each in entries]
             )
-        self._record_progress(span)
+        self._record_archive_progress(span)
         return span
 
     async def _begin_span(self, writer: Writer, run: Run) -> Span:
-        """Begin a span at the log's first available entry, after making sure that a snapshot covers the gap."""
+        """Start a new span (contiguous range of archived entries) at the first entry that the log still has.
+
+        A snapshot is stored first if necessary, to cover the entries that are missing before the new span.
+        """
         index = run.available_from
         if index > 1:
             _log.warning("archive_gap", begins_anew_at=index)
             await self._ensure_snapshot_covers(writer.incarnation, index - 1)
         span = await self.storage.archive.begin_span(writer, index)
-        self._record_progress(span)
+        self._record_archive_progress(span)
         return span
 
     async def _ensure_snapshot_covers(self, incarnation: Incarnation, index: int) -> None:
@@ -587,7 +606,7 @@ class Archiver(LeadershipObserver):
         if stored.header.index < index:
             await self.copier.copy(incarnation, fresh=True)
 
-    async def _trim_if_due(self, writer: Writer) -> None:
+    async def _trim_archive_if_due(self, writer: Writer) -> None:
         """Delete the archived entries that no snapshot needs, at most once every `TRIM_S`."""
         now_ns = self.monotonic_ns()
         if self._trimmed_ns is None or now_ns - self._trimmed_ns > TRIM_S * NS_PER_S:
@@ -607,12 +626,12 @@ class Archiver(LeadershipObserver):
             return
         spans = await self.storage.archive.spans(incarnation.number)
         if spans:
-            self._record_progress(spans[-1])
+            self._record_archive_progress(spans[-1])
         self._record_success()
 
     # -- shared by leader and follower ------------------------------------------------------------------------
 
-    def _record_progress(self, span: Span) -> None:
+    def _record_archive_progress(self, span: Span) -> None:
         """Record that the archive reaches the end of `span`, and allow the log to be compacted up to there."""
         self.progress.record_archived(span.last_index)
         # The log must also keep the last archived entry, because `log_diverges_from_archive` compares that entry.

@@ -16,7 +16,7 @@ import msgspec
 from garbagetruck.cluster.machine.endings import Ending
 
 ENTRY_BYTES = 24
-"""The memory that each log entry uses in the backlog, in addition to its encoded endings."""
+"""The bytes of memory that the backlog uses for each log entry, not counting the entry's encoded cleanup results."""
 OVERFLOW_SHARE = 16
 """When the backlog is full, it drops the oldest 1/OVERFLOW_SHARE of its entries."""
 
@@ -36,7 +36,7 @@ class Mark(NamedTuple):
 
 
 class Backlog:
-    """The log entries after `base`, each with the cleanups that ended in it.
+    """Buffers the results of the cleanups that ended in each log entry after the position `base`.
 
     The data is packed into arrays, so that Python's garbage collector does not have to scan it.
     """
@@ -49,14 +49,16 @@ class Backlog:
         """Drop all entries and continue from `base`, because a snapshot has replaced the state."""
         self.base = base
         self.why_missing = NOT_APPLIED
-        """The reason to record for the gap if the history ends before `base`."""
+        """Why the backlog lacks the entries up to `base`. If the history lacks them too, it records a gap with this
+        reason.
+        """
         self._indexes = array("q")
         self._clocks_ms = array("q")
         self._lines = bytearray()
         self._ends = array("q")
-        """For each entry, the offset at which its lines end.
+        """For each log entry, the byte offset at which its encoded cleanup results end.
 
-        Offsets include the bytes already dropped from `_lines`.
+        The offsets also count the bytes that were already dropped from the front of `_lines`.
         """
         self._dropped_bytes = 0
 
@@ -70,15 +72,15 @@ class Backlog:
     @property
     def first(self) -> Mark:
         """The position of the oldest entry, or `base` if the backlog is empty."""
-        return self._position_after(min(1, len(self)))
+        return self._log_position_after_oldest(min(1, len(self)))
 
     @property
     def last(self) -> Mark:
         """The position of the newest entry, or `base` if the backlog is empty."""
-        return self._position_after(len(self))
+        return self._log_position_after_oldest(len(self))
 
     def add(self, mark: Mark, endings: Sequence[Ending]) -> None:
-        """Append a log entry with its endings. If the backlog overflows, drop the oldest entries."""
+        """Append a log entry with the results of the cleanups that ended in it. Drop the oldest entries on overflow."""
         if endings:
             self._lines += _encoder.encode_lines(endings)
         self._indexes.append(mark.entry)
@@ -87,7 +89,7 @@ class Backlog:
         while self.size_bytes > self._bytes_max:
             self._drop_oldest(1 + len(self) // OVERFLOW_SHARE, OVERFLOWED)
 
-    def drop_recorded(self, index: int) -> None:
+    def drop_entries_up_to(self, index: int) -> None:
         """Drop the entries up to `index`, because they are already in the history."""
         if self.base.entry < index and self:
             self._drop_oldest(bisect_right(self._indexes, index), LOST_BY_STORAGE)
@@ -95,7 +97,7 @@ class Backlog:
                 self.base = Mark(index, self.base.clock_ms)
 
     def peek_batch(self, bytes_max: int | None) -> tuple[Mark, list[Ending]]:
-        """Return the next batch to write to the history, as (position of its last entry, its endings).
+        """Return the next batch to write to the history, as (log position of its last entry, its cleanup results).
 
         The batch has the oldest entries that fit into `bytes_max`, and at least one. If `bytes_max` is None, it has
         exactly one. The entries stay in the backlog.
@@ -104,14 +106,14 @@ class Backlog:
         if bytes_max is not None:
             count = max(1, bisect_right(self._ends, self._dropped_bytes + bytes_max))
         end = self._ends[count - 1] - self._dropped_bytes
-        return self._position_after(count), _decoder.decode_lines(self._lines[:end])
+        return self._log_position_after_oldest(count), _decoder.decode_lines(self._lines[:end])
 
-    def _position_after(self, count: int) -> Mark:
+    def _log_position_after_oldest(self, count: int) -> Mark:
         """Return the position reached after the oldest `count` entries, which is `base` if `count` is 0."""
         return Mark(self._indexes[count - 1], self._clocks_ms[count - 1]) if count else self.base
 
     def _drop_oldest(self, count: int, why: str) -> None:
-        self.base = self._position_after(count)
+        self.base = self._log_position_after_oldest(count)
         self.why_missing = why
         if count:
             del self._lines[: self._ends[count - 1] - self._dropped_bytes]

@@ -43,15 +43,18 @@ RETRY_S_MAX = 5.0
 STALL_S = 3.0
 """A follower starts writing once the history has not advanced for this long, plus two write intervals."""
 GAP_WAIT_S = 15.0
-"""The extra wait before a node records a gap, which gives every other node time to continue without one."""
+"""The extra wait before a node records a gap in the history, so that a node with the missing rows can write first."""
 GAP_WAIT_DOUBLES_AT_BITS = 16
-"""The wait before recording a gap doubles when the number of missing entries has this many bits.
+"""Scales the wait before a node records a gap in the history: with about 2**16 missing entries, the wait is doubled.
 
-The wait grows with the logarithm of that number, so that a node that lacks far fewer entries writes first.
+The wait grows with the logarithm of the number of missing entries, so that a node that lacks far fewer writes first.
 """
 EXPIRE_S = 60.0
 CLOCK_TRUSTED_AFTER_MS = 86_400_000
-"""How long expiry ignores a forward jump of the wall clock, so that a wrong clock does not delete rows early."""
+"""How long a forward jump of the wall clock is ignored when old history rows are deleted.
+
+This keeps a wrong clock from deleting rows early.
+"""
 LAG_WARNING_S = 60.0
 GAP_WARNING_MS = 86_400_000
 """How long `status` keeps warning about a gap after the gap's end."""
@@ -88,14 +91,14 @@ class Recorder(ApplyListener):
         self._retries = Backoff(RETRY_S_MIN, RETRY_S_MAX)
         self._extent: Extent | None = None
         self._written: Position | None = None
-        """The history's position after this node's last append."""
+        """The last log entry that the history covered after this node's most recent append."""
         self._stalled_ns: int | None = None
         """The time since which the history has not advanced although the storage is working. None after a failure."""
         self._expired_ns: int | None = None
         self._logged: tuple[str, Position | None] = "", None
-        """The last logged failure as (message, position), which is used to suppress repeated warnings.
+        """The last failure that was logged, as (message, the history's position), so that the warning is not repeated.
 
-        `progress.failure` cannot be used for that, because a follower's reads may succeed between its failing writes.
+        `progress.failure` cannot serve this purpose, because a follower's reads may succeed between its failing writes.
         """
 
     # -- collecting -------------------------------------------------------------------------------------------
@@ -151,9 +154,8 @@ class Recorder(ApplyListener):
                     if not await self._write_next_batch(stopping=stopping):
                         break
         except StorageError as error:
-            self._record_failure(
-                str(error), should_log=not isinstance(error, Fenced)
-            )  # the archiver logs Fenced errors
+            # A Fenced error is not logged here, because the archiver logs it.
+            self._record_failure(str(error), should_log=not isinstance(error, Fenced))
         except Exception as error:  # noqa: BLE001  # a crash here would happen on every node
             _log.exception("recorder_bug")
             self._record_failure(f"{type(error).__name__}: see the log", should_log=False)
@@ -161,7 +163,7 @@ class Recorder(ApplyListener):
             self.progress.failure = ""
 
     async def _write_next_batch(self, *, stopping: bool) -> bool:
-        """Read the history's position, and append one batch if this node should write.
+        """Read how far the history has been written, and append one batch if this node should be the one to write.
 
         Returns True if the caller should continue immediately with the next batch.
         """
@@ -178,7 +180,7 @@ class Recorder(ApplyListener):
                 gap = self._find_rollback_gap(seen) if seen else self._find_initial_gap()
                 await self._append_batch(incarnation, seen, gap)
             elif self._should_accept_gap(seen):
-                await self._append_batch(incarnation, seen, self._gap_before_backlog(seen))
+                await self._append_batch(incarnation, seen, self._build_gap_before_backlog(seen))
             else:
                 # An empty append tests the storage. If it fails, other nodes cannot write either, so the wait restarts.
                 if seen.incarnation == incarnation.number:
@@ -217,12 +219,12 @@ class Recorder(ApplyListener):
             self._expired_ns = None
 
     def _update_extent(self, extent: Extent | None) -> None:
-        """Store the history's latest extent, drop the backlog entries that it covers, and update the stall timer."""
+        """Remember how far the history reaches, drop the backlog entries that it covers, and update the stall timer."""
         before = self._position
         self._extent = extent
         position = self._position
         if position is not None and position.incarnation == self.machine.incarnation:
-            self._backlog.drop_recorded(position.index)
+            self._backlog.drop_entries_up_to(position.index)
             self.progress.record_archived(position.index)
         # While there is no leader, the nodes that have the missing entries may be down, so do not count this time.
         must_wait = position is not None and not self._can_continue_without_gap(position) and not self.knows_leader()
@@ -251,7 +253,9 @@ class Recorder(ApplyListener):
         return self.is_leading() or (self._written is not None and self._written == self._position)
 
     def _has_stalled_for(self, more_s: float) -> bool:
-        """Return True if the history has not advanced for the normal takeover delay plus `more_s` seconds."""
+        """Return True if the history has been stalled for `more_s` seconds longer than a follower waits before it
+        writes.
+        """
         wait_s = STALL_S + 2 * self.interval_s + more_s
         return self._stalled_ns is not None and self.monotonic_ns() - self._stalled_ns >= wait_s * NS_PER_S
 
@@ -264,7 +268,7 @@ class Recorder(ApplyListener):
         bits = (self._backlog.base.entry - seen.index).bit_length()
         return self._has_stalled_for(self.gap_wait_s * (1 + bits / GAP_WAIT_DOUBLES_AT_BITS))
 
-    def _gap_before_backlog(self, seen: Position) -> Gap:
+    def _build_gap_before_backlog(self, seen: Position) -> Gap:
         """Return the gap between the end of the history and the start of this node's backlog."""
         # A new leader's first entry may repeat the last cluster time. Its wall-clock time applies from 1 ms later.
         to_ms = self._to_wall_ms(self._backlog.first.clock_ms + 1)
@@ -286,10 +290,11 @@ class Recorder(ApplyListener):
         return None
 
     def _find_rollback_gap(self, seen: Position) -> Gap | None:
-        """Return a gap if the cluster's disks were rolled back since the history's last append, or else None.
+        """Return the gap to record in the history if the cluster's disks were rolled back since the last append, or
+        None.
 
-        Rolled-back disks reuse log indexes, so the entry at the history's position has a different time than was
-        recorded.
+        Rolled-back disks reuse log indexes. So a rollback shows as a mismatch between two times for the history's last
+        entry: the one in the log, and the one that the history recorded.
         """
         clock_ms = self._backlog.base.clock_ms
         if self.machine.time_of_day(clock_ms) and self._to_wall_ms(clock_ms) != seen.at_ms:

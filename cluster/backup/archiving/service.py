@@ -76,7 +76,9 @@ class SnapshotsOnDemand:
         if task is None:
             if len(self._under_way) >= UNDER_WAY_MAX:
                 raise Overloaded(f"{UNDER_WAY_MAX} snapshot requests are already in progress; try again later")
-            task = asyncio.get_running_loop().create_task(self._take_and_cache(name), name="snapshot-on-demand")
+            task = asyncio.get_running_loop().create_task(
+                self._take_snapshot_and_cache_result(name), name="snapshot-on-demand"
+            )
             self._under_way[name] = task
             task.add_done_callback(lambda ended: self._on_task_done(name, ended))
         await asyncio.wait({task}, timeout=timeout_s)
@@ -91,7 +93,7 @@ class SnapshotsOnDemand:
         """The tasks of the snapshots in progress, which the service cancels when it stops."""
         return tuple(self._under_way.values())
 
-    async def _take_and_cache(self, name: str) -> StoredSnapshot:
+    async def _take_snapshot_and_cache_result(self, name: str) -> StoredSnapshot:
         stored = await self._create()
         if name.startswith("id "):
             self._done[name] = stored
@@ -165,8 +167,8 @@ class StorageService:
         """Copy a fresh snapshot and wait until the log is archived, for up to `timeout_s`. Then flush the history."""
         if not self._open:
             return
-        await self._run_with_timeout(timeout_s, self._copy_and_catch_up(), "not_archived_at_the_end")
-        # Flush after the snapshot, because after a restart only the endings since the snapshot are applied again.
+        await self._run_with_timeout(timeout_s, self._copy_snapshot_and_wait_for_archive(), "not_archived_at_the_end")
+        # Flush after the snapshot, because after a restart only cleanup results after the snapshot are recomputed.
         if self.recorder is not None:
             await self._run_with_timeout(min(timeout_s, FLUSH_S_MAX), self.recorder.flush(), "not_recorded_at_the_end")
 
@@ -179,7 +181,7 @@ class StorageService:
             task.cancel()  # do not await the task, because a hanging storage may also delay its cancellation
             _log.warning(event_if_late, reason=f"it took longer than {timeout_s:g} s")
 
-    async def _copy_and_catch_up(self) -> None:
+    async def _copy_snapshot_and_wait_for_archive(self) -> None:
         try:
             await self.create_snapshot()
             await self._archiver.catch_up()
@@ -307,7 +309,7 @@ class SnapshotFiles:
     run_blocking: RunBlocking
     _reading: int = field(default=0, init=False)
 
-    async def take_and_read(self) -> AsyncGenerator[bytes, None]:
+    async def take_and_stream_snapshot(self) -> AsyncGenerator[bytes, None]:
         """Take a new snapshot, and yield its file in chunks. Once the file is open, deleting it does no harm."""
         if self._reading >= SAVED_AT_ONCE_MAX:
             raise Overloaded(
@@ -364,7 +366,7 @@ class NodeSnapshots(SnapshotSource):
 
     @override
     def save(self) -> AsyncGenerator[bytes, None]:
-        return self._files.take_and_read()
+        return self._files.take_and_stream_snapshot()
 
     @override
     async def list(self) -> Sequence[SnapshotRecord]:

@@ -1,1 +1,1 @@
-"""Disaster recovery: reads a data folder or the storage, and begins the cluster's next incarnation from it."""
+"""Disaster recovery: restores a cluster from a node's data folder or from the backup in the storage."""

@@ -17,7 +17,11 @@ class NothingToRestore(RecoveryError):
 
 
 class RestoreRefused(RecoveryError):
-    """The source is in use or belongs to another cluster, the new folder is not empty, or the incarnation is taken."""
+    """The restore is not allowed.
+
+    The source is in use or belongs to another cluster, the new folder is not empty, or the restored cluster's
+    incarnation number is already taken.
+    """
 
 
 class SourceAway(RecoveryError):

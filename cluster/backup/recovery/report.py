@@ -14,7 +14,10 @@ PROTECTION_MISSING = (
     " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"
     " resume cleanups."
 )
-"""A warning about lost holds, keeps and forgets. No holder renews them, so the wait after a restore does not help."""
+"""The warning that a restore may have lost recent requests to hold, keep or forget a resource.
+
+Unlike leases, these requests are never renewed, so delaying cleanups after the restore does not bring them back.
+"""
 WAIT_FOR_LEASES = " Before you resume cleanups, wait for the longest TTL of any lease that was taken since."
 IN_DOUBT = (
     "Everything that the backup knew is now in doubt, so resuming does not clean it. `garbagetruck docs"
@@ -62,10 +65,11 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
 
 
 def reword_missing_for_doubt(may_be_missing: str) -> str:
-    """Reword the report's `may_be_missing` text for a cluster that puts restored resources in doubt.
+    """Reword the report's warning about lost data, for a cluster that marks restored resources as "in doubt".
 
-    Resources in doubt are not cleaned when cleanups resume, so the precautions apply to `--end-wait` instead. The
-    report's field itself keeps the wording that earlier releases printed.
+    A resource in doubt is not cleaned merely because cleanups resume. So the reworded warning tells the operator to
+    take precautions before using `--end-wait`. The report's own `may_be_missing` field keeps the wording of earlier
+    releases.
     """
     leases = " Before you use --end-wait, wait for the longest TTL of any lease that was taken since."
     protection = " Holds, keeps and forgets may be missing, too. Repeat them before you use --end-wait."

@@ -36,10 +36,10 @@ from garbagetruck.cluster.backup.recovery.sources import (
     Skips,
     Source,
     StoredSource,
-    checksum_to_skip,
     disable_gc,
     find_base_snapshot,
     find_longest_omitted_ttls,
+    get_checksum_if_skipped,
     get_entries_to_skip,
     make_restore_plan,
     read_source,
@@ -203,7 +203,7 @@ def restore(
         new = Incarnation(number, incarnation_id)
         place = "a snapshot file" if found.is_file else f"the disk of {found.identity.node_id}"
         origin = f"{place} at entry {found.last_index}"
-        identity, succession = build_succession(settings, new, origin=origin, random=random)
+        identity, succession = build_identity_and_restore_record(settings, new, origin=origin, random=random)
         state = found.state
         holds = Queries(found.state).count_totals()
         begin_incarnation(state, succession)
@@ -218,14 +218,13 @@ def restore(
         return Restored(identity, folder, found, holds, wait_ms)
 
 
-def build_succession(
+def build_identity_and_restore_record(
     settings: NodeSettings, new: Incarnation, *, origin: str, random: Random, left_out: Mapping[str, int] | None = None
 ) -> tuple[NodeIdentity, Succession]:
-    """Return the identity of the restored cluster's first node, and the `Succession` record that starts incarnation
-    `new`.
+    """Return the identity of the restored cluster's first node, and the `Succession` record that describes the restore.
 
-    `origin` describes the source. `left_out` maps namespaces to the longest TTL among the leases that the restore
-    omits.
+    `new` is the restored cluster's incarnation number, and `origin` describes the source. `left_out` maps each
+    namespace to the longest TTL among the leases that the restore omits.
     """
     identity = NodeIdentity(
         cluster_id=settings.cluster.id,
@@ -285,7 +284,7 @@ def _build_founder_record(settings: NodeSettings, identity: NodeIdentity) -> Mem
 # Invariants:
 #
 # - Of two concurrent restores, one reserves the incarnation and the other fails.
-# - The old incarnation is fenced before the final read, so that read sees everything it ever wrote.
+# - The old cluster's writes are blocked before the final read, so that this read sees everything that it wrote.
 # - Everything that was found goes into the new snapshot, or the restore fails. The data is streamed piece by piece.
 
 
@@ -330,7 +329,7 @@ async def _encode_later_entries(storage: Storage, source: StoredSource, skips: S
         if not entry.payload:
             continue
         count += 1
-        checksum = checksum_to_skip(skips, entry.index, entry.payload)
+        checksum = get_checksum_if_skipped(skips, entry.index, entry.payload)
         payload = entry.payload if checksum is None else b""
         entries.append(LaterEntry(entry.index, payload, checksum))
         size_bytes += len(entry.payload)
@@ -471,19 +470,21 @@ async def _run_storage_restore(
             level=level,
         )
         if found.snapshots[0] is None:
-            await read_up_to(found)  # fail before fencing if there was no cluster yet at that point
+            await read_up_to(found)  # fail on too early a restore point before locking out the old cluster
         if not wanted.old_cluster_is_dead:
             watch_ms = max(WATCH_MS_MIN, WATCH_INTERVALS * section.archive_interval_ms)
             base = await find_base_while_watching(storage, found, level, watch_ms)
         number = choose_incarnation(wanted.incarnation, reserved[-1].incarnation.number)
         incarnation = Incarnation(number, random.randbytes(ID_BYTES).hex())
         await storage.incarnations.reserve(incarnation, by=f"a restore by {settings.node.id}")
-        # Plan again, to include what the old cluster wrote before the reservation fenced it.
+        # Plan again, to include what the old cluster wrote before the reservation blocked its writes.
         _, found = await _plan_restore(storage, wanted.point, before=incarnation.number)
         source = await read_up_to(found, base=base)
         origin = f"{source.location} at entry {source.last_index}"
         left_out = await find_longest_omitted_ttls(storage, found, source)
-        identity, succession = build_succession(settings, incarnation, origin=origin, random=random, left_out=left_out)
+        identity, succession = build_identity_and_restore_record(
+            settings, incarnation, origin=origin, random=random, left_out=left_out
+        )
         # The restore changes the state, so it uses the next index. The same index must not name two different states.
         index = source.last_index + 1
         pieces = first_snapshot_pieces(storage, source, succession, index=index, skips=skips)
@@ -512,7 +513,10 @@ async def find_base_while_watching(storage: Storage, found: Plan, level: int, wa
 async def _plan_restore(
     storage: Storage, point: Point, before: int = INCARNATION_MAX + 1
 ) -> tuple[list[Reservation], Plan]:
-    """Return the reservations of the incarnations below `before`, and the plan for restoring them to `point`."""
+    """Plan a restore to `point`, using only the incarnations (lives of the cluster) numbered below `before`.
+
+    Returns the storage's reservations of those incarnations, and the plan.
+    """
     reserved = [each for each in await storage.incarnations.list_reservations() if each.incarnation.number < before]
     if not reserved:
         others = ", ".join(await storage.cluster_ids()) or "no cluster at all"

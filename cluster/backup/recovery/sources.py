@@ -52,7 +52,7 @@ def get_entries_to_skip(settings: NodeSettings) -> Skips:
     return {each.index: each.checksum for each in settings.node.skip_entries}
 
 
-def checksum_to_skip(skips: Skips, index: int, payload: bytes) -> int | None:
+def get_checksum_if_skipped(skips: Skips, index: int, payload: bytes) -> int | None:
     """Return the entry's checksum if `skips` lists this entry, or None if the entry should be applied."""
     wanted = skips.get(index)
     return wanted if wanted is not None and crc32(payload) == wanted else None
@@ -175,7 +175,7 @@ def _replay_log(log: SavedLog[State], raft: Path, skips: Skips, level: int) -> S
     machine = Machine(state, level=level)
     for entry in log.entries:
         try:
-            checksum = checksum_to_skip(skips, entry.index, entry.payload)
+            checksum = get_checksum_if_skipped(skips, entry.index, entry.payload)
             if checksum is not None:
                 machine.skip(entry.index, checksum)
             else:
@@ -190,7 +190,7 @@ def _replay_log(log: SavedLog[State], raft: Path, skips: Skips, level: int) -> S
 # -- From the storage --------------------------------------------------------------------------------------------------
 
 DAMAGED_MAX = 1_000
-"""The most damaged entries that are skipped while scanning a span of the archive for the longest TTL."""
+"""The most damaged entries to skip while searching a range of archived entries for the longest lease TTL."""
 
 _log = structlog.get_logger(__name__)
 
@@ -211,7 +211,8 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The snapshots that a restore could start from, newest first, and the archived spans of their incarnation.
+    """The snapshots that a restore could start from, newest first, and the ranges of archived entries that go with
+    them.
 
     A snapshot of None means starting from the empty state, and replaying the archive from entry 1.
     """
@@ -247,9 +248,10 @@ class StoredSource:
 
 
 async def make_restore_plan(storage: Storage, reserved: Sequence[Reservation], point: Point) -> Plan:
-    """Choose the newest incarnation that can be restored to `point`, and list its candidate snapshots.
+    """Choose the newest incarnation that can be restored to `point`, and list the snapshots to start from.
 
-    Raises NothingToRestore and StorageError.
+    An incarnation is one life of the cluster, from its creation or a restore until the next restore. Raises
+    NothingToRestore and StorageError.
     """
     complete = await storage.snapshots.list_complete()
     archived = {each.incarnation.number: await storage.archive.spans(each.incarnation.number) for each in reserved}
@@ -347,7 +349,7 @@ async def read_stored_source(
                     break
                 if entry.payload:
                     count += 1
-                    if checksum_to_skip(skips, entry.index, entry.payload) is None:
+                    if get_checksum_if_skipped(skips, entry.index, entry.payload) is None:
                         require_readable(entry.payload, level)
                     has_cluster = has_cluster or _creates_cluster(entry.payload)
                 last_index = entry.index
@@ -446,7 +448,7 @@ async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, aft
                 pieces.add(piece)
             pieces.finish()
         except (SnapshotDamaged, SnapshotUnknown, SnapshotUnfit):
-            ttls.update(pieces.found.longest_ttls.items())  # these are incomplete, so also read the next snapshot
+            ttls.update(pieces.found.longest_ttls.items())  # some TTLs may be missing, so read another snapshot
         else:
             return ttls.union(pieces.found.longest_ttls.items())
     return ttls

@@ -18,7 +18,7 @@ only when everything before it is durable. So a bad record before a mark is dama
 Recovery and the writer both pass every record through `Tip`, which checks these invariants: entries have no gaps; their
 terms never fall and never exceed the node's term; that term never falls; a vote never changes within a term.
 
-This module does no I/O, and must not depend on the meaning of entries.
+This module does no I/O, and does not deal with what the log entries mean.
 """
 
 import struct
@@ -85,12 +85,12 @@ class Metadata(msgspec.Struct, frozen=True):
         return Record(METADATA, self.commit_index, self.term, (self.vote or "").encode())
 
     def with_proven_commit(self, changes: Sequence[int]) -> "Metadata":
-        """Return a copy whose commit index covers the second-to-last voter change in the log.
+        """Return a copy whose commit index is raised, if necessary, to the second-to-last voter change in the log.
 
         `changes` are the indexes of the log's voter changes. A leader proposes a change only after applying the
-        previous one, so the last change proves that its predecessor was committed. The stored commit index may lag
-        behind. Without this correction, a restarted node could count votes by a configuration that is two changes old,
-        whose majorities need not overlap with the current ones.
+        previous one. So the last change proves that its predecessor was committed, even if the stored commit index is
+        lower. Without this correction, a restarted node could count votes by a set of voters that is two changes old. A
+        majority of that set need not overlap with a current majority.
         """
         if len(changes) < 2:  # noqa: PLR2004  # there is no second-to-last change
             return self
@@ -160,7 +160,10 @@ def decode_header(page: bytes) -> tuple[SegmentHeader, int]:
 
 
 def encode_group(records: Iterable[Record], *, number: int, offset: int, chain: int, seed: int) -> tuple[bytes, int]:
-    """Encode records as one group, to be written at `offset`. Return the bytes and the checksum of the last record."""
+    """Encode records as one group (the data of one disk sync), to be written at `offset`.
+
+    Return the bytes, and the checksum of the last record.
+    """
     mark = _MARK.pack(GROUP_MAGIC, number, offset, chain)
     chain = crc32(mark, seed)
     parts = [mark, _CRC.pack(chain)]
@@ -173,7 +176,10 @@ def encode_group(records: Iterable[Record], *, number: int, offset: int, chain: 
 
 @dataclass(frozen=True, slots=True)
 class GroupMark:
-    """The decoded header of a group of records: the group's number, the checksum before the mark, and its own."""
+    """The decoded header of a group (the records that are written with one sync).
+
+    It holds the group's number, the checksum that precedes the header, and the header's own checksum.
+    """
 
     number: int
     chain_before: int
@@ -272,9 +278,9 @@ class Replay:
         self.base_term = tip.previous_term
         """The term of the entry that precedes `entries`."""
         self.highest_index = 0
-        """An upper bound on the indexes in the current segment, including truncated entries."""
+        """An upper bound on the log indexes in the journal file that is being replayed, including truncated entries."""
         self.is_sealed = False
-        """Whether the current segment has a `SEAL` record."""
+        """True if the journal file that is being replayed has a `SEAL` record, which marks the file as complete."""
 
     @property
     def first_index(self) -> int:

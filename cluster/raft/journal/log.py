@@ -18,7 +18,7 @@ from typing import Any, overload
 
 from garbagetruck.cluster.raft.errors import LogDiverged
 from garbagetruck.cluster.raft.journal.format import ENTRY, LogTuple, Metadata, Record, RecordKind
-from garbagetruck.cluster.raft.journal.recovery import missing_entries_error, recover
+from garbagetruck.cluster.raft.journal.recovery import build_missing_entries_error, recover
 from garbagetruck.cluster.raft.journal.writer import JournalWriter, Site
 from garbagetruck.cluster.raft.wire import MEMBERSHIP
 
@@ -80,7 +80,7 @@ class Journal:
         # that ends before the snapshot, and discard it.
         if replay.first_index > max(1, snapshot_index):
             segments.close()
-            raise missing_entries_error(self._site.folder, replay.first_index, snapshot_index)
+            raise build_missing_entries_error(self._site.folder, replay.first_index, snapshot_index)
         self._entries = replay.entries
         self._next_index = tip.next_index
         self.payload_bytes = sum(len(command) for command, index, _ in replay.entries if index > snapshot_index)
@@ -93,11 +93,12 @@ class Journal:
         self._is_open = True
 
     def align_to_snapshot(self, previous: LogTuple, last: LogTuple, *, keep_from: int | None = None) -> None:
-        """Make the log start with the last two entries of a durable snapshot, or at `keep_from` if that is earlier.
+        """Make the log start with `previous` and `last`, the last two entries that a durable snapshot covers.
 
-        Entries after `last` are kept, because they may have been acknowledged (hazard 2). A log that does not contain
-        `last` is replaced by `previous` and `last`. Their commands do not matter, since the snapshot includes their
-        effect. If this is interrupted, the next start aligns the log again.
+        The log starts at `keep_from` instead if that is earlier. Entries after `last` are kept, because they may have
+        been acknowledged (hazard 2 in `pysyncobj.py`). A log that does not contain `last` is replaced by `previous` and
+        `last`. Their commands do not matter, since the snapshot includes their effect. If this is interrupted, the next
+        start aligns the log again.
         """
         _, index, term = last
         assert previous[1] == index - 1
@@ -113,7 +114,7 @@ class Journal:
             raise LogDiverged(f"the snapshot's last entry, {index} of term {term}, contradicts a committed one")
         if term > self._metadata.term:
             # This node has never stored the snapshot's term, so it cannot have voted in that term.
-            self._put_metadata(Metadata(term, None, commit_index))
+            self._queue_metadata_write(Metadata(term, None, commit_index))
         else:
             self.setRaftCommitIndex(commit_index)
         self.writer.put(Record(int(RecordKind.RESET), index - 1, 0))
@@ -126,12 +127,12 @@ class Journal:
         self.add(*last)
         self._undurable.clear()
         self._durable_index = index  # the snapshot already holds these entries durably
-        self.writer.delete_below(index - 1)
+        self.writer.delete_segments_below(index - 1)
 
     def expect_snapshot_reload(self, previous: LogTuple, last: LogTuple) -> None:
-        """Ignore the `clear` and the two calls of `add` with which pysyncobj is about to load a snapshot.
+        """Prepare for pysyncobj to load a snapshot: ignore its next `clear`, and its `add` of `previous` and `last`.
 
-        The log is already aligned to that snapshot, and the entries around these two must stay.
+        The log is already aligned to that snapshot, and its other entries must not be removed.
         """
         assert (self.term_at(previous[1]), self.term_at(last[1])) == (previous[2], last[2])
         self._expected_reload = deque((previous, last))
@@ -220,7 +221,7 @@ class Journal:
 
         Call this between pysyncobj's ticks, soon after each `on_progress`. Raises DiskFailed.
         """
-        self.writer.raise_failure()
+        self.writer.raise_if_write_failed()
         self._seen_durable = durable = self.writer.durable
         while self._undurable and self._undurable[0][0] <= durable:
             self._durable_index = self._undurable.popleft()[1]
@@ -288,7 +289,7 @@ class Journal:
         del self._entries[:entryTo]
         while self._changes and self._changes[0] <= index:
             del self._changes[0]
-        self.writer.delete_below(index + 1)
+        self.writer.delete_segments_below(index + 1)
 
     def clear(self) -> None:
         """Do nothing while pysyncobj reloads a snapshot, and raise LogDiverged at any other time.
@@ -323,7 +324,7 @@ class Journal:
             raise LogDiverged(
                 f"a vote for {votedForNodeId} in term {term} contradicts one for {former.vote} in term {former.term}"
             )
-        self._put_metadata(Metadata(term, votedForNodeId, former.commit_index))
+        self._queue_metadata_write(Metadata(term, votedForNodeId, former.commit_index))
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802  # pysyncobj's name
         """Return the commit index, capped at `durable_index`. It is at least 1, because every log has that entry."""
@@ -340,7 +341,7 @@ class Journal:
     def store_commit_index(self, *, even_if_same: bool = False) -> None:
         """Queue the commit index for writing now, so that a restart does not undo an applied voter change."""
         if even_if_same or self._metadata.commit_index != self._stored_commit_index:
-            self._put_metadata(self._metadata)
+            self._queue_metadata_write(self._metadata)
 
     def onOneSecondTimer(self) -> None:  # noqa: N802  # pysyncobj's name
         self.store_commit_index()
@@ -352,7 +353,7 @@ class Journal:
     def _destroy(self) -> None:
         self.close()
 
-    def _put_metadata(self, metadata: Metadata) -> None:
+    def _queue_metadata_write(self, metadata: Metadata) -> None:
         self._metadata_number = self.writer.put(metadata.to_record())
         if (metadata.term, metadata.vote) != (self._metadata.term, self._metadata.vote):
             self._term_and_vote_number = self._metadata_number

@@ -68,7 +68,7 @@ OnRecord = Callable[[int, int, int, bytes], None]
 
 @dataclass(frozen=True, slots=True)
 class SegmentEnd:
-    """The position at which the valid records of a segment end, and the last checksum there."""
+    """The offset at which the valid records of a journal file end, and the checksum of the last valid record."""
 
     offset: int
     chain: int
@@ -85,9 +85,10 @@ class Remainder:
     is_empty: bool
     """True if the rest of the file is empty, or contains only zeros."""
     later_mark: int | None
-    """The offset of a valid group header in the rest of the file, or None.
+    """The offset of a valid header of a later group of records, or None if the rest of the file has none.
 
-    Such a header proves that the bad record before it was once durable, and so is damaged rather than torn.
+    A group is written only after all earlier data is durable. So such a header proves that the bad record before it is
+    damage, and not an incomplete write.
     """
 
 
@@ -143,7 +144,7 @@ def scan_remainder(file: DiskFile, end: SegmentEnd, seed: int) -> Remainder:
     size = file.size()
     zeros = bytes(WINDOW_BYTES + MARK_BYTES)
     while offset < size and later_mark is None:
-        data = file.read(WINDOW_BYTES + MARK_BYTES - 1, offset)  # a mark may begin at the last byte of the window
+        data = file.read(WINDOW_BYTES + MARK_BYTES - 1, offset)  # a group header may start at the window's last byte
         is_empty = is_empty and data == zeros[: len(data)]
         at = data.find(GROUP_MAGIC)
         while at >= 0 and later_mark is None:
@@ -249,7 +250,7 @@ def read(site: Site, *, keep_from: int) -> Replay:
         return _replay_all_segments(_open_segments(site, site.disk.list_names(site.folder), opened), keep_from)[0]
 
 
-def missing_entries_error(folder: Path, first_index: int, snapshot_index: int) -> JournalDamaged:
+def build_missing_entries_error(folder: Path, first_index: int, snapshot_index: int) -> JournalDamaged:
     """Build the error for a gap between the snapshot and the journal's first entry.
 
     A `snapshot_index` of 0 means that there is no snapshot.
@@ -283,7 +284,7 @@ def _replay_all_segments(
         return Replay(Tip(), keep_from), [], None
     first = found[0].header
     replay = Replay(Tip(next_index=first.first_index, previous_term=first.previous_term), keep_from)
-    sealed = [_replay_sealed_segment(each, successor.header, replay) for each, successor in pairwise(found)]
+    sealed = [_replay_completed_segment(each, successor.header, replay) for each, successor in pairwise(found)]
     return replay, sealed, _replay_last_segment(found[-1], replay)
 
 
@@ -316,7 +317,7 @@ def _check_segment_sequence(folder: Path, found: Sequence[_OpenSegment]) -> None
         raise JournalDamaged(found[0].path, "it is the first segment, and does not begin with the first entry", 0)
 
 
-def _replay_sealed_segment(found: _OpenSegment, successor: SegmentHeader, replay: Replay) -> Segment:
+def _replay_completed_segment(found: _OpenSegment, successor: SegmentHeader, replay: Replay) -> Segment:
     """Replay a completed segment, and check that it ends exactly where the next segment's header says."""
     end = _replay_segment(found, replay, until=successor.previous_end)
     if (end.offset, end.chain) != (successor.previous_end, successor.previous_chain):

@@ -15,7 +15,7 @@ Invariants:
 `JournalWriter.run` has its own thread, and the Raft thread calls the other methods. A simulator calls `write_pending`
 instead of `run`.
 
-This module must not depend on the meaning of entries, or on pysyncobj.
+This module does not deal with the meaning of entries, or with pysyncobj.
 """
 
 import threading
@@ -150,7 +150,7 @@ class Segments:
             self._tip.apply(record.kind, record.index, record.term, record.payload)
         segment.highest_index = max(segment.highest_index, self._tip.next_index - 1)
 
-    def delete_below(self, index: int) -> None:
+    def delete_segments_below(self, index: int) -> None:
         """Delete the segments that hold only entries below `index`. Raises DiskFailed."""
         while self._sealed and self._sealed[0].highest_index < index:
             with convert_disk_errors("deleting", self._sealed[0].path):
@@ -280,7 +280,7 @@ class JournalWriter:
         finally:
             self._segments.close()
 
-    def raise_failure(self) -> None:
+    def raise_if_write_failed(self) -> None:
         if self.failure is not None:
             raise self.failure
 
@@ -291,14 +291,14 @@ class JournalWriter:
         """
         if self._put_bytes - self._taken_bytes > WAITING_BYTES_MAX:
             self.wait_durable(self.put_count)
-        self.raise_failure()
+        self.raise_if_write_failed()
         self._put_bytes += len(record.payload)
         self.put_count += 1
         self._waiting.append(record)
         self._wake_writer()
         return self.put_count
 
-    def delete_below(self, index: int) -> None:
+    def delete_segments_below(self, index: int) -> None:
         """Schedule the deletion of all segment files that contain only entries below `index`."""
         self._deletions.append(index)
         self._wake_writer()
@@ -338,16 +338,16 @@ class JournalWriter:
         call.
         """
         with self._writing:
-            self.raise_failure()
+            self.raise_if_write_failed()
             try:
                 # Count the deletions first, so that each one runs after the records that were queued before it.
                 deletions = len(self._deletions)
-                if group := self._take_group():
+                if group := self._dequeue_records_for_one_sync():
                     self._segments.append(group)
                     self.durable += len(group)
                     self._on_progress()
                 for _ in range(deletions):
-                    self._segments.delete_below(self._deletions.popleft())
+                    self._segments.delete_segments_below(self._deletions.popleft())
                 if measure := self._measure:
                     self._measure = False
                     self.free_bytes = self._segments.free_bytes()
@@ -358,7 +358,7 @@ class JournalWriter:
                 raise
         return bool(group or deletions or measure)
 
-    def _take_group(self) -> list[Record]:
+    def _dequeue_records_for_one_sync(self) -> list[Record]:
         """Dequeue records up to `GROUP_BYTES_MAX` of payload. The first record is taken even if it is larger."""
         group: list[Record] = []
         end = self._taken_bytes + GROUP_BYTES_MAX

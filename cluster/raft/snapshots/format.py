@@ -6,7 +6,7 @@ The layout is::
     chunk = length (4), CRC32 (4), bytes; each checksum is seeded with the previous one, the first with the header's
     end   = a chunk of no bytes
 
-A damaged or truncated file is always refused. This module must not depend on the content or compression of chunks.
+A damaged or truncated file is always refused. This module does not deal with the content or compression of chunks.
 """
 
 import struct
@@ -61,10 +61,13 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 COMMAND = b"\1"
-"""The placeholder for a command whose effect is in the snapshot. It equals pysyncobj's no-op."""
+"""The command of a placeholder log entry, which stands in for an entry that only a snapshot contains.
+
+It is the same as pysyncobj's no-op command.
+"""
 
 
-def placeholder_entries(header: SnapshotHeader) -> tuple[LogTuple, LogTuple]:
+def build_placeholder_entries(header: SnapshotHeader) -> tuple[LogTuple, LogTuple]:
     """Return placeholder log entries for the last two indexes that a snapshot covers."""
     return (COMMAND, header.index - 1, header.previous_term), (COMMAND, header.index, header.term)
 

@@ -3,7 +3,7 @@
 Invariants: a file gets its name only when all of it is durable. It is verified before it is used. A snapshot never
 replaces a newer one. The last two are kept, and older ones are deleted only when the newest is durable.
 
-This module must not depend on a snapshot's content. Only one thread at a time may use a store, but any thread may read
+This module does not deal with a snapshot's content. Only one thread at a time may use a store, but any thread may read
 `newest` and `keep_from`.
 """
 
@@ -58,7 +58,10 @@ class SnapshotStore:
 
     @property
     def keep_from(self) -> int:
-        """The first log index that is needed to start from either snapshot. It is 1 until there are two snapshots."""
+        """The first log index to keep, so that the node can start from either of its two newest snapshots.
+
+        It is 1 until there are two snapshots.
+        """
         if self.newest is None or self._previous is None:
             return 1
         return max(1, self._previous.index - 1)

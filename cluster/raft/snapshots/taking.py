@@ -73,7 +73,7 @@ class SnapshotSchedule:
         self._begin = begin
         self._under_way = False
         self._wanted = False
-        self._growth_threshold = self._random_growth_threshold()
+        self._growth_threshold = self._pick_random_growth_threshold()
         self._interval_ms = self._random_interval_ms()
         self._bytes_before = 0
         """The journal's `payload_bytes` when the last snapshot began."""
@@ -108,7 +108,7 @@ class SnapshotSchedule:
         """Compact the log if that is allowed, and start a snapshot if one is due. Call this before every Raft tick."""
         self._compact_if_allowed()
         if self._waiting and not self._under_way and self._is_snapshot_up_to_date(applied_index):
-            self._resolve_futures(self._waiting)
+            self._notify_waiting_callers(self._waiting)
         if self._under_way or not self._voters.is_certain or not self._is_snapshot_due(applied_index):
             return
         self._under_way = True
@@ -121,14 +121,16 @@ class SnapshotSchedule:
         """Return True if the newest snapshot covers all applied entries."""
         return self._store.newest is not None and self._store.newest.index >= applied_index
 
-    def _resolve_futures(self, waiting: "list[Future[SnapshotHeader | None]]") -> None:
+    def _notify_waiting_callers(self, waiting: "list[Future[SnapshotHeader | None]]") -> None:
         for each in waiting:
             if each.set_running_or_notify_cancel():
                 each.set_result(self._store.newest)
         waiting.clear()
 
     def _compact_if_allowed(self) -> None:
-        """Compact the log up to the older snapshot, once those entries are archived or the journal is too large."""
+        """Drop the log entries before the second-newest snapshot, once they are archived or the journal is too
+        large.
+        """
         index = self._compact_before_index
         if index is None:
             return
@@ -180,7 +182,7 @@ class SnapshotSchedule:
     def on_snapshot_taken(self, header: SnapshotHeader) -> None:
         """Record that a snapshot is durable, and allow the log to be compacted up to the previous snapshot."""
         self.end_attempt()
-        self._growth_threshold = self._random_growth_threshold()
+        self._growth_threshold = self._pick_random_growth_threshold()
         self._interval_ms = self._random_interval_ms()
         self._compact_before_index = self._store.keep_from
         self._compact_if_allowed()
@@ -190,10 +192,10 @@ class SnapshotSchedule:
     def end_attempt(self) -> None:
         """End the current snapshot attempt, successful or not, and notify the callers that are waiting for it."""
         self._under_way = False
-        self._resolve_futures(self._asked)
+        self._notify_waiting_callers(self._asked)
         self._taken_ns = self._monotonic_ns()
 
-    def _random_growth_threshold(self) -> float:
+    def _pick_random_growth_threshold(self) -> float:
         return 1.0 - SPREAD * self._random.random()
 
     def _random_interval_ms(self) -> int:

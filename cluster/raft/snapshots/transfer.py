@@ -37,7 +37,7 @@ from garbagetruck.cluster.raft.snapshots.format import (
     Background,
     Restored,
     SnapshotHeader,
-    placeholder_entries,
+    build_placeholder_entries,
 )
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.transport import GuardedTransport, SnapshotListener
@@ -130,7 +130,7 @@ class Receiver:
             return
         incoming.writing = True
 
-        def write() -> DiskFile:
+        def write_chunk() -> DiskFile:
             file = incoming.file or self._store.create_incoming_file(incoming.offer.snapshot_id)
             with convert_disk_errors("writing to", file.path):
                 file.write(chunk.content, chunk.offset)
@@ -146,13 +146,13 @@ class Receiver:
             else:
                 on_written(incoming.received)
 
-        self._background(write, on_chunk_written)
+        self._background(write_chunk, on_chunk_written)
 
     def _verify_and_store(self, incoming: _Incoming, file: DiskFile) -> None:
         """Verify a completely received snapshot in the background, store it, and pass it to `on_ready`."""
         offer = incoming.offer
 
-        def finish() -> Restored | StorageRefused | None:
+        def verify_and_store_file() -> Restored | StorageRefused | None:
             try:
                 header, state = self._store.verify(file, self._decode)
                 if (header.snapshot_id, header.index) != (offer.snapshot_id, offer.index):
@@ -174,7 +174,7 @@ class Receiver:
             elif outcome is not None:
                 self._on_ready(outcome)
 
-        self._background(finish, on_verified)
+        self._background(verify_and_store_file, on_verified)
 
 
 # -- Sending -----------------------------------------------------------------------------------------------------------
@@ -291,15 +291,15 @@ class Sender:
         file = sending.file
         assert file is not None
 
-        def read() -> bytes:
+        def read_chunk() -> bytes:
             with convert_disk_errors("reading", file.path):
                 return file.read(length, offset)
 
-        def send(content: bytes) -> None:
+        def send_chunk(content: bytes) -> None:
             if self._sendings.get(peer_id) is sending and content:
                 self._say(peer_id, SnapshotChunk(term, message.snapshot_id, offset, crc32(content), content))
 
-        self._background(read, send)
+        self._background(read_chunk, send_chunk)
 
     def on_damage_reported(self, peer_id: str, snapshot_id: str) -> bool:
         """Record that a peer reported a snapshot as damaged.
@@ -461,6 +461,6 @@ class SnapshotTransfer(SnapshotListener):
         if leader is None or consensus.role is not Role.FOLLOWER:
             return
         self._ready = None
-        consensus.journal.align_to_snapshot(*placeholder_entries(header), keep_from=self._store.keep_from)
+        consensus.journal.align_to_snapshot(*build_placeholder_entries(header), keep_from=self._store.keep_from)
         self._on_restored(restored)
         self._transport.install_verified_snapshot(leader, header)

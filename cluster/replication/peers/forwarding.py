@@ -11,7 +11,7 @@ Invariants:
 - Only a few bulk messages are in flight at a time, so a renewal never waits behind many of them, either on the
   connection or at the leader.
 
-This module must not depend on how operations are applied.
+This module does not deal with how operations are applied.
 """
 
 import asyncio
@@ -78,9 +78,7 @@ from garbagetruck.cluster.replication.peers.wire import (
 )
 
 ANSWER_MARGIN_MS = 50
-"""The most that is subtracted from the caller's timeout for the leader, so that the leader's response arrives in
-time.
-"""
+"""The leader gets a timeout that is up to this much shorter than the caller's, so that its response arrives in time."""
 RENEWALS_SHARE = 4
 """One in this many slots for outstanding forwarded calls is reserved for renewals and releases."""
 BULK_BYTES_MIN = 16 * 1024
@@ -106,14 +104,17 @@ class ForwardKind(enum.Enum):
     RENEWALS = "renewals"
     """Heartbeats. The leader reserves queue capacity for them, and accepts them even while a disk is almost full."""
     RELEASES = "releases"
-    """Releases, and calls of holders that may be returning after an expiry.
+    """Calls that release leases, and calls of holders that may be returning after their lease expired.
 
-    They can use the leader's reserved capacity as heartbeats can, but have no priority over other work.
+    Like heartbeats, these calls can use the leader's reserved queue capacity. Unlike heartbeats, they have no priority.
     """
     BEGINNINGS = "beginnings"
     """Calls that only acquire leases or open sessions."""
     NONE = "none"
-    """All other calls. Each is sent in its own message, because they are rare and may need different feature levels."""
+    """Calls that belong to none of the other kinds.
+
+    Each is sent in its own message, because such calls are rare and may need different feature levels.
+    """
     BULK = "bulk"
     """Large calls. Each is sent in its own message."""
 

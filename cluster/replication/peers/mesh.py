@@ -10,7 +10,7 @@ Invariants:
 - The requests that this node received over a closed connection are cancelled. That removes their operations from the
   commit queue, unless they are already in a batch.
 
-This module must not depend on what the requests mean, or on which node is the leader.
+This module does not deal with what the requests mean, or with which node is the leader.
 """
 
 import asyncio
@@ -54,9 +54,7 @@ STOP_GRACE_S = 1.0
 ENVELOPE_BYTES_MAX = 1_024
 """The space reserved in a response frame for everything other than the encoded outcomes."""
 RUNS_MAX = 16
-"""The number of process ids (`run`) that are remembered for each data folder. When there are more, the oldest is
-dropped.
-"""
+"""How many random process ids `PeerRuns` remembers for each peer's data folder. Beyond this, the oldest is dropped."""
 
 
 class PeerRuns:
@@ -248,7 +246,8 @@ class PeerMesh(ConnectionListener):
             await connection.link.drain()
 
     async def request_status(self, node_id: str, check: tuple[str, ...] = (), check_s: float = 0.0) -> StatusResponse:
-        """Request a peer's status. With `check`, the peer first checks itself and its links to those nodes.
+        """Request a peer's status. If `check` lists node ids, the peer first checks its own health and its links to
+        them.
 
         `check_s` limits the time for those checks. Raise `PeerUnreachable` on failure. The caller must apply a timeout.
         """

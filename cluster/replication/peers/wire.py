@@ -6,7 +6,7 @@ Invariants:
 - Fields are encoded by position. A new field must be added last and have a default, so that different versions can
   run in one cluster.
 
-This module must not depend on connections.
+This module does not deal with the connections that carry the messages.
 """
 
 from dataclasses import fields
@@ -198,7 +198,10 @@ class StatusRequest(msgspec.Struct, frozen=True, array_like=True, tag="how"):
 
 
 class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
-    """A `NodeStatus` in its wire format. The extra fields `places` and `is_second` are for `directory.MemberFinder`."""
+    """A node's status (`NodeStatus`) in the form that is sent to a peer.
+
+    Two extra fields, `places` and `is_second`, let the peer find other members and detect a copied data folder.
+    """
 
     id: int
     role: str
