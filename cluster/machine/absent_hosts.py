@@ -6,7 +6,7 @@ maintains these records and proposes each discard: see `cleanup/workers/absences
 A discard deletes nothing, and the cleanup ends as *abandoned* (I13). Like `cleanup discard --host`, it ends timer and
 ticket leases. It skips resources that have a hold, are still being renewed, or also have a cleanup elsewhere. Because
 no operator has checked the host, a discard is also delayed by anything that would stop a cleanup: a pause, a brake, or
-being in doubt after a restore.
+the need for an operator's approval after a restore.
 """
 
 from garbagetruck.base.kinds import HEARTBEAT
@@ -18,11 +18,17 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused,
 from garbagetruck.cluster.machine.state import State
 
 ACTOR = "when_absent"
-"""FORMAT: the name that events and the history record, in place of an operator's name, for an automatic discard."""
+"""FORMAT: the name that is recorded as the actor when a resource is discarded automatically.
+
+Events and the history show this name where they would otherwise show an operator's name.
+"""
 
 
 def record_absence(state: State, operation: NoteAbsentHost) -> Acknowledged:
-    """Record that a host is absent, or remove that record. A host that is already absent keeps its start time."""
+    """Record that a host has no connected worker, or remove that record.
+
+    If the host is already recorded as absent, the time since which it has been absent is not changed.
+    """
     key = (operation.handler, operation.host)
     if not operation.is_absent:
         state.absent_hosts.discard(key)
@@ -73,7 +79,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
 
 
 def common_host(resource: Resource) -> HostKey | None:
-    """Return the (handler, host) that all of the resource's remaining cleanups share, or None if there is none."""
+    """Return the (handler, host) pair if all of the resource's remaining cleanups have the same one, otherwise None."""
     host_keys = {(each.handler, each.host) for each in resource.cleanups_left}
     if len(host_keys) != 1:
         return None

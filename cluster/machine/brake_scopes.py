@@ -13,9 +13,9 @@ from garbagetruck.cluster.machine.model import BrakeSettings, FleetBrake, FleetS
 from garbagetruck.cluster.machine.state import State
 
 FLEET = ""
-"""The scope of the fleet brake, which covers all namespaces."""
+"""The value of a `scope` argument that selects the cluster-wide (*fleet*) brake instead of one namespace's brake."""
 FLEET_WINDOW_MS = 60_000
-"""How long after the fleet brake engages further lease expiries count as part of the same incident.
+"""The period after the cluster-wide brake engages in which further lease expiries belong to the same incident.
 
 Later expiries count as a new incident, and may restart the brake's time limit.
 """
@@ -51,7 +51,7 @@ def too_many_missing(thresholds: Settings, missing: int, known: int) -> bool:
 
 
 def count_distinct_holders(holders: Iterable[HolderKey]) -> int:
-    """Count distinct holders, for comparison with the brake's `holders_min` threshold.
+    """Count distinct holders, for comparison with `holders_min`, the fewest missing holders that engage a brake.
 
     With access control, one host uses several holder names for its temporary files. Those names count as one holder.
     """
@@ -59,14 +59,17 @@ def count_distinct_holders(holders: Iterable[HolderKey]) -> int:
 
 
 def _source_key(key: HolderKey) -> HolderKey:
-    """Return the key under which a holder is counted: its host if it holds temporary files, otherwise its own key."""
+    """Return the key under which a brake counts this holder.
+
+    All holders of one host's temporary files share the host's key. Any other holder is counted under its own key.
+    """
     _, holder = key
     _, is_temporary, host = holder.partition(TEMPORARY_HOLDER)
     return ("", host) if is_temporary else key
 
 
 def counted_namespaces(state: State, scope: str) -> list[Namespace]:
-    """Return the namespaces whose holders this scope's brake counts."""
+    """Return the namespaces whose holders the brake counts. `scope` is a namespace's name, or `FLEET` for all."""
     if scope == FLEET:
         return [each for each in state.namespaces.values() if is_armed(each)]
     return [state.namespaces[scope]]
@@ -75,7 +78,7 @@ def counted_namespaces(state: State, scope: str) -> list[Namespace]:
 def is_armed(namespace: Namespace) -> bool:
     """Return True if the namespace's brake is enabled and not engaged.
 
-    The fleet brake counts the holders of such namespaces only.
+    The cluster-wide brake counts the holders of such namespaces only.
     """
     return namespace.brake.enabled and not namespace.brake_engaged
 

@@ -39,11 +39,10 @@ class Missing(NamedTuple):
 
     @property
     def suggests_network_cut(self) -> bool:
-        """True if more holders are silent than a deployment or scale-in would explain, which suggests a network
-        failure.
+        """True if so many holders stopped renewing without exiting that the network has probably failed.
 
-        A few silent holders are normal, because a process that is killed during a native call gives no sign of its
-        exit.
+        A few such holders are normal during a deployment or scale-in, because a process that is killed during a native
+        call gives no sign of its exit.
         """
         return self.silent > self.exited or self.silent >= BrakeSettings().holders_min
 
@@ -86,9 +85,10 @@ def _suspects_network_cut(state: State, review: BrakeReview) -> bool:
 
 
 def _is_about_to_be_confirmed(state: State, review: BrakeReview) -> bool:
-    """Return True if the brake engaged recently, and `scale_ins` is likely to confirm that the cluster is reachable.
+    """Return True if the brake engaged recently, and an outage will probably be ruled out at the brake's next check.
 
-    This requires that in each unconfirmed namespace some holder has renewed since the others went missing.
+    That is the case if, in every namespace where an outage is still possible, some holder has renewed since the others
+    went missing. `scale_ins` runs the check.
     """
     since_ms = brake_scopes.engaged_since_ms(state, review.scope) or 0
     if state.clock_ms >= since_ms + DEPLOYMENT_MS:

@@ -10,8 +10,8 @@ namespaces, and missing holders whose leases have not expired yet because their 
 namespaces that lost holders. A *loss* is the expiry of a lease that its holder was expected to renew.
 
 Invariants:
-- A brake is evaluated at each expiry, and the fleet brake also at the end of each grace. So the evaluation always
-  precedes the claim of the orphan's cleanup.
+- A brake is evaluated at each expiry, and the fleet brake also at the end of each grace. So the brakes are always
+  evaluated before an orphan's cleanup can start.
 - A loss after a long silence does not count if `cuts` found that the silence was not part of a network failure.
 - Replacement holders never release a brake that is waiting for a silent holder (one that may still be running).
 - A brake applies only to orphans on which a lease expired. A holder that released its lease no longer needs it.
@@ -59,21 +59,22 @@ RETURN_MS_MAX = 60_000
 The delay is based on the grace period, which could be as long as a month.
 """
 REPLACED_CHECK_MS = 5_000
-"""How often an engaged brake checks whether its missing holders were replaced, in cluster time.
+"""How often an engaged brake checks whether new holders have replaced its missing ones, in cluster time.
 
 The check is rate-limited because it may have to read every session.
 """
 FLEET_CHECK_MS = 1_000
-"""How often the engaged fleet brake checks whether its missing holders have returned, in cluster time."""
+"""How often the engaged cluster-wide brake checks whether its missing holders have returned, in cluster time."""
 
 
 # -- Which cleanups a brake delays -------------------------------------------------------------------------------------
 
 
 def applies_to_orphan(state: State, orphan: Resource) -> bool:
-    """Return True if brakes apply to this orphan: one of its leases expired, and its time limit has not passed.
+    """Return True if an engaged brake would delay this orphan's cleanup.
 
-    This does not check whether any brake is currently engaged.
+    That is the case if one of the orphan's leases expired, and the longest delay that brakes may impose on it has not
+    passed. This does not check whether any brake is currently engaged.
     """
     if not orphan.lost_a_lease:
         return False
@@ -92,10 +93,10 @@ def delay_limit_ms(state: State, resource: Resource) -> int:
 
 
 def delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
-    """Return True if the namespace's brake currently delays the cleanups of the orphans that brakes apply to.
+    """Return True if the namespace's brake currently delays the cleanups of orphans on which a lease expired.
 
-    Pass `with_scale_ins=False` for orphans that no missing holder has leased. A brake that was caused by a scale-in
-    does not delay those.
+    Pass `with_scale_ins=False` for orphans that no missing holder has leased. A brake does not delay such orphans if it
+    engaged because holders were shut down on purpose (a scale-in).
     """
     if namespace.cleanups_not_before_ms > state.clock_ms:
         return True
@@ -120,7 +121,7 @@ def fleet_delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins:
 
 
 def _is_fleet_brake_active(state: State) -> bool:
-    """Return True if the fleet brake is engaged, or was released so recently that it still delays cleanups."""
+    """Return True if the cluster-wide brake is engaged, or was released so recently that it still delays cleanups."""
     fleet = state.fleet
     return fleet is not None and (fleet.engaged or fleet.cleanups_not_before_ms > state.clock_ms)
 
@@ -128,8 +129,8 @@ def _is_fleet_brake_active(state: State) -> bool:
 def may_engage(state: State, namespace: Namespace) -> bool:
     """Return True if expiries that are due but not yet processed could engage a brake on this namespace.
 
-    The fleet brake also counts holders that have only stopped renewing, so a single further expiry in any namespace
-    that it covers may be enough to engage it.
+    The cluster-wide brake also counts holders that have stopped renewing but whose leases have not expired yet. So one
+    more expiry, in any namespace that it covers, may be enough to engage it.
     """
     if not namespace.brake.enabled:
         return False
@@ -146,7 +147,8 @@ def _may_lose_holder(state: State, name: str) -> bool:
     """Return True if the namespace has an unprocessed lease or session expiry that a brake could count."""
     if not state.renewers_with_leases.get(name) or not brake_scopes.is_armed(state.namespaces[name]):
         return False
-    # The oldest ended session is enough to check, because no session expires until the earlier ones are swept.
+    # Only the oldest ended session has to be checked, because no further session expires until the leases of the
+    # sessions that ended earlier have been removed.
     ended = state.draining.oldest(name)
     has_expired = ended is not None and ended.reason is EndReason.EXPIRED
     return has_expired or state.timers.next_due((name, True), state.clock_ms) is not None
@@ -190,8 +192,8 @@ def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
 def _is_unrenewed_since_restore(state: State, lease: Lease) -> bool:
     """Return True if the lease was restored from a backup, and its holder has not renewed since the restore.
 
-    The brakes ignore such an expiry while the restored resources are in doubt, because their cleanups already wait for
-    an operator's approval.
+    The brakes ignore the expiry of such a lease as long as the restored resources need an operator's approval to be
+    cleaned, because that already protects them.
     """
     doubt = state.doubts.get(lease.namespace)
     if doubt is None or not state.features.doubt_replaces_brakes:
@@ -231,9 +233,9 @@ def _add_awaited_holder(state: State, missing: dict[K, None], holder: K) -> None
 
 
 def is_waiting_for_holders(state: State, namespace_name: str) -> bool:
-    """Return True if a brake is waiting for missing holders, so that renewals must call `record_holder_return`.
+    """Return True if the namespace's brake or the cluster-wide brake is waiting for missing holders to return.
 
-    Usually no brake is waiting, and renewals can skip that call.
+    Only then does a renewal have to call `record_holder_return`. Usually no brake is waiting.
     """
     return namespace_name in state.brake_missing or (bool(state.fleet_missing) and state.features.fleet_renewals)
 
@@ -296,7 +298,7 @@ def evaluate_namespace_brake(state: State, namespace_name: str) -> None:
 
 
 def evaluate_fleet_brake(state: State, *, alarmed: bool) -> None:
-    """Engage or release the cluster-wide brake as needed. Call this once per sweep.
+    """Engage or release the cluster-wide brake as needed. Call this once per expiry sweep.
 
     `alarmed` is True if the sweep expired a lease or ended a grace period. Only then can the brake engage.
     """
@@ -361,9 +363,10 @@ def _engage_fleet_brake(state: State, loss: MassLoss) -> None:
 
 
 def _begin_scale_in_review(state: State, scope: str, loss: MassLoss) -> None:
-    """Start the review in which `scale_ins` decides whether these holders are missing because of a scale-in.
+    """Start the periodic check of whether these missing holders were shut down on purpose: see `scale_ins`.
 
-    A brake that was already engaged may not be waiting for all of these holders yet, so they are added first.
+    A brake that was already engaged may not be waiting for all of these holders yet, so they are first added to the
+    holders that it waits for.
     """
     if not state.features.scale_ins:
         return
@@ -376,10 +379,10 @@ def _begin_scale_in_review(state: State, scope: str, loss: MassLoss) -> None:
 
 
 def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:
-    """Return True if the lease's holder was already silent when a brake was released because of replacement holders.
+    """Return True if the lease's holder had already stopped renewing, unnoticed, when a brake was released.
 
-    The brake did not know about this holder, because its long TTL had not expired yet. `heard_ms` is the time of the
-    holder's last renewal.
+    This concerns brakes that were released because new holders had replaced the missing ones. Such a brake can overlook
+    a holder whose long TTL has not expired yet. `heard_ms` is the time of the holder's last renewal.
     """
     replaced_ms = max(departures.get_loss_record(state, scope).replaced_ms for scope in (lease.namespace, FLEET))
     if not replaced_ms or heard_ms > replaced_ms:
@@ -391,7 +394,7 @@ def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:
 def _engage_for_straggler(state: State, name: str) -> None:
     """Engage a namespace's brake again, because a silent holder was overlooked when a brake was last released.
 
-    No total of holders is recorded, so the brake waits until every missing holder has returned.
+    The total number of holders is not recorded, so the brake waits until every missing holder has returned.
     """
     if not brake_scopes.is_armed(state.namespaces[name]):
         return
@@ -407,7 +410,7 @@ def _engage_for_straggler(state: State, name: str) -> None:
 def timeout_at_ms(state: State, scope: str) -> int:
     """Return when the engaged brake times out, or 0 if it is not engaged or has no time limit.
 
-    The fleet brake uses the longest time limit among the namespaces whose brake is enabled.
+    The cluster-wide brake uses the longest time limit among the namespaces whose brake is enabled.
     """
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None or not state.features.brake_time_limits:
@@ -460,7 +463,7 @@ def _release_if_returned(state: State, name: str) -> None:
 
 
 def _release_fleet_if_returned(state: State, fleet: FleetBrake) -> None:
-    """Release the fleet brake if the holders that are still missing would be too few to engage it.
+    """Release the cluster-wide brake if the holders that are still missing would be too few to engage it.
 
     The check has to sample sessions, so it runs at most once every `FLEET_CHECK_MS`.
     """
@@ -503,7 +506,10 @@ def _forget_missing_holders(state: State, scope: str) -> None:
 
 
 def _wait_after_release_ms(state: State, scope: str, *, waits: bool, returning: bool) -> int:
-    """Return how long cleanups stay delayed after the brake is released. The flags are those of `release`."""
+    """Return how long cleanups stay delayed after the brake is released.
+
+    See `release` for the meaning of `waits` and `returning`.
+    """
     namespaces = brake_scopes.counted_namespaces(state, scope)
     wait_ms = 0
     if waits:
@@ -538,11 +544,12 @@ def set_fleet_brake(state: State, operation: SetFleetBrake) -> Acknowledged:
 
 
 def _choose_held_namespaces(state: State) -> None:
-    """Decide in which namespaces the fleet brake pauses cleanups. Call this when the brake engages."""
+    """Decide in which namespaces the cluster-wide brake pauses cleanups. Call this when the brake engages."""
     if not state.features.departures:
         return
     with_missing_holders = {name for name, _ in state.fleet_missing}
-    # Holders have different TTLs, so the first expiries of one network failure may be up to a maximum TTL old.
+    # After a network failure, leases with short TTLs expire first. So expiries from as long ago as the maximum TTL may
+    # belong to the same failure.
     earliest_loss_ms = max(0, state.clock_ms - HEARTBEAT_TTL_MS_MAX)
     for each in state.namespaces.values():
         losses = departures.get_loss_record(state, each.name)
@@ -557,16 +564,17 @@ def _set_held_by_fleet_brake(state: State, name: str, *, is_held: bool) -> None:
 
 
 def skip_fleet_release_delay(state: State, name: str) -> None:
-    """Let a namespace skip the delay that follows the release of the fleet brake.
+    """Let a namespace resume cleanups without the usual delay after the release of the cluster-wide brake.
 
-    Call this when an operator releases the namespace's own brake. It does nothing while the fleet brake is engaged.
+    Call this when an operator releases the namespace's own brake. It does nothing while the cluster-wide brake is
+    engaged.
     """
     if brake_scopes.engaged_since_ms(state, FLEET) is None:
         _set_held_by_fleet_brake(state, name, is_held=False)
 
 
 def migrate_loss_records(state: State) -> None:
-    """On upgrade, mark every namespace that may have lost holders as subject to the fleet brake.
+    """On upgrade, mark every namespace that may have lost holders as subject to the cluster-wide brake.
 
     Older feature levels did not record which namespaces had lost holders.
     """

@@ -26,7 +26,7 @@ No real configuration has this many handlers. Beyond the limit, a failing handle
 PAUSE_MS_MIN = 100
 PAUSE_MS_MAX = 86_400_000
 SUCCESSFUL_RESULTS = frozenset({ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON})
-"""The results of a trial cleanup that show that its handler works again."""
+"""The results that close a handler's circuit breaker when its trial cleanup reports one of them."""
 
 
 def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused:
@@ -72,7 +72,7 @@ def breaker_refusal(state: State, handler: str) -> Refused | None:
 
 
 def begin_trial(state: State, handler: str, token: int) -> None:
-    """If the handler's breaker is open, record the claim with this token as its trial cleanup."""
+    """If the handler's circuit breaker is open, use the claim with this token to test whether the handler works."""
     breaker = state.breakers.get(handler)
     if breaker is not None:
         state.breakers.put(handler, replace(breaker, trial_token=token))
@@ -94,8 +94,8 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
     if result in SUCCESSFUL_RESULTS:
         _close_breaker(state, handler, sentences.describe_trial_succeeded(handler))
     elif result is ReportResult.FAILED and not of_target:
-        # Do not double the pause if this cleanup has failed before: the fault may lie with the cleanup and not with
-        # the handler, and the cleanup has its own backoff.
+        # Do not double the pause if this cleanup has failed before: the handler may be healthy, and only this cleanup
+        # broken. The cleanup's own retry delay already grows with each failure.
         keeps_pause = claimed.failures and state.features.steady_trials
         pause_ms = breaker.pause_ms if keeps_pause else min(2 * breaker.pause_ms, breaker.pause_ms_max)
         changed = replace(

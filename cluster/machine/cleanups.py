@@ -91,7 +91,7 @@ from garbagetruck.cluster.machine.witnesses import PAUSE_MS_PER_LOCK
 REVIVED_PER_SUCCESS_MAX = 8
 """The maximum number of a handler's dead letters that are retried automatically after one successful cleanup."""
 GONE_OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY_GONE: CleanupOutcome.ALREADY_GONE}
-"""The report results which mean that the target is gone, each with the outcome that is recorded for it."""
+"""Maps each reported result which means that the target is gone to the cleanup outcome that is recorded for it."""
 _DELETED_NOTHING = frozenset({CleanupOutcome.ALREADY_GONE, KEPT})
 _NO_CLEANUP_LEFT = CleanupReported(ResourceState.CLEANED, 0)
 """The response that tells the executor that the resource has no further cleanup to run."""
@@ -122,7 +122,8 @@ def grant_claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) ->
     answer = state.answers.rows.get(key)
     has_begun = answer and answer.begun and state.features.lost_reports
     has_deleted_rows = key in state.batch_progress.rows and row_batches.has_committed_batch(state, resource)
-    # An earlier attempt has started deleting. That counts as a deletion even if the target's identity is unchanged.
+    # An earlier attempt has started deleting the target. So if the target is later found gone, the outcome must be
+    # "deleted", even if the target looks unchanged at this claim.
     if has_begun or has_deleted_rows:
         transitions.mark_possibly_deleted(state, claimed, CleanupOutcome.DELETED)
     if answer and answer.kind is AnswerKind.NOT_YET:
@@ -196,7 +197,8 @@ def _apply_not_gone_report(
             state, resource, current_claim, operation.removed_bytes, unanswered=operation.unanswered
         )
     if result is ReportResult.KEEP:
-        # The attempt has ended, and the handler's decision to keep the resource overrides the operator's verdict.
+        # The handler has decided to keep the resource. That overrides any operator's decision ("done" or "abandoned")
+        # that was waiting for this attempt to end.
         state.pending_verdicts.discard(resource.key)
         return _keep_whole_resource(state, resource, error)
     if untouched and resource.key not in state.pending_verdicts:
@@ -226,7 +228,8 @@ def _apply_batch_report(
         return None
     is_first = not row_batches.has_committed_batch(state, resource)
     row_batches.end_claim(state, resource, batches)
-    # Keeping would forget the resource, which a hold forbids. So the handler is called again after the hold ends.
+    # Making the resource permanent removes its record, which is not allowed while it has a hold. So if the handler
+    # wants to keep a held resource, the handler is called again after the hold ends.
     is_keep_deferred = operation.result is ReportResult.KEEP and bool(resource.holds)
     goes_on = operation.result in _BETWEEN_BATCHES or is_keep_deferred
     if not goes_on or resource.key in state.pending_verdicts:
@@ -261,10 +264,10 @@ def _schedule_next_batch(
 
 
 def _shorten_embargo(state: State, resource: Resource, current_claim: Claim) -> None:
-    """Shorten the period in which the name cannot be leased again, if a long attempt succeeded well before its
-    deadline.
+    """Move the end of the resource's embargo earlier, if a long attempt succeeded well before its deadline.
 
-    That period (the embargo) was counted from the claim's deadline. The attempt is over, so it is counted from now.
+    The embargo is the period in which the resource's name cannot be leased again. It was counted from the claim's
+    deadline. Since the attempt is over, it is counted from now instead.
     """
     embargo = state.embargoes.rows.get(resource.key)
     unused_claim_ms = current_claim.deadline_ms - state.clock_ms
@@ -322,7 +325,8 @@ def _apply_gone_report(
 def _schedule_erase_from_trash(state: State, resource: Resource, until_ms: int) -> CleanupReported:
     """Schedule another attempt, to permanently delete a target that the handler has just moved to its trash.
 
-    An operator's `cleanup now` must bypass the trash, but it may have arrived while the attempt was already running.
+    This is needed if an operator ran `cleanup now` while the attempt was already running, because that command must not
+    leave the target in the trash.
     """
     resource = transitions.mark_possibly_deleted(
         state, resource, CleanupOutcome.DELETED, _trash_expiry_times(resource, until_ms)
@@ -353,8 +357,8 @@ def _record_possible_deletion(
     """
     if not state.features.lost_reports:
         return resource
-    # Count the bytes even if the claim found no target: an earlier attempt may have moved a folder aside, and this
-    # attempt may have deleted more of it.
+    # Count the removed bytes even if the target was missing at the time of the claim. An earlier attempt may have
+    # renamed a folder before deleting it, and this attempt may have deleted more of the renamed folder.
     if current_claim.identity or removed_bytes or resource.if_gone is not ALREADY_GONE:
         resource = transitions.add_removed_bytes(state, resource, removed_bytes)
     if unanswered and was_target_found(current_claim.identity):
@@ -376,7 +380,10 @@ def _attempt_deleted_nothing(report: ReportCleanup) -> bool:
 
 
 def _mark_for_auto_retry(state: State, resource: Resource) -> None:
-    """Mark a new dead letter to be retried once when its handler works again, since an outage may have caused it."""
+    """Mark a new dead letter for one automatic retry, which happens when its handler works again.
+
+    The cleanup may have failed only because of an outage.
+    """
     is_new_dead_letter = resource.state is ResourceState.DEAD_LETTER and resource.revival is Revival.NONE
     if is_new_dead_letter and state.features.revivals:
         transitions.mark_for_automatic_retry(state, resource)
@@ -395,8 +402,9 @@ def _schedule_continuation(
 ) -> CleanupReported:
     """Schedule the next attempt of a cleanup that did not fail, but whose target is not known to be gone yet.
 
-    Partial progress resets the failure count. If the backend accepted the delete request for later, the request may
-    take effect for at least the delay that the backend specified, whatever an operator decides in the meantime.
+    Partial progress resets the failure count. A backend may also accept a delete request and carry it out later. Such a
+    request is assumed to stay pending for at least the delay that the backend specified, whatever an operator decides
+    in the meantime.
     """
     current_claim = resource.claim
     kind, event = _PROGRESS[result]
@@ -435,7 +443,8 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
         return refusal
     because = _truncate_error(operation.because)
     if resource.key in state.answers.locked and not operation.is_locked:
-        # The target's lock has been released, so the wait for its last writer is timed from now.
+        # The cleanup no longer waits for a file lock. Drop the stored response, so that the new wait (for writes to the
+        # file to stop) is timed from now.
         state.answers.pop(resource.key)
     is_first_answer, due_ms = _store_handler_answer(
         state, resource, AnswerKind.NOT_YET, because, _clamp_delay_ms(operation.again_in_ms)
@@ -466,9 +475,9 @@ def _store_handler_answer(
 ) -> tuple[bool, int]:
     """Store a handler's response about an unfinished cleanup, and compute when the cleanup is due again.
 
-    Return (whether the response is the first of its kind in a row, the due time). After partial progress the cleanup is
-    due immediately. Otherwise, if the backend specified no delay, the total wait doubles each time, within the
-    namespace's limits for retry delays.
+    Return (is_first, due time), where `is_first` is False if the previous response was of the same kind. After partial
+    progress the cleanup is due immediately. Otherwise, if the backend specified no delay, the total wait doubles each
+    time, within the namespace's limits for retry delays.
     """
     key = resource.key
     previous = state.answers.get(key)
@@ -510,9 +519,9 @@ def expire_claim(state: State, resource: Resource) -> None:
 def cancel_claim_after_restore(state: State, resource: Resource) -> None:
     """End a claim that was restored from a backup. The old cluster's executor may still run until the deadline.
 
-    The attempt counts as failed, and no new claim is granted before its deadline. If an operator's verdict was pending,
-    the operator must give it again. Until then the cleanup is a dead letter, so that a target which the operator
-    abandoned is not deleted after all.
+    The attempt counts as failed, and no new claim is granted before its deadline. If an operator's decision ("done" or
+    "abandoned") was waiting for the claim to end, the operator must repeat it. Until then the cleanup is a dead letter,
+    so that a target which the operator abandoned is not deleted after all.
     """
     current_claim = resource.claim
     assert current_claim is not None, "a resource must have a claim for a restore to cancel that claim"
@@ -589,7 +598,10 @@ def _record_target_gone(
 
 
 def _total_bytes(resource: Resource, last_bytes: int | None) -> int | None:
-    """Return the bytes that all attempts removed. If any amount is unknown, return the size observed before them."""
+    """Return the total bytes that all attempts at the current cleanup removed.
+
+    If the amount of any attempt is unknown, return the size of the target before the attempts instead.
+    """
     if resource.removed_bytes is None or last_bytes is None:
         return resource.seen_bytes
     return min(resource.removed_bytes + last_bytes, BYTES_MAX)
@@ -666,7 +678,8 @@ def _complete_current_cleanup(
     if state.features.step_outcomes and (steps is not None or outcome is KEPT):
         outcomes = (*resources.finished_step_outcomes(resource), outcome)
     if steps is not None:
-        # Count at least one claim, even if the step was done by hand, so that the resource cannot be leased again.
+        # Count at least one claim, even if an operator did this cleanup by hand. The claim count prevents new leases on
+        # a resource that has been partly deleted.
         claims = max(1, resource.claims)
         steps = replace(steps, done=steps.done + 1, claims_before=claims if later else 0)
         detail = sentences.append_step_number(detail, steps.done, len(steps.cleanups))
@@ -734,7 +747,7 @@ def _build_tombstone(
 def _record_report_with_pending_verdict(
     state: State, resource: Resource, current_claim: Claim, kind: EventType, error: str
 ) -> CleanupReported:
-    """Record a report that arrives while an operator's verdict on the cleanup is pending.
+    """Record an attempt's report that arrives after an operator has declared the cleanup done or abandoned.
 
     The claim stays in place until its deadline, because the attempt may still take effect.
     """
@@ -757,7 +770,10 @@ def _retry_or_dead_letter(
 def _schedule_retry(
     state: State, resource: Resource, current_claim: Claim, error: Sentence, *, failed: bool, not_before_ms: int = 0
 ) -> Resource:
-    """End the claim, and make the cleanup due again after a backoff delay. `failed` counts the attempt as a failure."""
+    """End the claim, and make the cleanup due again after a backoff delay.
+
+    If `failed` is set, the attempt counts as a failure.
+    """
     failures = resource.failures + (1 if failed else 0)
     delay_ms = retry_delay_ms(state, resource.namespace, max(1, failures), current_claim.token)
     delay_ms = max(delay_ms, not_before_ms - state.clock_ms)
@@ -860,9 +876,10 @@ def mark_restored(state: State) -> None:
 
 
 def _recheck_first_step_if_restored(state: State, resource: Resource) -> Resource:
-    """Rewind a restored resource to its first cleanup, so that the handler can still keep or postpone the resource.
+    """Go back to the first of a restored resource's cleanups, before any later cleanup runs.
 
-    This applies only while the resource is due. A dead letter stays at its failed cleanup until it is retried.
+    The first cleanup's handler may decide to keep or postpone the whole resource. This applies only while the resource
+    is due. A dead letter stays at its failed cleanup until it is retried.
     """
     if not (resource.restored and resource.step and resource.state is ResourceState.DUE):
         return resource
@@ -990,7 +1007,7 @@ def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resour
         return ResourceChanged(resource.revision + 1, reported_state)
     key = resource.key
     if state.pending_verdicts.get(key) == pending:
-        return ResourceChanged(resource.revision, resource.state)  # a repeated verdict changes nothing
+        return ResourceChanged(resource.revision, resource.state)  # repeating a decision changes nothing
     changed = transitions.await_verdict(state, resource)
     state.pending_verdicts.put(key, pending)
     detail = sentences.describe_verdict_pending(pending.verdict, pending.reason, resource.claim)
@@ -1055,7 +1072,7 @@ def _refuse_if_attempted_before_restore(state: State, resource: Resource) -> Ref
 
 
 def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) -> None:
-    """Apply an operator's verdict: forget the resource if it was abandoned, or else complete its current cleanup."""
+    """Apply an operator's decision: forget the resource for "abandoned", or complete its current cleanup for "done"."""
     detail = sentences.describe_verdict_carried_out(pending.verdict, pending.reason, pending.actor)
     why = Why(Cause.FINISHED, pending.actor, pending.reason)
     if pending.verdict is OperatorVerdict.ABANDONED:

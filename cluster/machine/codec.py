@@ -27,7 +27,7 @@ A = TypeVar("A")
 
 
 class _WrittenBatch(Entry, Generic[A], frozen=True):
-    """A `Batch` as it is stored in the log, with its operations still in their wire formats (see `forms`)."""
+    """A `Batch` as it is stored in the log, with each operation as a tagged array (see `forms`)."""
 
     format: int
     epoch: int
@@ -123,8 +123,8 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
 def _required_format(used_forms: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
     """Return the lowest batch format that can hold these operations.
 
-    The result equals `features.required_batch_format`. This is faster, because most operations need no
-    inspection: their wire format alone determines their level.
+    This returns the same as `features.required_batch_format`, but is faster. For most operations, the wire format alone
+    determines the feature level, so their fields do not have to be inspected.
     """
     batch_format = features.Features.time_of_day.level if unix_ms else features.LEVEL_OLDEST
     for form in used_forms:

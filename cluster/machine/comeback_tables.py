@@ -31,7 +31,7 @@ class Absence(Record, frozen=True):
 
 
 class Returning(Record, frozen=True):
-    """A session that a holder opened to reacquire its lost leases, and that has not reacquired any yet."""
+    """A session that a holder opened in order to reacquire its expired leases, and that has no such lease yet."""
 
     id: str
     namespace: str
@@ -39,9 +39,11 @@ class Returning(Record, frozen=True):
 
 
 class Admission(Record, frozen=True):
-    """The lease, sessions and copies that were allowed to exceed the limits because of a ticket (feature level 10).
+    """The lease, sessions and resources that a ticket's receiver was allowed to create despite quotas and other limits.
 
-    Some of them may have ended since they were recorded.
+    Added in feature level 10.
+
+    Some of the listed leases and sessions may have ended since they were recorded.
     """
 
     id: str
@@ -53,20 +55,23 @@ class Admission(Record, frozen=True):
 
 
 class AbsenceTable(PlainTable[str, Absence]):
-    """The `Absence` records by lease id, with an index by resource."""
+    """The table of leases that ended without their holder releasing them, keyed by lease id and indexed by resource."""
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Absence, lambda each: each.id)
         self._by_resource: Multimap[ResourceKey, str] = Multimap()
         self.from_sessions: Counter[HolderKey] = Counter()
-        """For each holder, the number of its lost leases that belonged to a session and may be reacquired."""
+        """For each holder, how many leases it has lost together with a session and may still reacquire."""
 
     def of_resource(self, key: ResourceKey) -> Iterator[Absence]:
-        """Iterate over the resource's records, oldest first. Do not change the table while iterating."""
+        """Iterate over the records of the resource's lost leases, oldest first.
+
+        Do not change the table while iterating.
+        """
         return map(self.rows.__getitem__, self._by_resource.values(key))
 
     def oldest(self, key: ResourceKey) -> Absence | None:
-        """Return the resource's oldest record, or None if it has none."""
+        """Return the record of the resource's oldest lost lease, or None if it has none."""
         lease_id = self._by_resource.first(key)
         return None if lease_id is None else self.rows[lease_id]
 
@@ -86,7 +91,7 @@ class AbsenceTable(PlainTable[str, Absence]):
         return record
 
     def drop_all_of(self, key: ResourceKey) -> None:
-        """Remove all records of the resource."""
+        """Remove the records of all of the resource's lost leases."""
         for each in self._by_resource.pop(key):
             self._remove(each)
 
@@ -99,7 +104,7 @@ class AbsenceTable(PlainTable[str, Absence]):
 
 
 class ReturningTable(Table[str, Returning]):
-    """The `Returning` records by session id, with a count for each holder."""
+    """The table of sessions that were opened to reacquire expired leases, keyed by id and counted for each holder."""
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Returning, lambda each: each.id)

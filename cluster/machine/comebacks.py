@@ -30,18 +30,18 @@ from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 ABSENT_MS_MAX = 7 * DAY_MS
-"""How long the record of a lost lease is kept at least, in addition to the resource's grace period.
+"""The minimum time for which a lost lease is remembered, in addition to the resource's grace period.
 
-Other holders may keep a resource alive for years, so each new record removes the resource's oldest record if that is
-older than this.
+Other holders may keep a resource alive for years, so its records of lost leases could pile up. Whenever a record is
+added, the resource's oldest record is therefore removed if it is older than this.
 """
 SESSIONS_PER_TICKET_MAX = 16
-"""The maximum number of open sessions that may exceed the limits because of one ticket.
+"""The most sessions that the receivers of one ticket may have open despite quotas and other limits.
 
 One is not enough, because a receiver that fails keeps its session, and the ticket may pass to another receiver.
 """
 COPIES_PER_TICKET_MAX = 4
-"""The maximum number of concurrently leased copies that may exceed the limits because of one ticket."""
+"""The most copies of a ticket's file that its receiver may lease at the same time despite quotas and other limits."""
 NO_ROOM = Refused(
     Reason.OVERLOADED,
     "the cluster is short of capacity, and admits only holders that come back for leases they lost; try again later",
@@ -91,13 +91,13 @@ def _unswept_sessions(state: State, namespace: str, holder: str) -> set[str]:
 
 
 def may_open_replacement_session(state: State, namespace: str, holder: str) -> bool:
-    """Return True if the holder may open another session, beyond the limits, to reacquire its lost leases."""
+    """Return True if the holder may open another session despite quotas, in order to reacquire its expired leases."""
     allowance = state.absences.from_sessions[namespace, holder] + len(_unswept_sessions(state, namespace, holder))
     return state.features.comebacks and state.returning.counts[namespace, holder] < allowance
 
 
 def _is_in_quarantine(state: State, namespace: str) -> bool:
-    """Return True if the namespace's cleanups are still suspended after a restore, and comebacks are enabled."""
+    """Return True if the namespace's cleanups are still suspended after a restore, and `Features.comebacks` is on."""
     return state.features.comebacks and quarantine.wait_left_ms(state, namespace) is not None
 
 
@@ -124,7 +124,10 @@ def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
 
 
 def record_replacement_session(state: State, session: Session) -> None:
-    """Record a session that was opened to reacquire lost leases, so that it counts against its holder's allowance."""
+    """Record a session that a holder opened despite quotas in order to reacquire its lost leases.
+
+    A holder may open only one such session for each lease that it lost with a session.
+    """
     state.returning.put(session.id, Returning(session.id, session.namespace, session.holder))
 
 
@@ -138,7 +141,7 @@ def record_lease_reacquired(state: State, lease: Lease, expired_id: str) -> None
 
 
 def may_bypass_limits(state: State, operation: AcquireLease | OpenSession) -> bool:
-    """Return True if the operation may bypass limits, because it replaces a lost lease or session, or has a ticket."""
+    """Return True if the operation is exempt from quotas: it replaces a lost lease or session, or it has a ticket."""
     return is_comeback(state, operation) or is_admitted_by_ticket(state, operation)
 
 
@@ -180,7 +183,7 @@ def record_ticket_admission(state: State, ticket_id: str, admitted: Lease | Sess
 
 
 def _current_admission(state: State, ticket: Lease) -> Admission:
-    """Return the ticket's `Admission` record, without the leases, sessions and copies that have ended."""
+    """Return the lease, sessions and copies that this ticket has exempted from quotas, and that have not ended yet."""
     admission = state.admissions.get(ticket.id) or Admission(ticket.id)
     return Admission(
         ticket.id,

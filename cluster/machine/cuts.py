@@ -33,9 +33,10 @@ class Cut(NamedTuple):
 
 
 class _Silent(NamedTuple):
-    """A holder that stopped renewing: either an overdue session with leases, or a holder without leases.
+    """A holder that stopped renewing without a sign of exit.
 
-    Instances sort by the time of their last heartbeat.
+    It either has leases in a session whose heartbeats are overdue, or has no leases at all. Instances sort by the time
+    of their last heartbeat.
     """
 
     heard_ms: int
@@ -51,8 +52,8 @@ class _Silent(NamedTuple):
 def evaluate_session_silence(state: State, session: Session) -> None:
     """Record whether this session stopped renewing as part of a network failure.
 
-    Call this when the session's silence wait begins. It reads every overdue session, and records the same verdict for
-    all holders that went silent at about the same time.
+    Call this when the session's TTL has passed and the cluster starts to wait for the silent holder. This reads every
+    overdue session, and records the same result for all holders that went silent at about the same time.
     """
     is_judged = _get_verdict(state, _silence_of_session(state.overdue[session.id])).in_namespace is not None
     if not is_judged:
@@ -60,7 +61,10 @@ def evaluate_session_silence(state: State, session: Session) -> None:
 
 
 def evaluate_idle_silences(state: State, name: str) -> None:
-    """Record whether the namespace's idle holders that this sweep found silent are part of a network failure."""
+    """Record whether a network failure silenced the namespace's holders that had no leases.
+
+    This concerns the holders whose sessions the current sweep has expired.
+    """
     for loss in reversed(state.idle_losses.rows.values()):
         if loss.lost_ms < state.clock_ms:
             return
@@ -70,9 +74,10 @@ def evaluate_idle_silences(state: State, name: str) -> None:
 
 
 def _evaluate_silences_near(state: State, name: str, heard_ms: int) -> None:
-    """Record a verdict for every holder whose last heartbeat was within one brake window of `heard_ms`.
+    """Decide whether the holders that went silent around `heard_ms` did so in a network failure, and store the result.
 
-    The verdict is computed twice: for the namespace `name`, and for the whole cluster.
+    This covers every holder whose last heartbeat was within the brake's `window_ms` of `heard_ms`. The decision is made
+    twice: for the namespace `name`, and for the whole cluster.
     """
     silent = _group_by_scope(state, _all_silences(state))
     for scope in (name, FLEET):
@@ -84,7 +89,7 @@ def _evaluate_silences_near(state: State, name: str, heard_ms: int) -> None:
 
 
 def _record_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) -> None:
-    """Store whether this silent holder is part of a network failure in `scope`. A positive verdict is never changed."""
+    """Store whether this silent holder is part of a network failure in `scope`. A stored "yes" is never changed."""
     verdict = _get_verdict(state, silent)
     if verdict.known_holders(scope):
         return
@@ -98,7 +103,7 @@ def _record_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) 
 
 
 def _get_verdict(state: State, silent: _Silent) -> CutVerdict:
-    """Return the stored verdict for a silent holder, or an empty verdict if it has not been evaluated."""
+    """Return the stored decision on whether this holder went silent in a network failure, or an empty `CutVerdict`."""
     if not silent.session_id:
         return state.idle_losses[silent.namespace, silent.holder].verdict
     stream = state.streams.get(silent.session_id)
@@ -111,7 +116,7 @@ def _get_verdict(state: State, silent: _Silent) -> CutVerdict:
 
 
 def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str, int]:
-    """Return how many holders went silent together, for each scope in which a network failure is suspected.
+    """Return how many holders went silent together, for each namespace (or `FLEET`) with a suspected network failure.
 
     This counts the holders of `sessions`, and the silent holders that have no leases. It includes namespaces whose
     brake is disabled.
@@ -136,7 +141,7 @@ def has_pending_cut(state: State, scope: str) -> bool:
 
 
 def _find_cut(state: State, scope: str, candidates: list[_Silent], silent: list[_Silent]) -> Cut | None:
-    """Return a `Cut` if enough of the `candidates` went silent together to engage the scope's brake, otherwise None.
+    """Return a suspected network failure if enough `candidates` went silent together to engage the brake, else None.
 
     `silent` lists all silent holders of the scope, including the candidates.
     """
@@ -229,5 +234,5 @@ def _namespaces_in_scope(state: State, scope: str) -> list[str]:
 
 
 def _window_ms(state: State, scope: str) -> int:
-    """Return the longest brake window among the scope's namespaces."""
+    """Return the longest `brake.window_ms` setting among the namespaces that the scope covers."""
     return max((state.namespaces[each].brake.window_ms for each in _namespaces_in_scope(state, scope)), default=0)

@@ -34,28 +34,32 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
 
 ROLLOUT_MS = 600_000
-"""The assumed maximum duration of a rolling deployment.
+"""The longest time that a rolling deployment is assumed to take.
 
-A holder that first appeared at most this long before another holder's last heartbeat may be its replacement.
+A new holder can count as the replacement of a missing holder even if it started up to this long before the missing
+holder's last heartbeat.
 """
 REPLACED_SHARE = 0.75
-"""The fraction of the earlier number of holders that must be renewing for the missing ones to count as replaced."""
+"""The fraction of the original number of holders that must be renewing before missing holders count as replaced."""
 SWEEP_LAG_MS = 2_000
 """The usual maximum delay between a session's deadline and the sweep that expires the session."""
 CLOSE_SHOWN_TTL_MS_MAX = 60_000
-"""The longest session TTL at which a closed stream reliably shows that the client exited.
+"""The longest session TTL for which the close of the session's stream is trusted to mean that the client exited.
 
-With a longer TTL, clients older than version 0.6 send heartbeats too rarely for that.
+With a longer TTL, clients older than version 0.6 send heartbeats too rarely for the close to be trusted.
 """
 ON_TIME_MS_MAX = 21_000
-"""The longest time between a heartbeat and the close of its stream for which the close counts as a client's exit.
+"""The close of a session's stream counts as the client's exit only if it comes within this time of a heartbeat.
 
 This is safely below the timeout of the node's keepalive pings, which also closes streams.
 """
 SPANS_PER_WINDOW = 8
-"""The resolution, in steps per brake window, at which a namespace records when its holders went silent."""
+"""The times at which holders went silent are recorded with a precision of the brake's `window_ms` divided by this."""
 SPANS_MAX = 64
-"""The maximum number of `Span` records for each namespace. Beyond that, the oldest are dropped."""
+"""The most time ranges of holders going silent (`Span` records) that a namespace stores.
+
+Beyond that, the oldest are dropped.
+"""
 
 # -- Streams -----------------------------------------------------------------------------------------------------------
 
@@ -69,7 +73,7 @@ def record_stream_opened(state: State, session: Session, opening: RenewSessions)
 
 
 def record_if_heartbeat_late(state: State, session: Session) -> None:
-    """If this heartbeat is late, record that closes of the session's stream must not count as an exit for now.
+    """If this heartbeat is late, stop treating a close of the session's stream as the holder's exit for a while.
 
     Call this before renewing the session. When a broken network recovers for a moment, it can deliver old heartbeats
     followed by a close that was caused by a timeout, while the client is still running.
@@ -82,7 +86,8 @@ def record_if_heartbeat_late(state: State, session: Session) -> None:
 def should_record_close(state: State, session_id: str, stream_id: str) -> bool:
     """Return True if the close of this stream should be recorded as the exit of the session's holder.
 
-    A close may have to be recorded twice, because a last renewal from the exiting program invalidates the first record.
+    The same close may have to be recorded twice: if a last renewal from the exiting program arrives after the close,
+    that renewal invalidates the first record.
     """
     stream = state.streams.get(session_id)
     session = state.sessions.get(session_id)
@@ -143,7 +148,10 @@ def is_connected(state: State, session: Session) -> bool:
 
 
 def record_session_end(state: State, session: Session, heard_ms: int) -> None:
-    """Store an ended session's last heartbeat, and whether its stream was closed, for use when its leases are swept."""
+    """Store the time of an ended session's last heartbeat, and whether its stream was closed.
+
+    The sweep needs both later, when it removes the session's leases.
+    """
     if (stream := state.streams.get(session.id)) is not None:
         state.streams.put(session.id, replace(stream, heard_ms=heard_ms, is_closed=is_stream_closed(state, session)))
 
@@ -201,7 +209,7 @@ def record_lease_expiry(state: State, lease: Lease) -> int | None:
 
 
 def record_departure_time(state: State, name: str, gone_ms: int) -> None:
-    """Update the latest time at which a missing holder of the namespace exited or sent its last heartbeat."""
+    """Record when a missing holder exited or last renewed, unless the namespace already has a later such time."""
     known = get_loss_record(state, name)
     if gone_ms > known.gone_ms:
         state.losses.put(name, replace(known, gone_ms=gone_ms))
@@ -236,8 +244,9 @@ def _record_silence_span(state: State, name: str, span: Span) -> None:
 
 
 def _recent_spans(state: State, name: str) -> list[Span]:
-    """Return the time ranges in which the namespace's holders went silent, for expiries in about the last brake
-    window.
+    """Return the time ranges in which the namespace's holders went silent, for the holders that lost a lease recently.
+
+    "Recently" means within about the brake's `window_ms`.
     """
     window_ms = state.namespaces[name].brake.window_ms
     since_ms = state.clock_ms - window_ms - window_ms // SPANS_PER_WINDOW
@@ -264,11 +273,11 @@ def went_silent_alone(state: State, lease: Lease) -> bool:
 
 
 def find_unrelated_silent_holders(state: State, recent: Mapping[str, Collection[str]]) -> set[HolderKey]:
-    """Return the holders with overdue sessions that are unrelated to the recent lease expiries.
+    """Return the holders whose heartbeats are overdue, but who are not part of the incident behind the recent expiries.
 
-    A holder is unrelated if its overdue sessions have no leases, or went silent more than one brake window before or
-    after every holder in `recent`. `recent` maps each namespace that the brake counts to its holders whose leases
-    expired.
+    A holder is unrelated if its overdue sessions have no leases, or if it went silent at a different time than every
+    holder in `recent`, by more than the brake's `window_ms`. `recent` maps each namespace that the brake counts to its
+    holders whose leases expired.
     """
     spans = [_recent_spans(state, name) for name, holders in recent.items() if holders]
     if not all(spans):  # an expiry from before feature level 11 has no recorded time range to compare with
@@ -316,7 +325,7 @@ def get_loss_record(state: State, scope: str) -> Losses:
 
 
 def _has_recent_silence(state: State, known: Losses) -> bool:
-    """Return True if a holder of the record's namespace went silent within the last brake window."""
+    """Return True if a holder in the namespace `known.scope` went silent within the brake's last `window_ms`."""
     window_ms = state.namespaces[known.scope].brake.window_ms
     return known.silent_ms > max(0, state.clock_ms - window_ms)
 
@@ -354,7 +363,7 @@ def forget_namespace(state: State, name: str) -> None:
 
 
 def arrival_ms(state: State, key: HolderKey) -> int:
-    """Return when the holder first renewed a lease or announced that it would, or 0 if that is no longer recorded."""
+    """Return when the holder first renewed a lease or promised to renew one, or 0 if that time is no longer stored."""
     return state.arrivals[key].at_ms if key in state.arrivals else 0
 
 
@@ -378,7 +387,7 @@ def count_newcomers(state: State, names: list[str]) -> int:
 
 
 def are_replaced(state: State, scope: str, since_ms: int) -> bool:
-    """Return True if enough of a brake's missing holders were replaced that about as many holders renew as before."""
+    """Return True if new holders have replaced a brake's missing holders, so that about as many renew as before."""
     needed = brake_scopes.count_awaited_holders(state, scope)
     if known := brake_scopes.holder_count_when_engaged(state, scope):
         may_stay_away = known - ceil(REPLACED_SHARE * known)
@@ -390,8 +399,8 @@ def _count_replaced(state: State, missing: Iterable[HolderKey], since_ms: int) -
     """Count the missing holders that can each be matched with a different replacement.
 
     A replacement is a holder that is renewing, and that first appeared both recently and later than the missing holder.
-    An older holder does not count, because its presence proves nothing about holders that lost their connection when a
-    proxy crashed.
+    An older holder does not count. If a proxy has crashed, such a holder may simply have kept its connection while the
+    missing holders lost theirs.
     """
     arrivals_ms: dict[str, list[int]] = defaultdict(list)
     for key in missing:

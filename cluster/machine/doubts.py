@@ -30,7 +30,7 @@ def is_in_doubt(state: State, resource: Resource) -> bool:
 
 
 def put_namespaces_in_doubt(state: State, namespaces: Iterable[str]) -> None:
-    """Mark all restored resources of these namespaces as in doubt, so that their cleanups wait for an operator."""
+    """Require an operator's approval before any restored resource of these namespaces is cleaned."""
     token = state.incarnation << TOKEN_COUNTER_BITS
     for name in namespaces:
         state.doubts.put(name, Doubt(name, token, token, state.incarnation))
@@ -38,10 +38,10 @@ def put_namespaces_in_doubt(state: State, namespaces: Iterable[str]) -> None:
 
 
 def mark_if_recreated(state: State, resource: Resource, lost_generation: int) -> Resource:
-    """Mark a resource as in doubt if a holder created it again after a restore lost it. Return the resource.
+    """If a holder has re-created a resource that a restore lost, require an operator's approval for its cleanup.
 
-    This applies even if an operator has already resolved the namespace's doubt, because that decision did not cover
-    this resource.
+    Return the resource. The approval is required even if an operator has already approved the namespace's cleanups,
+    because that decision did not cover this resource.
     """
     restore_token = state.incarnation << TOKEN_COUNTER_BITS
     is_recreated = lost_generation < restore_token < resource.generation
@@ -54,14 +54,17 @@ def mark_if_recreated(state: State, resource: Resource, lost_generation: int) ->
 
 
 def resolve_by_erasure(state: State, resource: Resource) -> Resource:
-    """Resolve any doubt about a resource, because an operator has ordered its deletion. Return the resource."""
+    """Approve the cleanup of a restored resource because an operator has run `cleanup now` on it.
+
+    Return the resource.
+    """
     if not is_in_doubt(state, resource):
         return resource
     return update_index(state, transitions.end_doubt(state, resource))
 
 
 def resolve_for_namespace(state: State, namespace: str) -> None:
-    """Resolve the doubt about all resources of a namespace, so that it no longer blocks their cleanups."""
+    """Record an operator's approval to clean all resources of a namespace that needed one after a restore."""
     state.doubts.discard(namespace)
     state.in_doubt.pop(namespace, None)
 
@@ -79,7 +82,7 @@ def update_index(state: State, resource: Resource) -> Resource:
 
 
 def build_index(state: State) -> None:
-    """Build the index `State.in_doubt`, which lists the resources that are in doubt in each namespace."""
+    """Build the index `State.in_doubt`, of the resources whose cleanup needs an operator's approval after a restore."""
     for doubt in state.doubts.values():
         for resource_state in ResourceState:
             generations = state.generations.after((doubt.namespace, resource_state), 0)

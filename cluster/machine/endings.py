@@ -28,7 +28,8 @@ class End(StrEnum):
     UNREPORTED = "unreported"
     """The target is gone, but it is unknown whether the cleanup deleted it.
 
-    Either an earlier attempt may have deleted it, or a member of the cluster was too old to record the difference.
+    Either an earlier attempt may have deleted it without reporting that, or a node ran a software version too old to
+    record whether anything was deleted.
     """
 
     @classmethod
@@ -77,7 +78,8 @@ KEPT = Why(Cause.KEPT)
 def cause_of_cleanup(resource: Resource) -> Why:
     """Return the reason why an orphan is being cleaned.
 
-    The most common reason, that its holders released it, is not stored when it can be derived from `resource.ends`.
+    The most common reason is that its holders released it. That reason is usually not stored, but derived from
+    `resource.ends`.
     """
     if resource.why is not None:
         return resource.why

@@ -20,8 +20,9 @@ from garbagetruck.cluster.machine.state import State
 def expected_end(state: State, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
     """Return the obstacle that determines when the resource will be cleaned.
 
-    This is the first obstacle that has no end time, or otherwise the obstacle that ends last. `of_node` is an
-    additional obstacle that only this node knows about, such as a missing worker.
+    An obstacle is a reason why the resource is not cleaned now, such as a lease or a hold. The result is the first
+    obstacle that has no end time, or otherwise the obstacle that ends last. `of_node` is an additional obstacle that
+    only this node knows about, such as a missing worker.
     """
     if resource.claim is not None and not resource.holds and resource.key not in state.pending_verdicts.rows:
         return Obstacle(Wait.CLAIM, "it is being cleaned", max(1, resource.due_ms))

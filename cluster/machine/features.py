@@ -113,7 +113,7 @@ class Features:
     lease_history = Since(5)
     """The record of an ended lease includes its creation time, and whether its release made the resource permanent."""
     keep_before_sweep = Since(5)
-    """A holder can make a resource permanent without waiting for the leases of ended sessions to be removed from it."""
+    """A holder can make a resource permanent even if it still has leases of ended sessions that await removal."""
     grace_at_last_lease = Since(5)
     """A resource's minimum grace period is taken from its namespace's settings at the time when its last lease ends."""
     earlier_pause_reasons = Since(5)
@@ -126,7 +126,10 @@ class Features:
     """The cluster-wide brake estimates missing holders from a sample of all sessions, and not only of the oldest."""
 
     successions = Since(6)
-    """A restore may write a snapshot as an earlier snapshot, later log entries and a `Succession`: see `restoring`."""
+    """A restored snapshot may consist of an earlier snapshot, later log entries, and the parameters of the restore.
+
+    See `Succession` and `restoring`.
+    """
 
     adoption = Since(7)
     """The leader activates each new feature level by committing an `AdoptLevel` operation."""
@@ -157,18 +160,16 @@ class Features:
     deletion_record = Since(7)
     """Records of cleaned resources are also kept in a numbered list, where they remain even if the name is reused."""
     all_verdicts = Since(7)
-    """`SettleCleanup` can also discard a cleanup or end a grace period.
+    """The operation `SettleCleanup` can also discard a cleanup or end a grace period.
 
-    A plain retry or discard does not have to be written in its short level 1 format.
+    Below this level, a plain retry or discard must be written in the shorter wire format of level 1.
     """
     revivals = Since(7)
     """A cleanup that ran out of attempts is retried once more when its handler starts working again."""
     long_retries = Since(7)
     """By default, new namespaces retry a failing cleanup for hours instead of minutes."""
     steady_trials = Since(7)
-    """A circuit breaker does not lengthen its pause if the failed trial was a cleanup that had already failed
-    before.
-    """
+    """A circuit breaker does not lengthen its pause when it tests a handler with a cleanup that merely fails again."""
     renewers = Since(7)
     """Brakes count only holders that are known to renew their leases."""
     brake_time_limits = Since(7)
@@ -195,11 +196,12 @@ class Features:
     target.
     """
     lasting_erasures = Since(8)
-    """If an operator ends a resource's grace period, a reader that briefly leases the resource does not restore it."""
+    """Once an operator has ended a resource's grace period, a brief lease by a reader does not bring the grace back."""
     wide_lockouts = Since(8)
-    """A rejected call can protect more resources: named ones, or those of one grant's holders or of all holders.
+    """When access control rejects a holder's call, more resources can be protected with a hold: see `lockouts`.
 
-    The call still counts as evidence that the holder is alive if it arrives long after the lease expired.
+    These are the resources that the call names, those of all holders of one grant, or those of all holders. A rejected
+    call also counts as evidence that the holder is alive if it arrives long after the lease expired.
     """
     trash_reports = Since(8)
     """A cleanup report may state until when the target stays in a trash.
@@ -218,7 +220,7 @@ class Features:
     After a restore, such an acquire also removes older generations of the resource that the backup brought back.
     """
     several_keepers = Since(9)
-    """If a target was made permanent under several resource names, one name cannot accidentally undo another's keep."""
+    """A target that was kept under several resource names cannot be unkept accidentally through only one of them."""
     waiting_erasures = Since(9)
     """`cleanup now` also applies to a cleanup that is already due or has already been attempted."""
     lost_reports = Since(9)
@@ -235,7 +237,7 @@ class Features:
     long_claims = Since(9)
     """A cleanup attempt may last up to `LONG_CLAIM_MS_MAX`, and a later leader may report its result."""
     stores = Since(9)
-    """The state records in which stores, such as buckets or databases, each used handler deletes: see `stores`."""
+    """The state records the stores (such as buckets or databases) in which each handler deletes: see `stores`."""
     tickets = Since(9)
     """A lease may be a ticket, which protects a file on its way to another program.
 
@@ -248,7 +250,7 @@ class Features:
     sizes = Since(9)
     """Cleanup claims and reports may include sizes in bytes, and the state keeps totals of them."""
     holder_maps = Since(9)
-    """The state digest encodes the brakes' sets of holders as maps, because copying 100,000 into lists takes 0.1 s."""
+    """The state digest encodes the brakes' sets of holders as maps. Copying 100,000 holders into a list takes 0.1 s."""
     fair_sweep = Since(9)
     """The sweep processes expiries for each namespace in turn, so that one backlog does not delay other namespaces.
 
@@ -294,7 +296,8 @@ class Features:
     silence_waits = Since(11)
     """A session that has had a stream survives beyond its TTL, unless the client closed the stream: see `overdue`.
 
-    A stream's close can be recorded more than once, and a brake ignores holders that went silent at an unrelated time.
+    Also, the close of a stream can be recorded more than once. And a brake does not count holders that went silent at a
+    different time than the others.
     """
     witnesses = Since(11)
     """The state records which cleanups wait for a file lock, and which must check for recent writes: see
@@ -303,7 +306,10 @@ class Features:
     doubts = Since(11)
     """Resources that were restored from a backup are cleaned only after an operator approves: see `doubts`."""
     root_conflicts = Since(11)
-    """The state records the root folders whose progress file contradicts the cluster's log, as after lost writes."""
+    """The state records the roots whose progress file (written there by the leader) contradicts the cluster's log.
+
+    This happens, for example, when the log has lost writes.
+    """
     scratch_graces = Since(11)
     """A resource records whether only its creator has leased it.
 
@@ -318,9 +324,7 @@ class Features:
     """
 
     reused_roots = Since(12)
-    """The state records when the cluster was created, and which root folders an earlier one used: see
-    `reused_roots`.
-    """
+    """The state records when the cluster was created, and which roots an earlier cluster used: see `reused_roots`."""
     silent_closes = Since(12)
     """A request to close a session can require that its holder has stopped renewing: see
     `overdue.refuse_unless_silent`.
@@ -337,17 +341,15 @@ class Features:
     Also, a cleanup that was postponed because its file was still being written keeps waiting after a new lease.
     """
     scale_ins = Since(12)
-    """After a scale-in, a brake delays only the cleanups of what the exited holders had leased: see `scale_ins`."""
+    """If holders were shut down on purpose, a brake delays only the cleanups of their resources: see `scale_ins`."""
     idle_holders = Since(12)
     """Brakes also count holders that have a session but no leases, and track their streams: see `idle_holders`."""
     declared_exits = Since(12)
     """A missing holder counts as exited once an operator has closed its session."""
     doubt_replaces_brakes = Since(12)
-    """Brakes ignore holders that never returned after a restore, while their cleanups wait for an operator anyway."""
+    """Brakes ignore holders that have not renewed since a restore, while their cleanups need an operator's approval."""
     moved_steps = Since(12)
-    """If a holder reported that the target was moved, a resource with several cleanups raises no "nothing found"
-    alarm.
-    """
+    """A resource with several cleanups raises no "nothing found" alarm if a holder reported its target as moved."""
 
 
 @lru_cache(maxsize=16)
@@ -429,8 +431,8 @@ def format_members_behind(behind: Iterable[str], level: int) -> str:
 def _required_readers(members: tuple[MemberRecord, ...], operation: Operation) -> tuple[MemberRecord, ...]:
     """Return the members that must be able to read `operation`: all members, except one that the operation removes.
 
-    The removed member may be dead or may never have started, and its level would then block its own removal. If it does
-    receive an entry that it cannot read, it merely stops a moment earlier than it would have anyway.
+    The member that is being removed may be dead or may never have started, so its low feature level must not block its
+    removal. If that member is running and receives an entry that it cannot read, it stops, as it soon would anyway.
     """
     if not isinstance(operation, RemoveMember):
         return members

@@ -202,9 +202,9 @@ def array_types_for(operations: object) -> Any:
 
 
 def to_short_verdict_form(verdict: op.SettleCleanup) -> op.SettleCleanup:
-    """Return the operation with `short=True` if it is a plain retry or discard, which feature level 1 can represent.
+    """Mark an operator's plain retry or discard to be written in the short wire format of feature level 1.
 
-    Return any other operation unchanged.
+    Return the operation with `short=True` in that case. Return any other operation unchanged.
     """
     short = msgspec.structs.replace(verdict, short=True)
     fits = any(form.omitted_of(astuple(short)) == form.omitted_values for form in _OF_KIND[op.SettleCleanup])

@@ -21,16 +21,16 @@ from garbagetruck.cluster.machine.model import HolderKey, IdleLoss, Session
 from garbagetruck.cluster.machine.state import State
 
 COUNTED_MAX = 5_000
-"""The limit on the sessions that are read to count idle holders, and on the expired idle holders that are recorded."""
+"""The most sessions that are read to count holders without leases, and the most such holders recorded as expired."""
 AWAITED_MS_MIN = 600_000
-"""The minimum time for which a silent idle holder is reported, so that the alert for a network failure can fire.
+"""The minimum time for which a holder without leases is reported as missing after it has stopped renewing.
 
-It applies even if the namespace's `silence_wait_ms` is shorter.
+This gives the alert for a network failure time to fire, even if the namespace's `silence_wait_ms` is shorter.
 """
 
 
 class IdleCount(NamedTuple):
-    """The idle holders that went silent together with the missing holders, and the number that are still renewing."""
+    """The holders without leases that went silent with the missing holders, and the number that are still renewing."""
 
     silent: Sequence[HolderKey] = ()
     present: int = 0
@@ -58,7 +58,7 @@ def record_session_expiry(state: State, session: Session) -> bool:
 
 
 def _forget_old_losses(state: State) -> None:
-    """Remove the records of expired idle holders that are too old to matter.
+    """Remove old records of holders whose sessions expired while they had no leases.
 
     A record is needed until the leases of all holders that went silent at the same time have expired.
     """
@@ -76,31 +76,32 @@ def forget_namespace(state: State, name: str) -> None:
 
 
 def iter_silent_idle_holders(state: State) -> Iterator[IdleLoss]:
-    """Yield the records of idle holders whose sessions expired although an exit would have been detected."""
+    """Yield the records of holders without leases that went silent: their sessions expired without a sign of exit.
+
+    Only holders whose exit would have been detected are included.
+    """
     return (each for each in state.idle_losses.values() if each.is_silent)
 
 
 def awaited_silent_holders(state: State) -> Iterator[IdleLoss]:
-    """Yield the idle holders that went silent so recently that the cluster would still wait for them if they had
-    leases.
-    """
+    """Yield the holders without leases that went silent so recently that they are still reported as missing."""
     for each in iter_silent_idle_holders(state):
         if state.clock_ms < awaited_until_ms(state, each) and _is_idle(state, (each.namespace, each.holder)):
             yield each
 
 
 def awaited_until_ms(state: State, loss: IdleLoss) -> int:
-    """Return until when a silent idle holder is reported as missing."""
+    """Return the time until which a holder that went silent without leases is reported as missing."""
     return loss.lost_ms + max(AWAITED_MS_MIN, state.namespaces[loss.namespace].silence_wait_ms)
 
 
 def find_exited_if_nobody_renews(
     state: State, names: Collection[str], heard_times_ms: Iterable[int]
 ) -> list[HolderKey]:
-    """Return the idle holders that exited together with the missing holders, if nobody in these namespaces renews.
+    """Return the holders without leases that exited at about the same time as the missing holders.
 
-    Return an empty list if any session is still sending heartbeats. `heard_times_ms` contains the times of the missing
-    holders' last heartbeats.
+    Return an empty list if any session in these namespaces is still sending heartbeats. `heard_times_ms` contains the
+    times of the missing holders' last heartbeats.
     """
     if not _can_count_idle_holders(state, names):
         return []
@@ -121,7 +122,7 @@ def find_exited_if_nobody_renews(
 
 
 def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> IdleCount:
-    """Count the idle holders of these namespaces that went silent with the missing holders, and those still renewing.
+    """Count the holders without leases that went silent with the missing holders, and those that still renew.
 
     `heard_times_ms` contains the times of the missing holders' last heartbeats.
     """
@@ -175,25 +176,27 @@ def _is_idle(state: State, key: HolderKey) -> bool:
 def _renews_after_silence(state: State, session: Session, silent_since_ms: int) -> bool:
     """Return True if the session's heartbeats are on time, and one arrived after the missing holders went silent.
 
-    `silent_since_ms` is their last heartbeat, and the exact start of their silence is unknown. It lies within half a
-    TTL after that heartbeat, and at least a full TTL has passed, so the midpoint between then and now is a safe bound.
+    `silent_since_ms` is the last heartbeat of the missing holders. They went silent at most half a TTL later, and at
+    least a full TTL has passed since that heartbeat. So they were certainly silent by the midpoint between
+    `silent_since_ms` and now.
     """
     began_by_ms = (silent_since_ms + state.clock_ms) // 2
     return departures.is_renewing(state, session, began_by_ms)
 
 
 def _was_last_heard_near(state: State, loss: IdleLoss, times_ms: Sequence[int]) -> bool:
-    """Return True if the holder's last heartbeat was within one brake window of any of the sorted `times_ms`."""
+    """Return True if the holder's last heartbeat was within the brake's `window_ms` of any of the sorted `times_ms`."""
     window_ms = state.namespaces[loss.namespace].brake.window_ms
     first = bisect_left(times_ms, loss.heard_ms - window_ms)
     return first < len(times_ms) and times_ms[first] <= loss.heard_ms + window_ms
 
 
 def _may_be_replacement(state: State, key: HolderKey, silent_since_ms: int) -> bool:
-    """Return True if the holder first appeared after the silence began, or in a deployment shortly before it.
+    """Return True if the holder is so new that it may have been started to replace one of the silent holders.
 
-    A holder that appeared within one brake window of the silent holders belongs to the same deployment as they do, and
-    so does not replace them.
+    It must have first appeared after the silence began, or in a deployment shortly before. A holder that appeared at
+    about the same time as the silent holders (within the brake's `window_ms`) belongs to the same deployment as they
+    do, and so does not replace them.
     """
     name, _ = key
     newcomers_after_ms = max(

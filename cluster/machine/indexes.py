@@ -112,7 +112,7 @@ UNSORTED_MAX = 8_192
 
 
 def _make_block(values: list[Any]) -> MutableSequence[Any]:
-    """Return the values as a block for `SortedSets`.
+    """Return a mutable sequence of the values, which `SortedSets` uses as one block of a sorted set.
 
     Integers are packed into an array, because a binary search over separate objects causes a CPU cache miss at each
     step.
@@ -254,7 +254,7 @@ class HashedNumbers:
         self._unsettled: deque[tuple[array[int], array[int]]] = deque()
         """The entries that were passed to `bulk_load`, and that `finish_loading` has not sorted into buckets yet.
 
-        Sorting them in one go is twice as fast as distributing them over thousands of buckets between other work.
+        Sorting all entries together is twice as fast as inserting each into one of thousands of buckets as it arrives.
         """
 
     def get(self, hashed: int) -> int | None:
@@ -376,13 +376,13 @@ class TargetIndex:
         self._gained = 0
         """The net number of targets added in the cached folder, which has not been applied to `_below` yet.
 
-        The update is deferred until the folder changes. That is safe, because it affects only the counts of the folder
-        and its parents, which a lookup of a target inside the folder does not read.
+        `_below` is updated only when a different folder is cached. Until then, only the counts of the cached folder and
+        its parents are out of date, and a lookup of a target inside that folder does not read them.
         """
         self._parents_are_unowned = False
         """True if the cached folder and all of its parents are known to have no owner.
 
-        Taking ownership of one of them changes the cached folder, which resets this flag.
+        If one of those folders gets an owner, a different folder is cached, which resets this flag.
         """
 
     def owner(self, target: str) -> int | None:
@@ -472,8 +472,9 @@ def _hash(target: str) -> int:
 
 
 class Queue(NamedTuple):
-    """The key of a queue of ready cleanups: the properties that its cleanups share, besides their host and
-    namespace.
+    """The key of a queue of cleanups that are ready to start.
+
+    Cleanups with the same host and namespace share a queue if they agree in all of these fields.
     """
 
     handler: str
@@ -698,13 +699,13 @@ Timer = tuple[int, TimerKind, TimerKey]
 Lane = tuple[str, bool]
 """The key of one timer queue: (namespace, True) for leases and sessions, or (namespace, False) for resources."""
 ONE_LANE: Lane = ("", True)
-"""The single queue that contains all timers if `Features.fair_sweep` is not enabled."""
+"""The key of the single queue that holds all timers if `Features.fair_sweep` (queues per namespace) is not enabled."""
 
 _KINDS = tuple(TimerKind)
 
 
 class Agenda:
-    """A set of priority queues of timers, one for each lane, ordered by (deadline, kind, key).
+    """A collection of timer queues, one for each `Lane`. Each queue is ordered by (deadline, kind, key).
 
     To keep a million entries small, the deadline and kind are packed into one integer, called a *moment*, which all
     entries with that deadline and kind share. A moment maps to its key if it has one entry, and otherwise to a heap of
@@ -782,7 +783,7 @@ class Agenda:
         return deadline_ms, _KINDS[moment & KIND_MASK], key
 
     def pop_any(self) -> tuple[Lane, Timer]:
-        """Remove and return whichever entry is cheapest to remove, with its lane. The agenda must not be empty."""
+        """Remove an arbitrary timer, and return it with the key of its queue. There must be at least one timer."""
         lane, moments = next(iter(self._moments.items()))
         moment = moments[-1]  # removing the last element of a heap preserves the heap order
         keys = self._keys[lane][moment]
@@ -843,9 +844,7 @@ class Timers:
         self._fair = fair
         self._agenda = Agenda()
         self._old = Agenda()
-        """The previous agenda, while a compaction is in progress. Its live entries move to `_agenda`, and none are
-        added.
-        """
+        """The timer queues from before the running compaction. Entries that are still needed are moved to `_agenda`."""
         self._moved: dict[TimerKind, set[TimerKey]] = {}
         """The keys that the current compaction has already moved to `_agenda`, so that duplicate entries can be
         dropped.
@@ -860,11 +859,11 @@ class Timers:
         self._new_ms = math.inf
         """The earliest deadline in `_new`, or infinity if `_new` is empty."""
         self._front: dict[Lane, int] = {}
-        """The earliest deadline of each lane."""
+        """The earliest deadline in each timer queue (lane)."""
         self._fronts: list[tuple[int, Lane]] = []
         """The (earliest deadline, lane) pairs in ascending order, so that lanes with nothing due are never scanned."""
         self._changed: set[Lane] = set()
-        """The lanes whose entries in `_front` and `_fronts` may be out of date."""
+        """The timer queues (lanes) whose entries in `_front` and `_fronts` may be out of date."""
 
     def __len__(self) -> int:
         self._flush_new_entries()
@@ -896,7 +895,7 @@ class Timers:
         return (namespace, isinstance(key, str)) if self._fair else ONE_LANE
 
     def due_lanes(self, clock_ms: int) -> set[Lane]:
-        """Return the lanes that may have a timer due at `clock_ms`.
+        """Return the keys of the timer queues that may have a timer due at `clock_ms`.
 
         The result can differ between nodes, because it includes outdated entries. Use `next_due` for a deterministic
         answer.
@@ -925,7 +924,7 @@ class Timers:
             deadline_ms = self._deadline_of(kind, key)
             if deadline_ms == scheduled_ms:
                 return first
-            # Reschedule only a deadline that moved later. One that moved earlier already got a separate entry.
+            # Reschedule the timer only if its deadline moved later. If it moved earlier, a new entry was added then.
             if deadline_ms is not None and deadline_ms > scheduled_ms:
                 self._agenda.push(lane, deadline_ms, kind, key)
 
@@ -943,9 +942,9 @@ class Timers:
         return self._first_deadlines()[0][0] if self else None
 
     def compact(self, living: int) -> None:
-        """Run one step of compaction, which removes obsolete entries once they outnumber the `living` timers.
+        """Remove some obsolete timer entries, if they outnumber the timers that are still needed (`living`).
 
-        The size of the step grows with the number of entries that were added since the last call.
+        Each call does a limited amount of work, which grows with the number of entries added since the last call.
         """
         if self._new:
             self._flush_new_entries()
@@ -987,7 +986,7 @@ class Timers:
         return self._fronts
 
     def _agenda_with_earliest_entry(self, lane: Lane) -> Agenda:
-        """Return whichever of the current and the old agenda contains the lane's earliest entry."""
+        """Return `_agenda` or `_old` (the queues that are being compacted), whichever has the lane's earliest timer."""
         if not self._is_compacting or (old := self._old.first(lane)) is None:
             return self._agenda
         new = self._agenda.first(lane)

@@ -23,27 +23,32 @@ from garbagetruck.cluster.machine.tables import DigestSum, Table
 
 FINGERPRINT_BYTES = 8
 NOTHING = bytes(FINGERPRINT_BYTES)
-"""The null fingerprint. It is used as the target of a resource without a cleanup, and as the parent of a top folder."""
+"""The all-zero placeholder for a hash (fingerprint).
+
+It stands for the target of a resource that has no cleanup, and for the parent of a top-level folder.
+"""
 KEEP = struct.Struct(">8s8s8sI")
-"""The packed layout of a `Keep`: the fingerprints of its name, target and folder, and its time in seconds."""
+"""The packed layout of a `Keep`: the 8-byte hashes of its name, target and folder, and its time in seconds."""
 FOLDER = struct.Struct(">8s8s")
-"""The packed layout of a folder entry: the fingerprints of a folder and of its parent."""
+"""The packed layout of a folder entry: the 8-byte hashes of a folder and of its parent."""
 
 KEEPS_PER_BLOCK_MAX = 256
-# The bytes that a keep, a folder entry and a block each count towards the memory budget, including their share of the
-# index. These values determine which keeps are evicted, so they must be the same on every node.
+# How many bytes of the memory budget are charged for one keep, one folder entry and one block. Each value includes the
+# memory that the item uses in the index. These values determine which keeps are evicted, so they must be the same on
+# every node.
 KEEP_WEIGHT = 48
 FOLDER_WEIGHT = 24
 BLOCK_WEIGHT = 400
 REPEATS_SOUGHT_MAX = 8
-"""The maximum number of blocks that are searched for an existing entry with the same name and target.
+"""The most blocks that are searched for an earlier record when the same name and target are kept again.
 
-If a repeated keep misses its earlier entry, the duplicate only wastes some memory.
+If the search misses the earlier record, the resulting duplicate only wastes some memory.
 """
 TARGETS_READ_MAX = 32
-"""The maximum number of a name's kept targets that a lease on that name protects from being made temporary again.
+"""The most permanent targets that one reader's lease protects from being made temporary again.
 
-If the name was kept with more targets than this, the most recent ones are protected.
+A lease on a kept name protects the targets that were kept under that name. If there are more targets than this, only
+the most recently kept ones are protected.
 """
 
 
@@ -58,11 +63,11 @@ class Keep(NamedTuple):
 
 
 class BlockIndex:
-    """A compact index from a fingerprint to the numbers of the blocks that may contain it, at six bytes per entry.
+    """A compact index from an 8-byte hash (fingerprint) to the numbers of the blocks that may contain that hash.
 
-    The first two bytes of a fingerprint select a bucket. An entry in the bucket contains the next two bytes and the
-    block number. The index is never rehashed, so its growth never stalls the node. With ten million keeps, a bucket has
-    1.8 KB.
+    Each entry takes six bytes. The first two bytes of a fingerprint select a bucket. An entry in the bucket contains
+    the next two bytes and the block number. The index is never rehashed, so its growth never stalls the node. With ten
+    million keeps, a bucket has 1.8 KB.
     """
 
     PAIR = struct.Struct(">2sI")
@@ -112,7 +117,7 @@ def _find_aligned(rows: bytes, field: bytes, size: int, start: int = 0) -> int:
 
 
 def _contains(block: KeepBlock, fingerprint: bytes) -> bool:
-    """Return True if the block has this fingerprint as a folder, a name or a target."""
+    """Return True if the block contains this hash (fingerprint) as the hash of a folder, a name or a target."""
     return (
         _find_aligned(block.folders, fingerprint, FOLDER.size) >= 0
         or _find_aligned(block.keeps, fingerprint, KEEP.size) >= 0
@@ -121,7 +126,7 @@ def _contains(block: KeepBlock, fingerprint: bytes) -> bool:
 
 
 def _is_folder_unused(keeps: bytes, folders: bytes, folder: bytes) -> bool:
-    """Return True if none of the packed keeps and none of the packed folders has `folder` as its parent."""
+    """Return True if no entry in the packed `keeps` or `folders` lies directly in `folder`."""
     return (
         _find_aligned(keeps, folder, KEEP.size, 2 * FINGERPRINT_BYTES) < 0
         and _find_aligned(folders, folder, FOLDER.size, FINGERPRINT_BYTES) < 0
@@ -129,7 +134,7 @@ def _is_folder_unused(keeps: bytes, folders: bytes, folder: bytes) -> bool:
 
 
 def _fingerprints(block: KeepBlock) -> set[bytes]:
-    """Return the fingerprints of all names, targets and folders in the block."""
+    """Return the hashes (fingerprints) of all names, targets and folders in the block."""
     found = {each for keep in KEEP.iter_unpack(block.keeps) for each in keep[:2]}
     found.update(folder for folder, _ in FOLDER.iter_unpack(block.folders))
     return found - {NOTHING}
@@ -173,7 +178,7 @@ class KeepTable(Table[int, KeepBlock]):
         return (block for block in found if block is not None and _contains(block, fingerprint))
 
     def fingerprints_kept_under_name(self, name: bytes) -> set[bytes]:
-        """Return the fingerprints of the targets that were kept under a name, and of their parent folders."""
+        """Return the hashes of the targets that were kept under this resource name, and of their parent folders."""
         starts: deque[tuple[KeepBlock, int]] = deque(maxlen=TARGETS_READ_MAX)
         for block in deque(self.blocks_containing(name), maxlen=TARGETS_READ_MAX):
             start = -KEEP.size

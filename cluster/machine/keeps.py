@@ -58,7 +58,8 @@ class KeepFacts:
     complete_since_ms: int = 0
     """The time since which every keep is remembered.
 
-    Unlike `since_ms`, which accounts only for evictions, this also accounts for keeps that a restore may have lost.
+    `since_ms` considers only keeps that were evicted to save memory. This value also considers keeps that a restore may
+    have lost.
     """
 
 
@@ -85,9 +86,7 @@ def get_statistics(state: State) -> KeepFacts:
 
 
 class Target(NamedTuple):
-    """The two fingerprints of a target: one that identifies the target itself, and one for its role as a parent
-    folder.
-    """
+    """The two hashes (fingerprints) of a target: one for the target itself, and one for it as a parent folder."""
 
     itself: bytes
     as_folder: bytes
@@ -123,17 +122,18 @@ def _folder_fingerprints(cluster_id: str, folder: str) -> tuple[bytes, ...]:
 
 
 def _name_fingerprint(state: State, namespace: str, name: str) -> bytes:
-    """Return the fingerprint of a resource's name.
+    """Return the hash (fingerprint) under which keeps store a resource's name.
 
-    The hashed text contains a line break, which no target does, so a name is never confused with a target.
+    The hashed text contains a line break. No target contains one, so a name is never confused with a target.
     """
     return _digest(state.cluster_id, f"{namespace}\n{name}")[:FINGERPRINT_BYTES]
 
 
 def _partly_unkept_fingerprint(name: bytes) -> bytes:
-    """FORMAT: return the fingerprint that replaces a name after some of its targets were unkept under another name.
+    """FORMAT: return the substitute hash for a resource name that is no longer fully permanent.
 
-    The name's other targets stay kept under the new fingerprint, but the name itself no longer counts as kept.
+    This is used when some of the name's targets were made temporary again through another name. The remaining targets
+    stay permanent under the substitute hash, but a lookup of the name itself no longer finds a keep.
     """
     return name[:4].ljust(FINGERPRINT_BYTES, b"\xff")
 
@@ -201,7 +201,8 @@ def oldest_keep_of_name_ms(state: State, namespace: str, name: str) -> int | Non
 def is_name_kept(state: State, namespace: str, name: str) -> bool:
     """Return True if a resource with this name was made permanent.
 
-    Return False as soon as one of its targets is being unkept, because a new lease would be too late to protect it.
+    Return False as soon as one of the name's targets is being made temporary again, because a new lease on the name
+    would come too late to protect that target.
     """
     if not state.keeps.rows:
         return False
@@ -220,7 +221,10 @@ def kept_targets(state: State, resource: Resource) -> tuple[str, ...]:
 
 
 def targets_contain_keeps(state: State, resource: Resource) -> bool:
-    """Return True if a remaining target of the resource contains something permanent that it is not unkeeping."""
+    """Return True if a target of the resource's remaining cleanups has something permanent inside it.
+
+    Keeps that the resource itself is in the process of removing do not count.
+    """
     besides = _unkeeping_namespace(state, resource)
     return any(contains_kept(state, each.target, besides=besides) for each in resource.cleanups_left)
 
@@ -242,20 +246,20 @@ def get_kept_flags(state: State, resource: Resource) -> tuple[bool, bool]:
 
 
 def stays_kept(state: State, owner: Resource, target: str) -> bool:
-    """Return True if the target is permanent, and its owner is not in the process of unkeeping it."""
+    """Return True if the target is permanent, and the resource that owns it is not making it temporary again."""
     return is_kept(state, target, besides=_unkeeping_namespace(state, owner))
 
 
 def _unkeeping_namespace(state: State, resource: Resource) -> str:
-    """Return the resource's namespace if the resource is still removing that namespace's keeps, and otherwise ""."""
+    """Return the resource's namespace if the resource's targets are still being made temporary again, otherwise ""."""
     return resource.namespace if resource.key in state.unkeepings.rows else ""
 
 
 def blocks_cleanup(state: State, orphan: Resource) -> bool:
     """Return True if keeps prevent the orphan's cleanups from becoming due.
 
-    This is the case while a target contains something permanent, or is still being unkept. If that affects one of
-    several cleanups, none of them starts.
+    This is the case while a target contains something permanent, or is still being unkept. If the orphan has several
+    cleanups and only one target is affected, none of the cleanups starts.
     """
     if not state.keeps.rows or is_clear_of_keeps(state, orphan.cleanups):
         return False
@@ -290,8 +294,8 @@ def remember_name(state: State, namespace: str, name: str) -> None:
 def remember_target(state: State, namespace: str, name: str, target: str) -> None:
     """Record a single target as permanent under `name`.
 
-    If the namespace already keeps the target, that keep is refreshed under its existing name. A keep under a second
-    name would prevent the first name from unkeeping the target.
+    If the namespace already keeps the target under another name, that record is refreshed instead. With a second name,
+    the target could no longer be made temporary through its first name.
     """
     if _are_keeps_remembered(state):
         earlier = next(state.keeps.find_within(namespace, _target_fingerprints(state, target).itself, NOTHING), None)
@@ -339,7 +343,8 @@ def set_budget(state: State, mib_max: int) -> None:
     """Set how many MiB the remembered keeps may use. With a budget of 0, no keeps are remembered."""
     keeping = state.keeping or Keeping(0)
     if not keeping.mib_max:
-        # Keeps are remembered only from now on. But if no token was ever issued, no earlier keep can be missing.
+        # Keeps from before this moment were not recorded. The exception is a cluster that has never issued a fencing
+        # token: it cannot have had any keeps, so its record is complete.
         since_ms = state.clock_ms if state.token_counter else 0
         keeping = replace(keeping, since_ms=since_ms)
     state.keeping = replace(keeping, mib_max=mib_max)
@@ -350,7 +355,11 @@ def _is_over_budget(state: State) -> bool:
 
 
 def _evict_over_budget(state: State, blocks_max: int) -> None:
-    """While the budget is exceeded, forget the oldest block of the largest namespace, up to `blocks_max` times."""
+    """Forget old keeps until they fit the memory budget.
+
+    Each step drops the oldest block of keeps of the namespace that uses the most memory. At most `blocks_max` blocks
+    are dropped.
+    """
     table = state.keeps
     for _ in range(blocks_max):
         if state.keeping is None or not _is_over_budget(state):
@@ -367,8 +376,9 @@ def _evict_over_budget(state: State, blocks_max: int) -> None:
 
 
 def record_reader(state: State, key: ResourceKey) -> None:
-    """Record that the resource's holders may be reading the targets kept under its name, so nobody else unkeeps
-    them.
+    """Record that the resource's holders may be reading the permanent targets that were kept under its name.
+
+    This prevents other resources from making those targets temporary again.
     """
     if not state.keeps.rows:
         return
@@ -401,7 +411,10 @@ def check_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[Clean
 
 
 def _has_other_readers(state: State, fingerprint: bytes, own_reading: Reading | None) -> bool:
-    """Return True if a resource other than the one of `own_reading` is reading this kept target or folder."""
+    """Return True if the holders of another resource are reading the permanent target or folder with this hash.
+
+    `own_reading` is the record of the caller's resource, which is not counted.
+    """
     own_count = 1 if own_reading is not None and fingerprint in own_reading.fingerprints else 0
     return state.readings.readers[fingerprint] > own_count
 
@@ -409,8 +422,9 @@ def _has_other_readers(state: State, fingerprint: bytes, own_reading: Reading | 
 def _check_keeps_of_other_names(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
     """Return a refusal if unkeeping these targets would remove a keep made under another name, otherwise None.
 
-    Keeps inside a folder count only if the folder itself is kept, because the caller may then intend to remove only the
-    folder's own keep. If the folder is not kept, the caller can only mean the keeps inside it.
+    If a target is a folder that is itself kept, other names' keeps inside it also cause a refusal, because the caller
+    may mean only the folder's own keep. If the folder is not kept, they cause no refusal, because the caller can only
+    mean the keeps inside it.
     """
     if not state.features.several_keepers or not _are_keeps_remembered(state):
         return None
@@ -455,7 +469,7 @@ def _remove_keeps(state: State, resource: Resource, limit: int) -> bool:
 
 
 def has_sweep_work(state: State) -> bool:
-    """Return True if `sweep` has keeps to evict, or an unfinished unkeep to continue."""
+    """Return True if keeps have to be removed in the background, because they exceed the budget or are being unkept."""
     return bool(state.unkeepings.rows) or _is_over_budget(state)
 
 

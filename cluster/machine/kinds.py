@@ -27,7 +27,8 @@ def kind_for_new_lease(state: State, operation: AcquireLease) -> tuple[LeaseKind
     """Return the kind and the renewal status of the lease that this acquire creates."""
     if operation.session_id or operation.renewed:
         return HEARTBEAT, _PROMISED
-    # A node that has not applied the upgrade yet marks a ticket only by its reserved holder name.
+    # A node that is still at an older feature level does not set `is_ticket`. Its tickets are recognised by the holder
+    # name that is reserved for tickets.
     kind = TICKET if operation.is_ticket else _infer_legacy_kind(state, operation, is_promised=False)
     holder_renews_timers = (operation.namespace, operation.holder) in state.timer_renewers.rows
     if holder_renews_timers and kind_after_renewal(operation.ttl_ms) is HEARTBEAT:
@@ -109,6 +110,7 @@ def _infer_kind_and_renewal(state: State, lease: Lease) -> tuple[LeaseKind, Rene
 def _infer_legacy_kind(
     state: State, lease: Lease | EndedLease | AcquireLease, *, is_promised: bool, was_renewed: bool = False
 ) -> LeaseKind:
-    # Before tickets existed, any client could use the holder name that is reserved for them, so ignore the name.
+    # A reserved holder name identifies tickets. At feature levels without tickets any client may use that name, so the
+    # name is ignored there.
     holder = lease.holder if state.features.tickets else ""
     return infer_older_lease_kind(holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)

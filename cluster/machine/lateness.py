@@ -23,7 +23,10 @@ from garbagetruck.cluster.machine.model import CLAIMED, FleetBrake, Resource
 from garbagetruck.cluster.machine.state import State
 
 CLAIMS_SAMPLED_MAX = 8
-"""How many running cleanups are examined in each namespace. Those of the oldest resources are chosen."""
+"""How many running cleanups of each namespace are examined to find the one that has been due the longest.
+
+The cleanups of the oldest resources are chosen.
+"""
 RETRY_LAG_MS_MAX = 60_000
 """How long a retry may be overdue before its host is assumed to have no worker."""
 
@@ -45,7 +48,8 @@ def oldest_stuck_times(
     after a restore, is not counted.
 
     `missing` maps each handler that cannot run to the reason why. `discarding` contains the handlers that discard the
-    resources of absent hosts. Only the leader knows those. Other nodes pass None, which stands for all handlers.
+    resources of absent hosts. Only the leader knows which handlers do that. Other nodes pass None, which stands for all
+    handlers.
     """
     needs_operator = cache(partial(brake_status.needs_operator, state))
     stuck = []
@@ -140,7 +144,7 @@ def oldest_claimable_ms(state: State) -> int | None:
 def _oldest_of_each_group(state: State) -> Iterator[tuple[Resource, Wait, int]]:
     """Yield (resource, reason for waiting, due time) for the oldest resource in each group of similar waiting cleanups.
 
-    The reason is the resource's own, and ignores pauses, brakes and unavailable handlers.
+    The reason is derived from the resource alone, and ignores pauses, brakes and unavailable handlers.
     """
     get_by_generation = state.resources.get_by_generation
     for host in state.ready.hosts():

@@ -81,10 +81,10 @@ from garbagetruck.cluster.machine.state import State
 # -- Leases ------------------------------------------------------------------------------------------------------------
 
 ENTRY_LAG_MS = 1_500
-"""The clock tolerance for `ReleaseHolder`, which also releases leases acquired this soon after it was received.
+"""The clock tolerance with which `ReleaseHolder` decides whether a lease is older than the release request.
 
-The tolerance is needed because the receiving node's clock may lag. Renewals have no such tolerance, because failing to
-shorten a lease is harmless.
+A lease that was acquired up to this long after the request was received is still released, because the receiving node's
+clock may lag. Renewals have no such tolerance, because failing to shorten a lease is harmless.
 """
 RAISE_IT = "or raise the limit with `namespace set`"
 RELEASE_OR_RAISE = f"release leases, {RAISE_IT}"
@@ -96,7 +96,7 @@ _EXPIRED = EventType.LEASE_EXPIRED
 _RELEASED = EventType.LEASE_RELEASED
 _NO_KIND = (None, Renewal.UNRECORDED)
 _intern_int: Callable[[int], int] = lru_cache(maxsize=16)(int)
-"""A cache that lets leases created together share one object for equal integers, saving 32 bytes for each."""
+"""A cache that returns one shared object for equal integers, which saves 32 bytes for each integer a lease stores."""
 
 
 def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
@@ -155,7 +155,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
 
 
 def _consume_comeback(state: State, lease: Lease, resource: Resource) -> None:
-    """Consume the expired lease that allowed the new `lease` to bypass limits, so that it cannot be used twice."""
+    """Mark the expired lease that the new `lease` replaces as used, so that it exempts only one acquire from quotas."""
     expired_id = comebacks.find_expired_lease_id(state, resource.key, resource.generation, lease.holder)
     if expired_id in state.leases:
         end_with_session(state, state.leases[expired_id])
@@ -192,8 +192,8 @@ def _check_lease_id_and_session(state: State, operation: AcquireLease) -> Refuse
 def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None:
     """Return a refusal if the cluster is overloaded, or the new lease would exceed a quota. Otherwise return None.
 
-    If the requested generation can no longer be leased, this check is skipped. The holder then gets that more specific
-    refusal, and stops retrying.
+    The check is skipped if the requested generation of the resource can no longer be leased. The holder is then refused
+    for that reason instead, and so stops retrying.
     """
     if comebacks.is_too_late_to_reacquire(state, (operation.namespace, operation.resource), operation.generation):
         return None
@@ -215,14 +215,15 @@ def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None
 
 
 def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
-    """Forget restored resources that the holder's lost generation had already replaced before the restore (I9).
+    """Forget outdated resources that a restore brought back, and whose cleanups would delete this holder's data (I9).
 
-    The holder's generation owned this name and these targets, so any earlier owners had already been removed. Their
-    restored cleanups would delete the holder's data, so they are forgotten even if the acquire is then refused (I12).
-    This is possible only during the quarantine after the restore, in which nothing is cleaned.
+    The holder had a lease on a newer generation (`lost_generation`), which the restore lost. That generation owned this
+    name and these targets, so the resources that own them in the backup had already been removed. They are forgotten
+    even if the acquire is then refused (I12). This is possible only while cleanups are still suspended after the
+    restore.
 
-    A resource is not forgotten if it was leased since, has a hold, or is in another namespace. If such a resource has a
-    different name, the holder's lease cannot protect it, so it gets a hold.
+    A resource is not forgotten if it has been leased more recently, has a hold, or is in another namespace. If such a
+    resource has a different name, the holder's lease cannot protect its target, so the resource gets a hold.
     """
     generation = operation.lost_generation
     key = (operation.namespace, operation.resource)
@@ -309,8 +310,9 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
         if (lease.kind is not HEARTBEAT or ttl_ms > HEARTBEAT_TTL_MS_MAX) and has_kinds:
             lease = kinds.update_kind_on_renewal(state, lease, ttl_ms)
         prolonged[lease_id] = replace(lease, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
-        # A lease needs a lockout record with the caller's certificate expiry, or no record if there is no certificate.
-        # The record of a refused call has the expiry 0, so it never matches.
+        # Store when the caller's certificate expires, unless that time is already stored for this lease. Without a
+        # certificate, the lease must have no record at all. If the lease has a record of a refused call, its stored
+        # expiry is 0, which always differs, so the refusal gets cleared.
         lockout = lockout_records.get(lease_id)
         recorded_expiry_ms = None if lockout is None else lockout.expires_unix_ms
         if recorded_expiry_ms != certificate_expiry_ms:
@@ -326,8 +328,9 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
 
 
 def _was_delayed(state: State, operation: RenewLeases | ReleaseHolder, applied_ms: int, tolerance_ms: int) -> bool:
-    """Return True if a node received the operation more than `tolerance_ms` before the change applied at
-    `applied_ms`.
+    """Return True if the operation is older than a change that was applied at `applied_ms`.
+
+    The operation counts as older if a node received it more than `tolerance_ms` before that time.
     """
     return state.features.delay_checks and operation.entered_ms + tolerance_ms < applied_ms
 
@@ -448,7 +451,8 @@ def end_with_session(state: State, lease: Lease) -> None:
         reason = EndReason.SESSION_CLOSED
         why = Why(Cause.REVOKED, ended_session.actor) if ended_session.relied_until_ms else endings.RELEASED
     if ended_session.was_silent:
-        # The operator only cut short the wait for a silent holder, so protect the resource as after an expiry.
+        # The operator closed the session only to stop waiting for a silent holder. So the resource gets the same
+        # protection as if the lease had expired.
         why = Why(Cause.EXPIRED, ended_session.actor)
         lockouts.hold_if_locked_out(state, lease)
         witnesses.record_holder_death(state, lease)
@@ -469,7 +473,8 @@ def end_lease(
     """End a lease and detach it from its resource. By default (`ended_ms=-1`), the lease ends at the current time."""
     if state.lockouts.rows and reason in EXPIRY:
         lockouts.hold_if_locked_out(state, lease)
-    # Determine the kind first, because that may read the resource, which can be removed along with its last lease.
+    # Determine the lease's kind before the lease is removed. `kind_of` may read the resource, and the resource may be
+    # removed together with its last lease.
     kind = lease.kind or kinds.kind_of(state, lease)
     if kind is HEARTBEAT and reason in EXPIRY:
         witnesses.record_holder_death(state, lease)
@@ -520,10 +525,10 @@ def _emit_lease_event(state: State, kind: EventType, lease: Lease, detail: Sente
 # only for the resource's last lease, and only if the resource has no hold.
 
 UNSWEPT_OTHERS_MAX = 32
-"""The maximum number of other leases on a resource that a release with `keep_resource` checks for ended sessions.
+"""The most other leases that a release with `keep_resource` examines, in order to end those whose session has ended.
 
-If the resource has more, all of them are left for the sweep to end. One batch may keep a thousand resources, and its
-work delays every other request.
+If the resource has more leases, none is examined, and the sweep ends them later. One batch may keep a thousand
+resources, and its work delays every other request.
 """
 
 

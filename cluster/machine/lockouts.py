@@ -46,47 +46,57 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import OFF_MS_MAX, State, to_wall_clock_ms
 
 LATE_REFUSAL_MS_MAX = 60_000
-"""How long after a lease's end a refused call still places a hold, because the call may have been in flight."""
-LATE_LEASES_MAX = 5_000
-"""How many of the latest ended leases are searched for those of a refused call's session or holder."""
-MARK_UPDATE_INTERVAL_MS = 1_000
-"""The minimum interval between two updates of the mark on a whole holder, or on a prefix of holder names.
+"""How long after a lease has ended its resource can still get a hold because access control refused the holder.
 
-A mark covers only leases that were last renewed before it, so repeated refusals have to update it.
+The refused call may have been in transit when the lease ended.
+"""
+LATE_LEASES_MAX = 5_000
+"""How many recently ended leases are searched to find those of a caller that access control has refused."""
+MARK_UPDATE_INTERVAL_MS = 1_000
+"""The minimum interval between two updates of the refusal record for a holder, or for a prefix of holder names.
+
+Such a record covers only leases that were last renewed before the refusal, so repeated refusals have to update it.
 """
 TIMERS_MS_MAX = 86_400_000
-"""How long after the API's certificate was last reported invalid an expiring timer can still get a hold for that."""
+"""How long a report that the API's certificate is invalid protects timer leases.
+
+If a timer expires within this time after the latest report, its resource can get a hold instead of being cleaned.
+"""
 AWAITED_HOLDS_MAX = 20_000
-"""The most holds that can wait for their resource to be registered again. Beyond this, the oldest are dropped."""
+"""The most pending holds for resources that a restore has lost, and that no holder has registered again yet.
+
+Beyond this, the oldest are dropped.
+"""
 AUTHORITY_MISSING = 1
 """A special value of `expires_unix_ms`, which means that the CA of the client's certificate has been removed."""
 
 
 def session_key(session_id: str) -> str:
-    """Return the key of a session's mark in `State.lockouts`."""
+    """Return the key in `State.lockouts` of the record about a session's refused calls or certificate expiry."""
     return f"\n{session_id}"
 
 
 def _holder_key(namespace: str, holder: str) -> str:
-    """Return the key of the mark that covers all leases of one holder."""
+    """Return the key in `State.lockouts` of the refusal record that covers all leases of one holder."""
     return f"{namespace}\n{holder}"
 
 
 def _prefix_key(namespace: str, prefix: str) -> str:
-    """Return the key of the mark that covers all holders whose names start with `prefix`."""
+    """Return the key in `State.lockouts` of the refusal record for all holders whose names start with `prefix`."""
     return f"{namespace}\n\n{prefix}"
 
 
 def _any_prefix_key(namespace: str) -> str:
-    """Return the key of the mark that copies the namespace's latest mark on any holder prefix.
+    """Return the key in `State.lockouts` of a copy of the namespace's latest refusal record for any holder prefix.
 
-    Most expiries read only this one mark, and can skip the lookup of every prefix of their holder's name.
+    This is a shortcut: if the copy shows no recent refusal, an expiry does not have to look up every prefix of its
+    holder's name.
     """
     return _prefix_key(namespace, "\n")
 
 
 def _cause_key(cause: LockoutCause) -> str:
-    """Return the key of the mark that covers all holders that could not connect for this cause."""
+    """Return the key in `State.lockouts` of the record that holders could not connect for this cause."""
     return _prefix_key("", cause.value)
 
 
@@ -104,7 +114,10 @@ def note_accepted_call(state: State, key: str, caller: Caller | None) -> None:
 
 
 def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
-    """Record a refused call: mark the leases, sessions and holders that it names, and place any holds needed now."""
+    """Record that access control refused a call, for each lease, session and holder that the call named.
+
+    Also place a hold on each resource that needs protection immediately.
+    """
     why = sentences.describe_holder_refused(refusal.grant)
     for key, subject in _find_unmarked_keys(state, refusal):
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, refusal.grant))
@@ -146,9 +159,10 @@ def would_change_state(state: State, refusal: NoteRefusal) -> bool:
 
 
 def _find_holds_to_await(state: State, refusal: NoteRefusal) -> Iterator[AwaitedHold]:
-    """Yield the holds that are still needed for the leases or keeps that the refused call repeated after a restore.
+    """Yield the pending holds to record when access control refuses a call that repeats what a restore has lost.
 
-    Only one hold can be awaited for each resource name. The hold for a refused keep takes precedence.
+    The call tried to lease or keep resources again. Each hold is placed once its resource is registered again. A
+    resource name can have only one pending hold, and the hold for a refused keep takes precedence.
     """
     if not quarantine.is_restore_recent(state):
         return
@@ -166,7 +180,7 @@ def _find_holds_to_await(state: State, refusal: NoteRefusal) -> Iterator[Awaited
 
 
 def place_awaited_hold(state: State, key: ResourceKey) -> None:
-    """Place the hold that is waiting for this resource name, if the resource exists and has a cleanup."""
+    """Place the pending hold for this resource name (see `AwaitedHold`), if the resource exists and has a cleanup."""
     awaited = state.awaited_holds.rows.get(key)
     if awaited is None:
         return
@@ -178,12 +192,15 @@ def place_awaited_hold(state: State, key: ResourceKey) -> None:
 
 
 def _cause_needs_mark(state: State, cause: LockoutCause) -> bool:
-    """Return True if there are leases to protect, and this cause has not been marked at the current cluster time."""
+    """Return True if this reason for failed connections should be recorded now.
+
+    That is the case if there are leases to protect, and it has not already been recorded at the current cluster time.
+    """
     return bool(state.leases.rows) and not _find_refusal_since(state, _cause_key(cause), state.clock_ms)
 
 
 def _find_unmarked_prefixes(state: State, refusal: NoteRefusal) -> list[str]:
-    """Return the refusal's holder prefixes that match a holder with leases, and have no recent mark."""
+    """Return the refusal's holder name prefixes that match a holder with leases, and have no recent refusal record."""
     namespace = refusal.namespace
     since_ms = state.clock_ms - MARK_UPDATE_INTERVAL_MS
     return [
@@ -205,8 +222,8 @@ def _has_holder_with_prefix(state: State, namespace: str, prefix: str) -> bool:
 def _find_requested_resources(state: State, refusal: NoteRefusal) -> Iterator[tuple[Resource, str]]:
     """Yield (resource, holder suffix) for each existing resource that the refused call tried to acquire again.
 
-    The call has only a suffix of the holder's name, because a client learns the prefix of its default name from its
-    grant.
+    The call contains only the end of the holder's name. A client gets the start of its default holder name from its
+    grant, and this caller was refused.
     """
     for name, holder_suffix in refusal.resources:
         if (resource := state.resources.get((refusal.namespace, name))) is not None:
@@ -225,7 +242,8 @@ def _find_orphans_needing_hold(state: State, refusal: NoteRefusal) -> Iterator[t
 def _find_leases_needing_hold(state: State, refusal: NoteRefusal) -> Iterator[tuple[Lease | EndedLease, str]]:
     """Yield (lease, hold id) for each lease whose resource this refusal must protect immediately.
 
-    These are the leases of a refused keep, and the caller's leases that have already expired.
+    These are the leases that a refused release with `keep_resource` named, and the caller's leases that have already
+    expired.
     """
     lease_ids_to_keep = refusal.lease_ids if refusal.keep else ()
     for lease_id in lease_ids_to_keep:
@@ -240,9 +258,9 @@ def _find_leases_needing_hold(state: State, refusal: NoteRefusal) -> Iterator[tu
 def _find_unmarked_keys(
     state: State, refusal: NoteRefusal
 ) -> Iterator[tuple[str, Lease | Session | EndedSession | None]]:
-    """Yield the keys that this refusal still has to mark, each with the lease or session that the key belongs to.
+    """Yield (key, subject) for each record that this refusal still has to write to `State.lockouts`.
 
-    The key of a whole holder is yielded with None.
+    The subject is the lease or session that the key belongs to, or None for a key that covers a whole holder.
     """
     leases = [state.leases[each] for each in refusal.lease_ids if each in state.leases]
     for resource, holder_suffix in _find_requested_resources(state, refusal):
@@ -288,7 +306,7 @@ def _find_expired_leases(state: State, refusal: NoteRefusal) -> Iterator[EndedLe
 
 
 def _find_refusal_since(state: State, key: str, since_ms: int) -> Lockout | None:
-    """Return the mark under `key` if it records a refusal at or after `since_ms`, and otherwise None."""
+    """Return the lockout record under `key` if it records a refusal at or after `since_ms`, and otherwise None."""
     mark = state.lockouts.get(key)
     if mark is None or mark.refused_ms is None:
         return None
@@ -299,17 +317,16 @@ def _find_refusal_since(state: State, key: str, since_ms: int) -> Lockout | None
 
 
 def remove_lease_marks(state: State, lease: Lease) -> None:
-    """Remove the mark of a lease that has just been dropped, and its holder's mark if that was the last lease."""
+    """Remove the lockout record of a lease that has just ended, and its holder's record if that was the last lease."""
     state.lockouts.discard(lease.id)
     if (lease.namespace, lease.holder) not in state.leases_by_holder:
         state.lockouts.discard(_holder_key(lease.namespace, lease.holder))
 
 
 def note_session_end(state: State, session: Session, heard_ms: int) -> None:
-    """Copy to an ending session any mark on its holder that is no older than its last renewal, `heard_ms`.
+    """If the holder of an ending session was refused since its last renewal (`heard_ms`), record that for the session.
 
-    The comparison cannot wait until the session's leases expire, because an ended session does not record its last
-    renewal.
+    This cannot wait until the session's leases expire, because an ended session does not store its last renewal.
     """
     key = session_key(session.id)
     if mark := _find_shared_mark(state, session, key, heard_ms):
@@ -317,7 +334,10 @@ def note_session_end(state: State, session: Session, heard_ms: int) -> None:
 
 
 def is_refused(state: State, session: Session) -> bool:
-    """Return True if a refusal is recorded since the session's last renewal, so that its expiry would place holds."""
+    """Return True if access control has refused the session's holder since the session's last renewal.
+
+    If the session then expires, its resources get holds instead of being cleaned.
+    """
     key = session_key(session.id)
     return bool(
         _find_refusal_since(state, key, 0) or _find_shared_mark(state, session, key, state.last_heartbeat_ms(session))
@@ -325,9 +345,10 @@ def is_refused(state: State, session: Session) -> bool:
 
 
 def _find_shared_mark(state: State, subject: Lease | Session, key: str, since_ms: int) -> Lockout | None:
-    """Return a mark from `since_ms` or later that covers this lease or session together with others, or None.
+    """Return a refusal record from `since_ms` or later that covers a group of leases including this subject's, or None.
 
-    Such a mark is on the holder, on a prefix of the holder's name, or on all holders that connect in the same way.
+    The record can be for the subject's holder, for a prefix of the holder's name, or for all holders that connect in
+    the same way.
     """
     namespace = subject.namespace
     holder = subject.holder
@@ -346,7 +367,10 @@ def _find_shared_mark(state: State, subject: Lease | Session, key: str, since_ms
 
 
 def hold_if_locked_out(state: State, lease: Lease) -> None:
-    """Place a hold on the lease's resource if its holder may be locked out. Call this just before the lease expires."""
+    """Place a hold on the lease's resource if access control may have prevented its holder from renewing.
+
+    Call this just before the lease expires.
+    """
     if lease.session_id:
         key = session_key(lease.session_id)
         since_ms = state.draining[lease.session_id].ended_ms
@@ -367,7 +391,10 @@ def hold_if_locked_out(state: State, lease: Lease) -> None:
 
 
 def _may_certificate_have_expired(state: State, mark: Lockout) -> bool:
-    """Return True unless the time of day is known, and is safely before the expiry of the marked certificate."""
+    """Return True if the client certificate in this lockout record may have expired.
+
+    The result is False only if the wall-clock time is known, and is safely before the certificate's expiry.
+    """
     now_unix_ms = to_wall_clock_ms(state, state.clock_ms)
     is_certainly_valid = 0 < now_unix_ms < mark.expires_unix_ms - OFF_MS_MAX
     return not is_certainly_valid

@@ -69,7 +69,10 @@ class Applied(msgspec.Struct, frozen=True):
     refused: Refused | None = None
     endings: tuple[Ending, ...] = ()
     sweep_behind: bool = False
-    """True if the expiry sweep used up its budget, so the next batch will be slow to apply, however small it is."""
+    """True if more has expired than one batch may process.
+
+    The next batch continues that work, so it will be slow too.
+    """
 
 
 SKIPPED_MAX = 64
@@ -113,7 +116,7 @@ class Machine(Queries):
         return level if level > self.level_used and features.for_level(level).adoption else None
 
     def to_compatible_verdict(self, verdict: operations.SettleCleanup) -> operations.SettleCleanup:
-        """Return an operator's verdict in a form that every member can read.
+        """Return an operator's decision about a cleanup in a wire format that every member can read.
 
         Before `Features.all_verdicts`, a plain retry or discard must be written to the log in its short form.
         """
@@ -122,7 +125,8 @@ class Machine(Queries):
     def find_similar_name(self, namespace: str, name: str, token: int = 0) -> str:
         """Return the name of another resource that is easily confused with `name`, or "" if there is none.
 
-        If the resource `name` exists, the result is "" unless `token` is that of the lease which created the resource.
+        If the resource `name` exists, a similar name is returned only for the lease that created the resource, whose
+        token must be passed as `token`.
         """
         other = self._state.resources.find_similar_name(namespace, name)
         own = self._state.resources.get((namespace, name)) if other else None
@@ -131,7 +135,7 @@ class Machine(Queries):
     def is_comeback_attempt(self, namespace: str, name: str, generation: int, holder: str, session_id: str) -> bool:
         """Return True if an acquire tries to get this generation of a resource back after its lease expired.
 
-        Such an acquire is either a valid comeback, or too late because the generation is gone or its cleanup has begun.
+        The result is also True if the acquire comes too late, because the generation is gone or its cleanup has begun.
         """
         state = self._state
         key = (namespace, name)
@@ -167,7 +171,8 @@ class Machine(Queries):
                 Reason.STALE_EPOCH, f"the batch is from epoch {batch.epoch}, but the log is in epoch {state.epoch}"
             )
             return Applied(batch.proposer, batch.sequence, batch.epoch, (), stale)
-        # The epoch is set before the sweep, which records whether an expired claim belongs to an earlier leader.
+        # Set the epoch (the leader's term) before the expiry sweep runs. The sweep uses it to record whether an expired
+        # claim belongs to an earlier leader.
         state.epoch = batch.epoch
         moved = batch.at_ms > state.clock_ms
         state.clock_ms = max(state.clock_ms, batch.at_ms)
@@ -196,8 +201,8 @@ class Machine(Queries):
         refusal = None if needed <= self._state.level_used else super().check_feature_level(operations)
         if refusal is not None or needed <= self.level:
             return refusal
-        # The cluster's check ignores a member that is being removed. Here that member is this node, which must not
-        # write an entry that it cannot read.
+        # The operations passed the cluster-wide check only because that check ignores a member that is being removed.
+        # This node is that member, and it must not write an entry that it cannot read itself.
         return Refused(
             Reason.FEATURE_NOT_ENABLED,
             f"the leader supports only feature level {self.level}; transfer leadership to another node first",

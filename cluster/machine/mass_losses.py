@@ -31,7 +31,7 @@ from garbagetruck.cluster.machine.state import State
 SESSIONS_SAMPLED_MAX = 256
 """The most sessions that one check for missed heartbeats reads."""
 SILENT_SHARE = 3
-"""A session misses its heartbeats if less than 1 / `SILENT_SHARE` of its TTL is left.
+"""A session counts as missing its heartbeats once less than 1 / `SILENT_SHARE` of its TTL is left.
 
 Clients renew three times per TTL, so by then a client has missed two heartbeats.
 """
@@ -41,14 +41,17 @@ ByNamespace = Mapping[str, Collection[str]]
 
 
 class MassLoss(NamedTuple):
-    """The holders of a brake's scope that are missing at the same time, and the total number of holders."""
+    """The holders that are missing at the same time, in a namespace or the cluster, and the total number of holders."""
 
     lost: list[HolderKey]
     """The holders that have lost a lease by expiry within the brake's window."""
     unheard: list[HolderKey]
     """The holders that have stopped renewing, but have not lost a lease yet."""
     estimated: int
-    """How many more holders have stopped renewing, estimated from a sample. Only the fleet's brake estimates."""
+    """How many more holders have stopped renewing, estimated from a sample.
+
+    Only the cluster-wide brake uses an estimate.
+    """
     known: int
     """How many holders there are, including the missing ones."""
     idle_exits: Sequence[HolderKey] = ()
@@ -66,7 +69,7 @@ class MassLoss(NamedTuple):
 
 
 class _Evidence(NamedTuple):
-    """The facts about a scope's missing holders that can be collected without reading every holder.
+    """The facts about missing holders that a brake can collect cheaply, without reading every holder.
 
     `lost`, `unheard` and `estimated` have the same meaning as in `MassLoss`.
     """
@@ -77,17 +80,17 @@ class _Evidence(NamedTuple):
     with_leases: int
     """How many renewing holders of the scope have leases."""
     spans: list[Span]
-    """The time ranges in which the lost holders went silent."""
+    """The time ranges in which the holders of recently expired leases went silent."""
     idle_exits: list[HolderKey]
 
     @property
     def verdicts(self) -> list[CutVerdict]:
-        """The recorded decisions on whether the silence of the lost holders was part of a network cut."""
+        """The stored decisions on whether the holders of recently expired leases went silent in a network failure."""
         return [each.verdict for each in self.spans if each.verdict]
 
 
 def find_mass_loss(state: State, scope: str) -> MassLoss | None:
-    """Return the mass loss for which this scope's brake must engage, or None if too few holders are missing."""
+    """Return the missing holders if there are enough of them to engage this brake, and otherwise None."""
     evidence = _gather_evidence(state, scope)
     if evidence is None or not _may_be_mass_loss(state, scope, evidence):
         return None
@@ -125,9 +128,10 @@ def _gather_evidence(state: State, scope: str) -> _Evidence | None:
 
 
 def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
-    """Return False if cheap bounds rule out a mass loss, so that the exact count can be skipped.
+    """Return False if a quick estimate shows that too few holders are missing for the brake to engage.
 
-    This compares an upper bound on the missing holders with a lower bound on the known holders.
+    The exact count can then be skipped. The estimate compares an upper bound on the missing holders with a lower bound
+    on all holders.
     """
     settings = brake_scopes.get_brake_settings(state, scope)
     lost = _count_holders(evidence.lost)
@@ -140,14 +144,15 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     def may_engage_with(newcomers: int) -> bool:
         return too_many_missing(settings, missing_max, exclude_replacements(known_min, missing_max, newcomers))
 
-    # The number of all arrivals is a cheap upper bound on the newcomers, so it is tried first.
+    # Counting the new holders that may be replacements is expensive. So first try with an upper bound: the number of
+    # all holders whose arrival is recorded.
     if not may_engage_with(len(state.arrivals)):
         return False
     return may_engage_with(departures.count_newcomers(state, list(evidence.lost)))
 
 
 def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
-    """Return the exact missing and known holders among the busy ones: those that have leases, or just lost one."""
+    """Count the missing holders and all holders exactly, considering only those that have leases or just lost one."""
     names = list(evidence.lost)
     unrelated_silent = departures.find_unrelated_silent_holders(state, evidence.lost)
     lost = [(name, holder) for name in names for holder in evidence.lost[name]]
@@ -167,8 +172,8 @@ def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
 def _add_idle_holders(state: State, scope: str, evidence: _Evidence, busy: MassLoss) -> MassLoss:
     """Return the counts in `busy` with the idle holders added, which are those that have a session but no lease.
 
-    Idle holders that still renew are evidence against a network cut, so they raise the total. They are left out if
-    exits alone are enough for the brake, because they prove nothing about holders that exited.
+    Idle holders that still renew show that the network works, so they are added to the total. They are not added if
+    enough holders have exited to engage the brake anyway, because a working network says nothing about exits.
     """
     idle = idle_holders.count_idle_holders(state, evidence.lost, (each.from_ms for each in evidence.spans))
     idle_exits = sorted(set(evidence.idle_exits).difference(idle.silent))
@@ -181,7 +186,8 @@ def _add_idle_holders(state: State, scope: str, evidence: _Evidence, busy: MassL
 def _is_mass_exit(state: State, scope: str, busy: MassLoss) -> bool:
     """Return True if the holders that have exited are enough by themselves to engage the brake.
 
-    The fleet's estimate of further missing holders counts as exits, but only if every named missing holder has exited.
+    The cluster-wide brake also estimates further missing holders from a sample. Those count as exited only if all of
+    the individually known missing holders have exited.
     """
     exited = sum(departures.has_exited(state, key) for key in busy.holders)
     if exited == len(busy.holders):
@@ -197,14 +203,18 @@ def _count_holders(holders: ByNamespace) -> int:
 
 
 def exclude_replacements(known: int, missing: int, newcomers: int) -> int:
-    """Return the number of known holders minus the likely replacements: at most one newcomer per missing holder."""
+    """Return the total number of holders (`known`) without the new holders that probably replace missing ones.
+
+    At most one new holder is subtracted for each missing holder.
+    """
     return known - min(missing, newcomers)
 
 
 def exclude_growth(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> int:
-    """Return the number of known holders, capped at the number that `verdicts` recorded when the silence began.
+    """Return the total number of holders (`known`), capped at the total from the time when the holders went silent.
 
-    Otherwise holders that arrive during the silence wait could keep a brake from engaging (I18).
+    `verdicts` contains that earlier total. The leases of silent holders expire only after a long wait. Without the cap,
+    holders that start during that wait could keep a brake from engaging (I18).
     """
     for verdict in verdicts:
         if known_then := verdict.known_holders(scope):
@@ -244,9 +254,11 @@ def misses_heartbeats(state: State, session: Session) -> bool:
 
 
 def _find_unheard_holders(state: State, name: str) -> Collection[str]:
-    """Return the namespace's holders that are overdue, or that miss their heartbeats in all their sessions with leases.
+    """Return the namespace's holders that have stopped renewing.
 
-    For a namespace with many sessions, return only the overdue holders. The fleet's brake estimates the others.
+    A holder counts if it is recorded as overdue, or if all of its sessions with leases have missed their heartbeats.
+
+    For a namespace with many sessions, return only the overdue holders. The cluster-wide brake estimates the others.
     """
     overdue = state.overdue.holders.get(name, ())
     is_large = state.session_tokens.counts.get(name, 0) > SESSIONS_SAMPLED_MAX
@@ -259,7 +271,7 @@ def _find_unheard_holders(state: State, name: str) -> Collection[str]:
 
 
 def estimate_silent_holders(state: State) -> int:
-    """Estimate from a sample how many holders of the fleet miss their heartbeats, besides those known to be missing."""
+    """Estimate from a sample how many of the cluster's holders miss heartbeats, besides those known to be missing."""
     sample = [state.sessions[each] for each in _sample_session_ids(state)]
     if not sample:
         return 0
@@ -275,7 +287,7 @@ def estimate_silent_holders(state: State) -> int:
 
 
 def _counts_in_estimate(state: State, key: HolderKey) -> bool:
-    """Return True if the fleet's brake counts this holder, and has not yet recorded it as missing or overdue."""
+    """Return True if the cluster-wide brake counts this holder, and has not yet recorded it as missing or overdue."""
     name, holder = key
     if not brake_scopes.is_armed(state.namespaces[name]) or holder not in state.renewed_leases[name]:
         return False

@@ -42,7 +42,7 @@ _INCARNATION_ID = re.compile(r"[A-Za-z0-9]{1,64}", re.ASCII)
 
 
 def create_cluster(state: State, operation: CreateCluster) -> Acknowledged | Refused:
-    """Record the id, the incarnation and the founding members of a new cluster."""
+    """Record a new cluster's id, its founding members, and its incarnation number (which each restore raises)."""
     if state.cluster_id:
         return Refused(Reason.CLUSTER_EXISTS, f"this log belongs to cluster {state.cluster_id!r} already")
     names = {member.id for member in operation.members}
@@ -61,7 +61,10 @@ def create_cluster(state: State, operation: CreateCluster) -> Acknowledged | Ref
 
 
 def set_incarnation_id(state: State, operation: NameIncarnation) -> Acknowledged | Refused:
-    """Set the incarnation's random id. Only the first id is accepted, in case two leaders have each generated one."""
+    """Set the random id of the cluster's current incarnation (its life since the founding or the last restore).
+
+    Only the first id is accepted, in case two leaders have each generated one.
+    """
     if not _INCARNATION_ID.fullmatch(operation.id):
         return Refused(Reason.INVALID_ARGUMENT, "an incarnation's id must be 1 to 64 letters and digits")
     if not state.cluster_id:
@@ -91,8 +94,8 @@ def register_member(state: State, operation: RegisterMember) -> Acknowledged | R
     address_refusal = _refuse_if_address_taken(state, member) if readable.full_member_records else None
     if address_refusal is not None:
         return address_refusal
-    # The recorded role stays, because a node cannot choose its role. The recorded peer address stays if the node sends
-    # none, as a node at feature level 1 does.
+    # Keep the member's recorded role, because a node cannot choose its own role. Also keep the recorded peer address if
+    # the node sent none, which is the case at feature level 1.
     member = replace(member, role=existing.role, peer=member.peer or existing.peer)
     if existing != member:
         state.members.put(member.id, member)
@@ -247,14 +250,14 @@ def _count_voters(state: State) -> int:
 
 
 def enter_epoch(state: State, operation: EnterEpoch) -> Acknowledged:
-    """Record the leader of the epoch that this batch starts."""
+    """Record which node leads the new epoch (leadership term) that this batch starts."""
     state.leader = operation.leader
     state.emit(EventType.LEADER_CHANGED, detail=sentences.describe_leader_changed(operation.leader, state.epoch))
     return Acknowledged()
 
 
 def set_bounds(state: State, operation: SetBounds) -> Acknowledged | Refused:
-    """Replace the cluster's bounds, or refuse if one of them is out of range."""
+    """Replace the cluster-wide limits (`Bounds`), or refuse if one of them is out of range."""
     bounds = operation.bounds
     for name in bounds.__struct_fields__:
         value: int = getattr(bounds, name)
@@ -272,7 +275,10 @@ def set_bounds(state: State, operation: SetBounds) -> Acknowledged | Refused:
 # -- Digests -----------------------------------------------------------------------------------------------------------
 
 NOTES_MAX = 8
-"""How many of the leader's latest digests the state keeps. A node's report about an older digest is refused."""
+"""How many of the leader's latest digests (hashes of the state) are stored.
+
+A node's report about an older digest is refused.
+"""
 INDEX_MAX = (1 << 63) - 1
 
 
@@ -290,7 +296,10 @@ def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
 
 
 def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refused:
-    """Record a node's digest for a log index that the leader has noted. The first mismatch pauses all cleanups."""
+    """Record a node's digest for a log index whose digest the leader has published.
+
+    The first mismatch pauses all cleanups.
+    """
     node_id = operation.node_id
     digest = operation.digest
     if node_id not in state.members:
@@ -316,25 +325,25 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
 
 
 def latest_digest_mismatch(state: State) -> DigestNote | None:
-    """Return the latest digest note for which a node has reported a different digest than the leader.
+    """Return the latest of the leader's published state digests for which another node has reported a different value.
 
-    Return None if there is no such note, or if an operator has resumed cleanups since.
+    Return None if there is no such digest, or if an operator has resumed cleanups since.
     """
     newest_first = reversed(tuple(state.digest_notes.values()))
     return next((each for each in newest_first if each.has_mismatch), None)
 
 
 def clear_digest_mismatches(state: State) -> None:
-    """Drop the digest notes that have a mismatch, because an operator has resumed cleanups.
+    """Drop the records of state digests on which nodes disagreed, because an operator has resumed cleanups.
 
-    A node whose state still differs is detected again when the leader notes its next digest.
+    A node whose state still differs is detected again when the leader publishes its next digest.
     """
     for index in [each.index for each in state.digest_notes.values() if each.has_mismatch]:
         state.digest_notes.pop(index)
 
 
 def digests_by_node(noted: DigestNote) -> dict[str, int]:
-    """Return the digests in a note by node id: that of the leader, and those that other nodes have reported."""
+    """Return the state digests for one log index by node id: the leader's, and those that others have reported."""
     return {noted.noted_by: noted.digest} | dict(noted.reports)
 
 

@@ -75,9 +75,9 @@ def _apply_minimum_grace_to_orphans(state: State) -> None:
 
 
 def _is_new_cluster(state: State) -> bool:
-    """Return True if the cluster has just been founded, so that it should get the new defaults.
+    """Return True if the cluster has just been founded, and so should get the newest default settings.
 
-    A cluster that has run before is recognised by `stories_ms_max`, which its leader has set by then.
+    In a cluster that has run before, the leader has already set `stories_ms_max`.
     """
     return not state.stories_ms_max
 
@@ -91,17 +91,18 @@ def _enable_long_retries(state: State) -> None:
 def _set_default_keep_budget(state: State) -> None:
     """Make a new cluster remember its keeps, with the default memory budget.
 
-    An existing cluster is left as it is, because its programs may rely on erasing a kept thing by leasing it again.
+    An existing cluster is left as it is, because its programs may rely on a new lease making a permanent target
+    temporary again.
     """
     if _is_new_cluster(state):
         keeps.set_budget(state, keeps.KEEPS_MIB_DEFAULT)
 
 
 def _put_restored_resources_in_doubt(state: State) -> None:
-    """Put the restored resources in doubt (see `doubts`) in each namespace that is still waiting after a restore.
+    """Require an operator's approval to clean restored resources, in each namespace still waiting after a restore.
 
-    The restore happened at an earlier feature level. While the wait lasts, no resource from the backup has been
-    cleaned.
+    This covers a restore that happened at a feature level without such approvals: see `doubts`. While the wait lasts,
+    no resource from the backup has been cleaned.
     """
     doubts.put_namespaces_in_doubt(
         state, [name for name in state.namespaces if quarantine.wait_left_ms(state, name) is not None]
@@ -111,8 +112,8 @@ def _put_restored_resources_in_doubt(state: State) -> None:
 def _record_promised_deadlines(state: State) -> None:
     """Record the current deadline of each overdue session as promised to its holder (I1).
 
-    At older levels, the response to a repeated acquire included the time that a stream had added to the session, so the
-    holder may rely on that deadline.
+    An open stream extends the deadline of an overdue session. At older feature levels, the response to a repeated
+    acquire reported that extended deadline, so the holder may rely on it.
     """
     for each in list(state.overdue.values()):
         state.overdue.put(each.id, replace(each, promised_ms=state.sessions[each.id].deadline_ms))

@@ -39,7 +39,10 @@ Labels = tuple[tuple[str, str], ...]
 
 DEFAULT_NAMESPACE = "default"
 TOKEN_COUNTER_BITS = 40
-"""How many low bits of a fencing token hold the counter. The bits above them hold the incarnation."""
+"""How many low bits of a fencing token hold the counter.
+
+The higher bits hold the cluster's incarnation number, which each restore raises.
+"""
 TOKEN_LIMIT = 1 << 53
 INCARNATION_MAX = (TOKEN_LIMIT >> TOKEN_COUNTER_BITS) - 1
 
@@ -55,7 +58,8 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     FIELDS_WEIGHED: ClassVar[int] = 0
     """How many fields count towards a history record's estimated size, even while they are omitted as defaults.
 
-    Sizes decide what is evicted, so this stays at the number of fields that the record had when that rule began.
+    The estimated sizes decide which records are evicted, so they must never change. This value therefore stays at the
+    number of fields that the record had when eviction by size was introduced.
     """
 
     def fields_to_write(self) -> Sequence[object]:
@@ -168,7 +172,10 @@ class CleanupOutcome(StrEnum):
     SETTLED = "settled"
     """An operator declared that the target is gone."""
     KEPT = "kept"
-    """The cleanup was skipped because its target is kept. Only the outcome of a single step can have this value."""
+    """The cleanup was skipped because its target is kept.
+
+    This describes one of a resource's cleanups, never the resource's overall outcome.
+    """
 
 
 KEPT = CleanupOutcome.KEPT
@@ -203,7 +210,7 @@ _PRECEDENCE = (
 
 
 class Revival(IntEnum):
-    """The status of a dead letter's one automatic retry, which it gets when its failing handler works again.
+    """The status of the single automatic retry that a dead letter gets when its handler starts working again.
 
     Added in feature level 7.
     """
@@ -263,7 +270,7 @@ class Renewal(IntEnum):
     UNRECORDED = 0
     NONE = 1
     SEEN = 2
-    """The lease has been renewed, or its holder has renewed similar leases before without announcing that it would."""
+    """The holder did not promise to renew the lease, but has renewed it or has renewed similar leases before."""
     PROMISED = 3
     """The lease belongs to a session, or its holder announced that it would renew the lease."""
 
@@ -327,7 +334,9 @@ class Session(Record, frozen=True):
 
 
 class Overdue(Record, frozen=True):
-    """A session whose heartbeats are overdue, and that only its open stream or the silence wait keeps alive.
+    """A session that has missed its heartbeats but has not expired.
+
+    Either its stream is still open, or the cluster is waiting an extra period for its silent holder.
 
     See `overdue`. Added in feature level 10.
     """
@@ -342,16 +351,17 @@ class Overdue(Record, frozen=True):
     promised_ms: int = 0
     """The session's deadline when the cluster reached feature level 11, if it was overdue then. Otherwise 0."""
     is_idle: bool = False
-    """True if the session has no leases, so the brakes do not count its holder as missing.
+    """True if the session has no leases, in which case the brakes do not count its holder as missing.
 
     Added in feature level 12.
     """
 
 
 class CutVerdict(Record, frozen=True):
-    """The decision on whether a holder's silence is part of a network cut, for its namespace and for the whole fleet.
+    """The decision on whether a holder went silent in a network failure, for its namespace and for the whole cluster.
 
-    `cuts` makes the decision when the silence wait begins. Added in feature level 11.
+    `cuts` makes the decision when the session's TTL has passed and the cluster starts to wait for the holder. Added in
+    feature level 11.
     """
 
     in_namespace: int | None = None
@@ -360,7 +370,10 @@ class CutVerdict(Record, frozen=True):
     0 means that too few went silent, and None that no decision has been made yet.
     """
     in_fleet: int | None = None
-    """The fleet's total number of holders, if enough went silent together. 0 and None are as in `in_namespace`."""
+    """The cluster's total number of holders, if enough of them went silent together to engage the cluster-wide brake.
+
+    0 means that too few went silent, and None that no decision has been made yet.
+    """
 
     def known_holders(self, scope: str) -> int | None:
         """Return `in_namespace` if `scope` is the name of a namespace, or `in_fleet` if `scope` is empty."""
@@ -379,16 +392,17 @@ class SessionStream(Record, frozen=True):
     """The time of the holder's last renewal, recorded when the stream closed or the session ended."""
     is_closed: bool = False
     on_time_ms: int = 0
-    """The gap since the last heartbeat from which the next one counts as late; 0 means never. Added in feature level
-    11.
+    """A heartbeat counts as late if it arrives this long after the previous one. 0 means that none counts as late.
+
+    Added in feature level 11.
     """
     steady_ms: int = 0
-    """After a late heartbeat, the time from which another heartbeat proves that the holder is connected again.
+    """The earliest time at which a heartbeat shows that the connection is stable again after a late heartbeat.
 
     Until such a heartbeat arrives, a close of the stream does not count as an exit. Added in feature level 11.
     """
     verdict: CutVerdict | None = None
-    """The decision on whether the session's latest silence was part of a network cut."""
+    """The decision on whether a network failure was the cause when the session last stopped renewing."""
     closed_ms: int = 0
     """When the close of the stream was recorded. Added in feature level 12."""
 
@@ -414,7 +428,7 @@ class Span(Record, frozen=True):
 
 
 class Losses(Record, frozen=True):
-    """What the brakes record about the missing holders of one namespace, or of the fleet if `scope` is empty.
+    """What the brakes record about the missing holders of one namespace, or of the whole cluster if `scope` is empty.
 
     Added in feature level 10.
     """
@@ -427,17 +441,15 @@ class Losses(Record, frozen=True):
     newcomers_after_ms: int = 0
     """The time after which a newly arrived holder may be a replacement for one of the silent holders."""
     is_held: bool = False
-    """True if the fleet's brake applies to this namespace, while it is engaged and during the wait after its
-    release.
-    """
+    """True if the cluster-wide brake applies to this namespace, both while engaged and shortly after its release."""
     checked_ms: int = 0
     """When the engaged brake last checked whether its missing holders have been replaced."""
     replaced_ms: int = 0
     """When the brake was last released because its missing holders had been replaced, or 0 if it never was."""
     had_stream: bool = False
-    """True if a silent holder that lost a lease had a stream, which would have closed if the holder had exited.
+    """True if a holder lost a lease without closing its session's stream, which an exiting holder would have done.
 
-    This suggests a network cut. Only alerts use this field.
+    This suggests a network failure. Only alerts use this field.
     """
     spans: tuple[Span, ...] = ()
     """The time ranges in which the holders of recently expired leases went silent."""
@@ -459,7 +471,9 @@ class IdleLoss(Record, frozen=True):
 
 
 class BrakeReview(Record, frozen=True):
-    """The findings on whether an engaged brake was caused by a scale-in rather than an outage: see `scale_ins`.
+    """The result of checking whether a brake engaged because of an outage, or because of a deliberate shutdown.
+
+    See `scale_ins`.
 
     Added in feature level 12.
     """
@@ -470,17 +484,24 @@ class BrakeReview(Record, frozen=True):
     suspects: tuple[HolderKey, ...] | None
     """The holders that caused the brake to engage and have not exited.
 
-    None means that any missing holder may be one.
+    None means that they are not listed, so any missing holder may be among them.
     """
     unconfirmed: tuple[str, ...]
     """The namespaces with missing holders in which an outage, such as a failure of the only proxy, is not ruled out."""
     confirmed: tuple[str, ...] = ()
-    """The namespaces in which an earlier holder has renewed since the loss, or the missing holders were replaced."""
+    """The namespaces in which an outage is ruled out.
+
+    In each of them, either a holder that was already running has renewed since the others went missing, or the missing
+    holders were replaced.
+    """
     scaled_in: tuple[str, ...] = ()
-    """The namespaces in which the brake holds back only the resources that the missing holders had leased."""
+    """The namespaces whose missing holders were shut down on purpose.
+
+    There the brake delays only the cleanups of resources that those holders had leased.
+    """
     checked_ms: int = 0
     renewed_ms: int = 0
-    """When a review last found a holder that still renews."""
+    """When the brake's periodic check last found a holder that is still renewing."""
 
 
 class EndedSession(Record, frozen=True):
@@ -497,7 +518,9 @@ class EndedSession(Record, frozen=True):
     actor: str = ""
     """Who closed the session, if its holder did not. Added in feature level 9."""
     was_silent: bool = False
-    """True if the session was closed on condition that its holder was silent. Added in feature level 12.
+    """True if the request that closed the session required that its holder had stopped renewing.
+
+    Added in feature level 12.
 
     After such a close, handlers still check for locks and recent writes before they delete: see `witnesses`.
     """
@@ -578,7 +601,7 @@ def was_target_found(identity: str) -> bool:
 
 
 class Interrupted(Record, frozen=True):
-    """The saved progress of a resource's cleanups, while its first cleanup is run again after a restore.
+    """The saved progress of a resource with several cleanups, while its first cleanup is repeated after a restore.
 
     The first cleanup may decide to keep the resource, so it is repeated before the later ones continue. Added in
     feature level 9.
@@ -654,16 +677,20 @@ class Resource(Record, frozen=True):
     outcomes: Outcomes = ()
     """The outcomes of the resource's cleanups that have finished so far."""
     untouched_claims: int = 0
-    """How many of the `claims` are known to have deleted nothing, now or later. Added in feature level 8."""
+    """How many of the `claims` are known to have deleted nothing, and cannot delete anything later.
+
+    Added in feature level 8.
+    """
     first_identity: str = ""
-    """The first `Claim.identity` that was recorded for the current cleanup since the last lease.
+    """The version of the target (`Claim.identity`) that the current cleanup first observed after the last lease.
 
     A handler uses it to spare a target that has been recreated since. Added in feature level 8.
     """
     trash: TrashTimes = ()
     """Until when the target of each finished cleanup stays in a trash: see `TrashTimes`.
 
-    The current cleanup has an entry too while `cleanup now` is removing its target from the trash again.
+    The current cleanup also has an entry if it moved its target to the trash, and `cleanup now` still has to purge it
+    from there.
     """
     if_gone: CleanupOutcome = ALREADY_GONE
     """The outcome to record if the current cleanup finds its target gone. Added in feature level 9.
@@ -708,9 +735,10 @@ class Resource(Record, frozen=True):
     Added in feature level 10.
     """
     drawn_in: int = 0
-    """The cluster incarnation in which the resource's random name was generated, or 0 if that is not recorded.
+    """The cluster's incarnation number (raised by each restore) when the resource's random name was generated.
 
-    Added in feature level 10. At that level, it is recorded only after a recent restore.
+    Added in feature level 10. 0 means that the number is not recorded. At level 10, it is recorded only after a recent
+    restore.
     """
     quiet_ms: int = 0
     """How long the target must stay unmodified before it is deleted: see `witnesses`. Added in feature level 11.
@@ -718,14 +746,14 @@ class Resource(Record, frozen=True):
     This is set when a holder dies, because a child process may still be writing.
     """
     doubt_token: int = 0
-    """The `Doubt.token` that applied when a holder re-registered the resource after a restore.
+    """The namespace's `Doubt.token` at the time when a holder re-created this resource, which a restore had lost.
 
-    Added in feature level 11.
+    It determines whether the cleanup needs an operator's approval: see `doubts`. Added in feature level 11.
     """
     erased_in: int = 0
-    """The incarnation in which an operator's `cleanup now` ended the doubt about this resource: see `doubts`.
+    """The cluster's incarnation number (raised by each restore) when an operator ran `cleanup now` on this resource.
 
-    Added in feature level 11.
+    That command replaces the approval that a cleanup needs after a restore: see `doubts`. Added in feature level 11.
     """
     is_scratch: bool = False
     """True for a temporary resource that only the program which created it has leased. Added in feature level 11."""
@@ -737,9 +765,11 @@ class Resource(Record, frozen=True):
     Added in feature level 12.
     """
     is_unrelated: bool = False
-    """True if no holder in `lost_by` was missing when the resource fell due. Added in feature level 12.
+    """True if no holder in `lost_by` (whose lease expired) counted as missing when the resource's grace ended.
 
-    A brake that was caused by a scale-in does not hold back such a resource: see `scale_ins`.
+    Added in feature level 12.
+
+    A brake that engaged because holders were shut down on purpose does not delay such a resource: see `scale_ins`.
     """
 
     @override
@@ -789,8 +819,8 @@ class Resource(Record, frozen=True):
     def next_outcome_if_gone(self, identity: str) -> CleanupOutcome:
         """Return the new value of `if_gone` after the handler has observed the target with this identity.
 
-        If the target is unchanged, no earlier attempt has deleted it. That attempt's request may still arrive, though,
-        so the outcome becomes `UNREPORTED`.
+        If the target is unchanged, no earlier attempt has deleted it so far. But an earlier attempt's delete request
+        may still arrive, so the outcome becomes `UNREPORTED`.
         """
         is_unchanged = identity == self.first_identity and was_target_found(identity)
         if is_unchanged and self.if_gone is not ALREADY_GONE:
@@ -855,7 +885,7 @@ class KeepBlock(Record, frozen=True):
 
 
 class Reading(Record, frozen=True):
-    """Marks a resource that was leased under the name of an earlier keep. Added in feature level 8.
+    """Marks a resource whose name had already been made permanent when a holder leased it. Added in feature level 8.
 
     The resource owns no target, but its holders are using the kept targets.
     """
@@ -863,7 +893,7 @@ class Reading(Record, frozen=True):
     namespace: str
     name: str
     fingerprints: tuple[bytes, ...]
-    """The sorted fingerprints of the kept targets, and of the folders that contain them."""
+    """The sorted hashes of the kept targets, and of the folders that contain them."""
 
 
 class Marked(Record, frozen=True):
@@ -909,7 +939,7 @@ class LateAttempt(Record, frozen=True):
 AGAIN_MS_MAX = 86_400_000
 """The cap on the retry delay that a handler's backend can request, so that it is polled at least once a day."""
 LONG_MS = 7 * 86_400_000
-"""How long a cleanup must be postponed to be counted separately, because people may have forgotten about it."""
+"""A cleanup that has been postponed for this long is reported separately, because it may have been forgotten."""
 
 
 class AnswerKind(StrEnum):
@@ -937,7 +967,7 @@ class HandlerAnswer(Record, frozen=True):
     kind: AnswerKind
     because: str
     since_ms: int
-    """When the handler first gave this kind of response, with no other kind in between."""
+    """The time since which all of the handler's responses have been of this kind."""
     begun: bool = False
     """True if this response or an earlier one reported that something has been deleted, or will be."""
     is_locked: bool = False
@@ -947,7 +977,7 @@ class HandlerAnswer(Record, frozen=True):
 
 
 BatchCounts = tuple[int, ...]
-"""One count of row batches for each step of an `sql` cleanup that runs in batches, in the order of the steps."""
+"""A number of row batches for each batched step of an `sql` cleanup, in the order of the steps."""
 
 
 class BatchReport(Record, frozen=True):
@@ -996,8 +1026,8 @@ RECENT_MIN = 3
 class Cleaned(Record, frozen=True):
     """Counters of how one namespace's cleanups have ended since feature level 7.
 
-    They reveal a misconfigured path, with which most cleanups find nothing to delete. With `Features.step_outcomes`, a
-    resource counts once, however many cleanups it has.
+    The counters help to detect a misconfigured path, which makes most cleanups find nothing to delete. With
+    `Features.step_outcomes`, a resource counts once, however many cleanups it has.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 5
@@ -1109,7 +1139,7 @@ class Namespace(Record, frozen=True):
     11.
     """
     scratch_grace_ms: int | None = None
-    """A shorter minimum grace for temporary resources that only their creator has leased, and has released.
+    """A shorter minimum grace for a temporary resource that its creator has released, and that nobody else has leased.
 
     See `State.grace_ms`. Added in feature level 11.
     """
@@ -1180,7 +1210,7 @@ class Bounds(Record, frozen=True):
 
 LONG_CLAIM_MS_MAX = 25 * 3_600_000
 SHORT_CLAIM_MS_MAX = 300_000
-"""The longest claim that is not tracked as a delay of its cleanup: see `lateness`."""
+"""The longest claim that counts as short. A longer claim is tracked as a delay of its cleanup: see `lateness`."""
 
 
 class RequestRecord(Record, frozen=True):
@@ -1284,7 +1314,7 @@ class Chronicle(Record, frozen=True):
 
 
 class TimeNote(Record, frozen=True):
-    """One moment in both cluster time and Unix time, from which other cluster times are converted to a time of day."""
+    """A cluster time with the matching Unix time. It is used to convert other cluster times to Unix time."""
 
     at_ms: int
     """The cluster time from which the note applies."""
@@ -1313,7 +1343,10 @@ class Entry(Wire, frozen=True, forbid_unknown_fields=True):
 
 
 class FleetSettings(Record, frozen=True):
-    """The thresholds at which the fleet's brake engages. That brake counts missing holders across all namespaces."""
+    """The thresholds at which the cluster-wide brake engages.
+
+    That brake counts missing holders across all namespaces.
+    """
 
     enabled: bool = True
     holders_min: int = 5
@@ -1323,7 +1356,7 @@ class FleetSettings(Record, frozen=True):
 
 
 class FleetBrake(Record, frozen=True):
-    """The settings and state of the fleet's brake, which covers all namespaces. Added in feature level 4."""
+    """The settings and state of the cluster-wide brake. Added in feature level 4."""
 
     settings: FleetSettings = FleetSettings()
     revision: int = 1
@@ -1352,21 +1385,24 @@ class StoreRecord(Record, frozen=True):
     """A hash of the handler's kind, and of the other settings that decide what the handler deletes in this store."""
     id: str = ""
     spelling: str = ""
-    """The prefix under which the cluster records this store's targets: the store's `prefix` when it was first
-    recorded.
+    """The prefix that the cluster uses for this store's targets in its records.
+
+    This is the value that `prefix` had when the store was first recorded.
     """
 
 
 ANY_HANDLER = ""
-"""The key of a special `HandlerStores` row, which means that any handler may have been used before stores were
-recorded.
+"""The key of a placeholder `HandlerStores` row, which means "any handler may already have been used".
 
-The row is removed when stores are first recorded.
+The row covers the time before the cluster recorded each handler's stores. It is removed when stores are first recorded.
 """
 
 
 class HandlerStores(Record, frozen=True):
-    """A handler that has been used, together with its stores once they are known. Added in feature level 9."""
+    """A handler that has been used, and the stores (such as buckets) in which it deletes, once those are known.
+
+    Added in feature level 9.
+    """
 
     handler: str
     stores: tuple[StoreRecord, ...] = ()
@@ -1427,29 +1463,32 @@ class NamespaceWait(Record, frozen=True):
 
 
 class Doubt(Record, frozen=True):
-    """Records which of a namespace's resources are in doubt, because a restore may have lost their keeps.
+    """Records which of a namespace's resources are *in doubt*: a restore may have lost a request to keep them.
 
     Such resources are cleaned only once an operator allows it: see `doubts`. Added in feature level 11.
     """
 
     namespace: str
     token: int
-    """A unique number that distinguishes this doubt from earlier ones, which an operator has ended."""
+    """A unique number that distinguishes this record from earlier `Doubt` records, which an operator has resolved."""
     generation_max: int
-    """The highest resource generation that can be in doubt."""
+    """The highest resource generation whose cleanup can need an operator's approval because of this record."""
     before_incarnation: int = 0
-    """All resources from incarnations before this one are in doubt. If 0, only re-registered resources are."""
+    """The cluster's incarnation number after the restore. Older resources need an operator's approval to be cleaned.
+
+    If this is 0, only the resources that holders re-created after the restore need that approval.
+    """
 
 
 class Conflict(StrEnum):
     """The ways in which the progress file that the leader writes in each root can contradict the cluster's log."""
 
     AHEAD = "ahead"
-    """The root's progress file refers to log entries of this incarnation that the log does not have."""
+    """The root's progress file refers to log entries that this cluster once wrote, but that its log no longer has."""
     SUPERSEDED = "superseded"
-    """A later incarnation of the cluster has taken over the root."""
+    """A newer copy of this cluster, created by a restore, has taken over the root."""
     CONTESTED = "contested"
-    """Another incarnation of the cluster used the root first, and kept running after the restore."""
+    """Another copy (incarnation) of this cluster used the root first, and kept running after the restore."""
 
 
 class RootConflict(Record, frozen=True):
@@ -1459,7 +1498,7 @@ class RootConflict(Record, frozen=True):
     """The root's id, or its path if the root has no id."""
     kind: Conflict
     incarnation: int
-    """The cluster incarnation that is recorded in the root's progress file."""
+    """The cluster's incarnation number (raised by each restore) that is recorded in the root's progress file."""
 
 
 class ReusedRoot(Record, frozen=True):
@@ -1515,22 +1554,22 @@ class Restore(Record, frozen=True):
 
 
 class Succession(Record, frozen=True):
-    """The parameters with which `restoring.begin_incarnation` starts the cluster's next incarnation after a restore."""
+    """The parameters with which `restoring.begin_incarnation` turns a backup's state into a restored cluster's."""
 
     FIELDS_ALWAYS: ClassVar[int] = 5
 
     incarnation: int
     members: tuple[MemberRecord, ...]
-    """The founding members of the new incarnation."""
+    """The members with which the restored cluster starts."""
     source: str
     """A human-readable description of the backup from which the cluster is restored."""
     incarnation_id: str = ""
-    """The random id of the new incarnation.
+    """The random id of the restored cluster.
 
     Empty if a member may lack `Features.incarnation_ids`. The first leader that has a storage then generates the id.
     """
     left_out_ttl_ms: int = 0
-    """The longest known TTL in the log entries that are not restored, not counting the TTLs in `left_out_ttls`."""
+    """The longest known TTL in the log entries that the restore leaves out, except for the TTLs in `left_out_ttls`."""
     left_out_ttls: tuple[tuple[str, int], ...] = ()
     """(namespace, longest TTL of a timer or ticket) for the log entries that are not restored.
 

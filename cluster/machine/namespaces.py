@@ -41,7 +41,7 @@ from garbagetruck.cluster.machine.state import State
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)
 
 DEFAULT_CLEANUP = CleanupSettings(attempts_max=100)
-"""The cleanup settings of new namespaces with `Features.long_retries`. The attempts span five to six hours."""
+"""The cleanup settings of new namespaces with `Features.long_retries`. Retries continue for five to six hours."""
 
 
 def not_found_refusal(name: str) -> Refused:
@@ -171,8 +171,8 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
 def _apply_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
     """Return the namespace with the operation's settings applied, at its next revision.
 
-    Raising the minimum grace unsets the shorter scratch grace, unless the operation sets that too: an operator who
-    raises the grace wants more time before every deletion.
+    Raising the minimum grace also unsets `scratch_grace_ms` (a shorter grace for temporary files), unless the operation
+    sets that too. An operator who raises the grace wants more time before every deletion.
     """
     cleanup = _merge_settings(namespace.cleanup, operation.cleanup, "cleanup.", operation.given)
     is_grace_raised = cleanup.grace_ms_min > namespace.cleanup.grace_ms_min
@@ -236,7 +236,7 @@ def _combine_pause_reasons(state: State, reason: str) -> str:
 
 
 def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    """Lift the pause of the whole cluster. With `release_brake`, also release the fleet's brake."""
+    """Lift the pause of the whole cluster. With `release_brake`, also release the cluster-wide brake."""
     is_fleet_brake_engaged = state.fleet is not None and state.fleet.engaged
     releases_brake = operation.release_brake and is_fleet_brake_engaged
     if not state.cleanups_paused and not releases_brake:

@@ -74,8 +74,8 @@ def _find_namespace_stops(
 ) -> list[Wait]:
     """Return the reasons why cleanups in this namespace are stopped, such as a pause or a brake.
 
-    Some stops apply to only some of the orphans. Each `with_*` flag can be set to False to leave out one such kind of
-    stop, as `find_stops` does for a single resource.
+    Some of these reasons apply to only some of the orphans. Set a `with_*` flag to False to leave out the corresponding
+    reason, as `find_stops` does for a single resource.
     """
     stops = []
     if state.cleanups_paused or namespace.paused:
@@ -95,12 +95,12 @@ def _find_namespace_stops(
 
 
 def _waits_after_restore(state: State, name: str) -> bool:
-    """Return True if the namespace has resources in doubt, or its wait after a restore is not over."""
+    """Return True if a restore still blocks cleanups in the namespace, until a wait ends or an operator approves."""
     return bool(state.in_doubt.get(name)) or quarantine.wait_left_ms(state, name) is not None
 
 
 def find_stops(state: State, resource: Resource) -> list[Wait]:
-    """Return the stops of the resource's namespace, such as a pause or a brake, that apply to this resource."""
+    """Return the namespace-wide reasons, such as a pause or a brake, that block this resource's cleanup."""
     namespace = state.namespaces.rows[resource.namespace]
     if not _find_namespace_stops(state, namespace):
         return []
@@ -143,7 +143,10 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
 
 
 def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> Refused:
-    """Return the refusal of a claim that these stops block. It has a retry delay only if no stop needs an operator."""
+    """Return the refusal for a claim that is blocked by these namespace-wide reasons, such as a pause or a brake.
+
+    The refusal suggests a retry delay only if all of the reasons end without an operator's action.
+    """
     namespace = state.namespaces[resource.namespace]
     is_braked = Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged)
     if Wait.PAUSED in stops or is_braked:
@@ -167,14 +170,15 @@ def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> R
 
 
 def _describe_sweep_stop(state: State, namespace: Namespace) -> str:
-    """Return the message that explains why the namespace's cleanups are waiting for the sweep."""
+    """Return the message that explains that the namespace's cleanups wait until a backlog of expiries is processed."""
     return _RETIMING_MESSAGE if namespace.name in state.retimings else _UNSWEPT_MESSAGE
 
 
 def may_commit_row_batch(state: State, key: ResourceKey, token: int) -> bool:
     """Return True if the claim with this token may commit another batch of rows.
 
-    The claim must still be current, and no hold, stop or operator's verdict may have arrived since it was made.
+    The claim must still be current, and nothing may have blocked the cleanup since the claim: no hold, no pause or
+    brake or similar, and no operator's decision.
     """
     resource = state.resources.get(key)
     if resource is None or resource.claim is None or resource.claim.token != token:
@@ -196,14 +200,14 @@ def find_claimable_queues(state: State, name: str, host: str = "") -> list[Queue
     if not _find_namespace_stops(state, namespace):
         return list(queues)
     if _find_namespace_stops(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
-        return []  # This stop applies to every resource, so there is no need to decode and check any.
+        return []  # Every resource in the namespace is blocked, so none has to be decoded and checked.
     return [each for each in queues if next(iter_until_stopped(state, name, each, host), None) is not None]
 
 
 def iter_until_stopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
-    """Iterate over a queue of ready cleanups, and end at the first cleanup that a stop blocks.
+    """Iterate over a queue of ready cleanups, up to the first one that a pause, a brake or a similar reason blocks.
 
-    The cleanups behind that one fell due even later, so the stop blocks them too.
+    The cleanups behind that one became due even later, so they are blocked too.
     """
     waiting = (state.resources[name, each] for each in state.ready.queues(name, host)[queue])
     if not _find_namespace_stops(state, state.namespaces[name]):
@@ -273,7 +277,7 @@ def first_lasting_obstacle(state: State, resource: Resource, until_ms: int) -> O
 
 
 def postponed_until_ms(state: State, resource: Resource, until_ms: int) -> int:
-    """Return when the last of the resource's holds and stops ends, counting only those that end by `until_ms`.
+    """Return when the resource's last hold, brake or similar wait ends, counting only those that end by `until_ms`.
 
     Return 0 if there is none.
     """
@@ -283,9 +287,7 @@ def postponed_until_ms(state: State, resource: Resource, until_ms: int) -> int:
 
 
 def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
-    """Yield the obstacles that do not follow from the resource's own state: keeps, holds, stops, and an open
-    breaker.
-    """
+    """Yield the obstacles that are not part of the resource's life cycle, such as keeps, holds, pauses and breakers."""
     kept = state.kept.get(resource.key)
     if kept is not None:
         yield Obstacle(Wait.KEPT, f"{kept.holder} made it permanent: it is never cleaned")
@@ -316,7 +318,8 @@ def _hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstacle:
 def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
     """Yield the obstacle, if any, that results from earlier keeps at or inside the resource's targets.
 
-    Kept targets are an obstacle only if all the remaining targets are kept. Otherwise the cleanup just skips them.
+    Permanent targets are an obstacle only if all remaining targets are permanent. Otherwise their cleanups are skipped,
+    and the other cleanups run.
     """
     is_unkeeping = resource.key in state.unkeepings.rows
     if keeps.targets_contain_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):
@@ -331,7 +334,7 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
 
 
 def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
-    """Yield an obstacle, with its description and end time, for each stop that applies to this resource."""
+    """Yield an obstacle for each namespace-wide reason, such as a pause or a brake, that blocks this cleanup."""
 
     def cap_at_brake_limit(ends_ms: int) -> int:
         return min(ends_ms, brakes.delay_limit_ms(state, resource) or ends_ms)
@@ -411,7 +414,7 @@ def _find_own_obstacles(state: State, resource: Resource, *, sweep_behind: bool)
 
 
 def _grace_obstacle(state: State, resource: Resource) -> Obstacle:
-    """Return the obstacle for an orphan that has not fallen due yet."""
+    """Return the obstacle that describes the remaining grace period of an orphan."""
     if resource.grace_ended:
         return Obstacle(Wait.GRACE, "an operator ended its grace", resource.due_ms)
     last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
@@ -420,7 +423,10 @@ def _grace_obstacle(state: State, resource: Resource) -> Obstacle:
 
 
 def _lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
-    """Return the obstacle for a live resource, which counts its leases by kind and lasts until the latest deadline."""
+    """Return the obstacle for a resource that has leases.
+
+    It counts them by kind, and lasts until the latest deadline.
+    """
     counts = Counter(kinds.kind_of(state, each) for each in leases)
     parts = []
     if heartbeats := counts.pop(HEARTBEAT, 0):

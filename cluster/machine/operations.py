@@ -55,9 +55,9 @@ class OnResource(Entry, frozen=True):
 class Caller(Record, frozen=True):
     """The identity of the client that made a request, as the receiving node authenticated it.
 
-    Acquires and renewals record when the caller's certificate expires: see `lockouts`. A hold operation that has a
-    caller may affect only the actor's own holds. The ownership of a lease or session never changes, so the receiving
-    node checks that itself.
+    Acquires and renewals record when the caller's certificate expires: see `lockouts`. If a hold operation has a
+    `Caller`, it may affect only the actor's own holds. Who owns a lease or session is checked by the receiving node
+    instead, which is safe because that never changes.
     """
 
     grant: str
@@ -132,7 +132,9 @@ class ReportDigest(Entry, frozen=True):
 
 
 class NameIncarnation(Entry, frozen=True):
-    """Set the incarnation's random id, once.
+    """Set the random id of the cluster's current incarnation (its life since the founding or the last restore).
+
+    The id can be set only once. The storage uses it to distinguish incarnations with the same number.
 
     The storage uses the id to distinguish incarnations with the same number.
     """
@@ -141,7 +143,10 @@ class NameIncarnation(Entry, frozen=True):
 
 
 class KeepChronicles(Entry, frozen=True):
-    """Start storing a `Chronicle` of events for resources. The leader proposes this once every member can read them."""
+    """Start storing each resource's notable events, such as failures, in a `Chronicle`.
+
+    The leader proposes this once every member can read such records.
+    """
 
 
 class AdoptLevel(Entry, frozen=True):
@@ -191,7 +196,7 @@ class AcquireLease(Entry, frozen=True):
     lost_generation: int = 0
     """The generation in which the holder had a lease that a restore has lost, or 0 for an ordinary acquire."""
     only_comeback: bool = False
-    """If True, refuse the acquire unless it is a comeback, which replaces an expired lease: see `comebacks`.
+    """If True, refuse the acquire unless it replaces an expired lease of the same holder: see `comebacks`.
 
     The leader sets this when it has no room for new leases.
     """
@@ -225,7 +230,7 @@ class ReleaseLeases(Entry, frozen=True):
     on_behalf: bool = False
     """True if somebody other than the holder releases the leases.
 
-    The holder may still rely on each until its deadline.
+    The holder may still rely on each lease until the lease's deadline.
     """
     actor: str = ""
     """Who releases the leases. Both `actor` and `reason` are set only with `on_behalf`."""
@@ -233,7 +238,8 @@ class ReleaseLeases(Entry, frozen=True):
     unanswered: bool = False
     """True if the holder never received the response that granted these leases. Set only with `on_behalf`.
 
-    If one of the leases was a comeback after an expiry, the holder may then repeat that comeback.
+    If one of the leases had replaced an expired lease, the holder then keeps its right to reacquire that resource
+    despite quotas.
     """
     moved_away: bool = False
     """True if the holder has seen that the target of each lease's resource has been renamed or removed."""
@@ -256,7 +262,10 @@ class KeepTarget(Entry, frozen=True):
     cleanup.
     """
     generation: int = 0
-    """The generation of the resource that owns the target, and is kept with it. Any other owner causes a refusal."""
+    """The generation of the resource that is expected to own the target. That resource is made permanent too.
+
+    If a different resource owns the target, the operation is refused.
+    """
     is_destination: bool = False
     """True if the caller is about to put a file or folder at the target, so no resource may own anything inside it."""
     is_repeat: bool = False
@@ -275,7 +284,7 @@ class ReleaseHolder(Entry, frozen=True):
     on_behalf: bool = False
     """True if somebody other than the holder releases the leases.
 
-    The holder may still rely on each until its deadline.
+    The holder may still rely on each lease until the lease's deadline.
     """
     actor: str = ""
     reason: str = ""
@@ -431,8 +440,9 @@ class ReportCleanup(Entry, frozen=True):
     untouched: bool = False
     """True if the attempt is known to have deleted nothing, and none of its requests can take effect later."""
     put_off: bool = False
-    """True if the result `ACCEPTED` only means that the backend asked to wait, which does not prove the target
-    exists.
+    """True if the result is `ACCEPTED` only because the backend asked the handler to retry later.
+
+    Such a response does not prove that the target exists.
     """
     detailed: bool = True
     """True if the report has the format of `Features.cleanup_outcomes`.
@@ -446,7 +456,7 @@ class ReportCleanup(Entry, frozen=True):
     removed_bytes: int | None = None
     """How many bytes this attempt has deleted or moved into a trash, or None if that is unknown."""
     lifts_embargo: bool = False
-    """True if the claim's embargo is not needed, and can be lifted.
+    """True if the resource's name can be leased again without waiting for the embargo that the claim set.
 
     That is so if the attempt succeeded, and the handler's settings guarantee that none of its requests can arrive
     later.
@@ -515,7 +525,7 @@ class SettleCleanup(OnResource, frozen=True):
 
 
 class PendingVerdict(Record, frozen=True):
-    """An operator's verdict of DONE or ABANDONED that takes effect once the resource's running claim ends."""
+    """An operator's decision (DONE or ABANDONED) that takes effect only when the resource's running claim ends."""
 
     namespace: str
     name: str
@@ -571,7 +581,9 @@ class CloseBreaker(OnCluster, frozen=True):
 
 
 class RecordStores(OnCluster, frozen=True):
-    """Replace the recorded stores of these handlers. Each row must have its handler's next revision.
+    """Replace the record of the stores (such as buckets) in which these handlers delete.
+
+    Each row must have its handler's next revision.
 
     The leader proposes this for new stores, and an operator does so to accept changed ones.
     """
@@ -580,7 +592,7 @@ class RecordStores(OnCluster, frozen=True):
 
 
 class NoteRootConflict(Entry, frozen=True):
-    """Record a conflict that the leader has found in a root, or clear the root's conflict if `conflict` is None."""
+    """Record that a root's progress file contradicts the cluster's log, or clear that record if `conflict` is None."""
 
     root_id: str
     conflict: RootConflict | None
@@ -612,7 +624,7 @@ class DiscardAbsent(Entry, frozen=True):
 
 
 class SetFleetBrake(OnCluster, frozen=True):
-    """Create the fleet's brake, which covers all namespaces, or change its settings."""
+    """Create the cluster-wide brake, or change its settings."""
 
     settings: FleetSettings
     given: tuple[str, ...] = ()
@@ -645,7 +657,7 @@ class SetNamespace(Entry, frozen=True):
 
 
 class BoundStories(OnCluster, frozen=True):
-    """Set the maximum age of tombstones, ended leases, ended sessions and chronicles. Older ones are dropped."""
+    """Set how long the records of ended leases, ended sessions, cleaned resources and their events are stored."""
 
     age_ms: int
     first: bool = False
@@ -747,7 +759,10 @@ LeadersOperation = (
 Operation = ForwardedOperation | LeadersOperation
 
 Mutation = OfResource | OfCluster
-"""An operator's operations. Their outcomes are stored by request id, so that a retry gets the same outcome."""
+"""The operations that an operator can request.
+
+Their outcomes are stored by request id, so that a retry gets the same outcome.
+"""
 
 WithCaller = AcquireLease | RenewLeases | OpenSession | RenewSessions | PlaceHold | RemoveHold
 """The operations that have a `caller` field."""

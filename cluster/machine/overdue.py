@@ -53,7 +53,8 @@ def stream_renewal_due_in_ms(state: State, session: Session, clock_ms: int) -> i
 def _is_idle(state: State, session: Session) -> bool:
     """Return True if the session had no leases at its holder's last heartbeat.
 
-    An open stream renews an idle session too. Otherwise a holder in a long native call would seem to be cut off.
+    An open stream also renews such a session. Otherwise a holder that is busy in a long native call would seem to have
+    lost its connection.
     """
     if known := state.overdue.get(session.id):
         return known.is_idle
@@ -83,7 +84,7 @@ def _latest_deadline_ms(state: State, session: Session) -> int:
 def _mark_overdue(state: State, session: Session) -> bool:
     """Record that the session is overdue. Return True if the caller must evaluate the brakes.
 
-    That is needed only if the session was not overdue before, and is not idle.
+    The brakes need to be evaluated only if the session has just become overdue, and had leases at its last heartbeat.
     """
     if session.id in state.overdue:
         return False
@@ -103,9 +104,10 @@ def _mark_overdue(state: State, session: Session) -> bool:
 
 
 def extend_for_silence_wait(state: State, session: Session) -> bool:
-    """Extend a session whose deadline has passed to the end of its silence wait, and return True.
+    """Extend a session whose deadline has passed by the extra time that the cluster waits for a silent holder.
 
-    Return False if the session has no silence wait or the wait is over. The caller must then expire the session.
+    Return True if the session was extended. Return False if it gets no such wait, or the wait is over. The caller must
+    then expire the session.
     """
     deadline_ms = _silence_wait_end_ms(state, session)
     if deadline_ms < state.clock_ms:
@@ -117,9 +119,10 @@ def extend_for_silence_wait(state: State, session: Session) -> bool:
 
 
 def _silence_wait_end_ms(state: State, session: Session) -> int:
-    """Return when the session's silence wait ends, or 0 if the session gets no silence wait.
+    """Return until when the cluster waits for the session's silent holder, or 0 if it does not wait beyond the TTL.
 
-    A refused holder gets no wait. Its resources get a hold instead, which alerts an operator immediately.
+    The cluster does not wait for a holder that access control has refused. That holder's resources get a hold instead,
+    which alerts an operator immediately.
     """
     if not (state.features.silence_waits and session.id in state.streams and session.id in state.leases_by_session):
         return 0
@@ -127,13 +130,17 @@ def _silence_wait_end_ms(state: State, session: Session) -> int:
         return 0
     restore = state.restores.get(state.incarnation)
     if restore and state.last_heartbeat_ms(session) <= restore.clock_ms:
-        # The restore may have lost the holder's exit. The holder's resources are protected anyway: see `doubts`.
+        # The holder has not renewed since the restore, which may have lost the record of its exit. No wait is needed,
+        # because restored resources are cleaned only after an operator approves: see `doubts`.
         return 0
     return state.last_heartbeat_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
 
 
 def cap_deadlines_at_ttl(state: State, session_ids: Iterable[str]) -> None:
-    """Cap the deadlines of these overdue sessions at one TTL from now. The sweep then recomputes each silence wait."""
+    """Cap the deadlines of these overdue sessions at one TTL from now.
+
+    When a capped deadline passes, the sweep recomputes how long to wait for the silent holder.
+    """
     for session_id in session_ids:
         session = state.sessions.rows[session_id]
         _set_deadline(state, session, min(session.deadline_ms, state.clock_ms + session.ttl_ms))
@@ -174,13 +181,16 @@ class Spared(StrEnum):
 
 
 def silent_close_refusal(holder: str, because: Spared, predicate: str) -> Refused:
-    """Return the refusal to close a session as silent. `predicate` completes the message "its holder NAME ..."."""
+    """Return the refusal for a request to close a session only if its holder is silent.
+
+    `predicate` completes the message "its holder NAME ...".
+    """
     metadata = (("because", because.value), ("holder", holder))
     return Refused(Reason.SESSION_NOT_SILENT, f"its holder {holder} {predicate}", "session_id", metadata=metadata)
 
 
 def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refused | None:
-    """Return a refusal if the session may not be closed as silent, and otherwise None.
+    """Return a refusal unless the session's holder has been silent since `since_ms`. Otherwise return None.
 
     The holder's last renewal must have been at `since_ms`, and more than a TTL ago. Open streams are not checked here,
     because `api/silent_sessions.py` has already checked for them.
@@ -210,7 +220,7 @@ class Silence(NamedTuple):
     holder: str
     session_id: str
     until_ms: int
-    """When the silence wait ends."""
+    """When the cluster stops waiting for the silent holder."""
     has_stream: bool
     """True if an open stream still renews the session, as during a native call. That can last beyond `until_ms`."""
 
@@ -234,10 +244,11 @@ def find_silence(state: State, session_id: str) -> Silence | None:
     until_ms = _silence_wait_end_ms(state, session)
     is_waiting = session_id in state.leases_by_session and session.deadline_ms > state.clock_ms + session.ttl_ms
     if state.features.silence_waits and is_waiting and lockouts.is_refused(state, session):
-        until_ms = session.deadline_ms  # A refused call does not end a silence wait that has already begun.
+        until_ms = session.deadline_ms  # A refused call does not end a wait for the holder that has already begun.
     if not until_ms or state.clock_ms <= heard_ms + session.ttl_ms:
         return None
-    # A renewal by a stream sets the deadline at most one TTL ahead, whereas the silence wait sets it to `until_ms`.
+    # The deadline shows what keeps the session alive. An open stream sets it at most one TTL ahead, whereas the wait
+    # for a silent holder sets it to `until_ms`.
     has_stream = session.deadline_ms != until_ms and session.deadline_ms <= state.clock_ms + session.ttl_ms
     ends_ms = max(until_ms, session.deadline_ms)
     return Silence(heard_ms, session.namespace, session.holder, session_id, ends_ms, has_stream)
@@ -258,7 +269,7 @@ def list_silences(state: State, resource: Resource | None = None) -> list[Silenc
 def group_by_host(silences: Iterable[Silence]) -> list[list[Silence]]:
     """Group the sessions that went silent at about the same time, and whose holder names end in the same `@host`.
 
-    `list_silences` must be sorted by time. The groups are only for display.
+    `silences` must be sorted by time. The groups are only for display.
     """
     groups: list[list[Silence]] = []
     latest_group: dict[str, list[Silence]] = {}

@@ -22,14 +22,14 @@ from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession, O
 from garbagetruck.cluster.machine.state import State
 
 RETURN_MS = 60_000
-"""The shortest time to which an operator can cut a wait, because running programs need a moment to reconnect."""
+"""The minimum wait after a restore, even if an operator ends it early. Running programs need time to reconnect."""
 RECENT_MS = 30 * DAY_MS
 """How long a restore counts as recent. A ticket that the restore has lost could stay valid for this long."""
 CLUSTER = ""
-"""The value that replaces a namespace's name for a wait or a TTL that applies to all namespaces."""
+"""The value that is used in place of a namespace's name to mean "all namespaces"."""
 
 Ttl = tuple[str, int]
-"""(namespace, TTL in ms): a TTL for which that namespace has to wait after a restore."""
+"""A (namespace, TTL in ms) pair. After a restore, the namespace's cleanups wait for at least that TTL."""
 
 
 def begin_waits(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> None:
@@ -54,9 +54,7 @@ def begin_waits(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) 
 
 
 def start_waits_on_first_resume(state: State) -> None:
-    """Start the countdown of all waits, if this is the first time since the restore that an operator resumes
-    cleanups.
-    """
+    """Start the countdown of the waits that follow a restore, if an operator resumes cleanups for the first time."""
     if state.quarantine is not None and state.quarantine.until_ms is None:
         state.quarantine = replace(state.quarantine, until_ms=state.time_after_ms(state.quarantine.wait_ms))
         for each in list(state.namespace_waits.values()):
@@ -64,9 +62,10 @@ def start_waits_on_first_resume(state: State) -> None:
 
 
 def end_early(state: State, namespace: str) -> None:
-    """Shorten a namespace's wait to that of the cluster or to `RETURN_MS` after the resume, whichever is shorter.
+    """Shorten a namespace's wait after a restore, at an operator's request.
 
-    This also ends the doubt about the namespace's restored resources: see `doubts`.
+    The wait then ends together with the cluster-wide wait, or `RETURN_MS` after cleanups were resumed, whichever is
+    earlier. This also approves the cleanups of the namespace's restored resources: see `doubts`.
     """
     doubts.resolve_for_namespace(state, namespace)
     cluster = state.quarantine
@@ -96,7 +95,7 @@ def blocks_cleanup(state: State, resource: Resource) -> bool:
 
 
 def may_end_early(state: State, namespace: str) -> bool:
-    """Return True if `end_early` would shorten this namespace's wait, or end the doubt about its resources."""
+    """Return True if `end_early` would shorten this namespace's wait after a restore, or approve any cleanups."""
     if namespace in state.doubts:
         return True
     wait = _find_wait(state, namespace)
@@ -107,7 +106,7 @@ def may_end_early(state: State, namespace: str) -> bool:
 
 
 def wait_end_ms(state: State, namespace: str) -> int:
-    """Return the cluster time at which the namespace's wait ends, or has ended.
+    """Return the cluster time at which the namespace's wait after a restore ends, or has ended.
 
     Return 0 if the cluster was never restored, or if no operator has resumed cleanups since the restore.
     """
@@ -126,7 +125,7 @@ def is_restore_recent(state: State) -> bool:
 
 
 def _find_wait(state: State, namespace: str) -> Quarantine | NamespaceWait | None:
-    """Return the namespace's own wait if it has one, and otherwise the cluster's wait."""
+    """Return the namespace's own wait after a restore if it has one, and otherwise the cluster-wide wait."""
     return state.namespace_waits.rows.get(namespace) or state.quarantine
 
 
@@ -180,11 +179,14 @@ def longest_by_namespace(ttls: Iterable[Ttl]) -> dict[str, int]:
 
 
 def longest_wait_ms(waits: dict[str, int]) -> int:
-    """Return the longest of the namespaces' waits, or 0 if there are none."""
+    """Return the longest of the namespaces' waits after a restore, or 0 if there are none."""
     return max(waits.values(), default=0)
 
 
 def _ttl_with_namespace(lease: Lease | EndedLease | AcquireLease | RenewLeases, kind: LeaseKind) -> Ttl:
-    """Return the lease's TTL with the namespace that must wait for it. All namespaces wait for a heartbeat lease."""
+    """Return (namespace, TTL) for a lease, where the namespace is the one that must wait that long after a restore.
+
+    For a heartbeat lease the namespace is `CLUSTER`, because all namespaces must wait for it.
+    """
     namespace = CLUSTER if kind is HEARTBEAT else lease.namespace
     return namespace, lease.ttl_ms

@@ -116,7 +116,7 @@ class Page(Generic[T]):
     items: tuple[T, ...]
     """The items on this page.
 
-    Even before the last page there may be few or none, because each call scans limited rows.
+    Any page may be short or empty, because each call scans a limited number of rows.
     """
     next_after: int
     """The value of `after` with which to request the next page, or 0 if this is the last page."""
@@ -136,9 +136,9 @@ class NamespaceUsage:
     dead_letters: int
     brake_missing_holders: int
     refused_keeps: int = 0
-    """How many resources without a lease have the hold `KEEP_REFUSED_HOLD`."""
+    """How many resources without a lease have a hold because access control refused a request to keep them."""
     refused_leases: int = 0
-    """How many resources without a lease have the hold `REFUSED_HOLD`."""
+    """How many resources without a lease have a hold because access control kept their holder from renewing."""
     refused_holds: int = 0
     """How many resources without a lease have a hold because their holder was refused.
 
@@ -226,7 +226,7 @@ HOLDER_SAMPLE_MAX = 8
 SCANNED_ROWS_MAX = 2_000
 """The most rows that one call scans, so that a list with few matches does not block the event loop."""
 PARTS_PER_ROW = 4
-"""How many leases and labels count as one more row towards `SCANNED_ROWS_MAX` in a search."""
+"""In a search, this many leases and labels of a resource count as one scanned row towards `SCANNED_ROWS_MAX`."""
 LEASES_LISTED_MAX = 3
 """The most leases that are shown with each resource in a list."""
 
@@ -271,8 +271,8 @@ def round_robin(lists: Iterable[Iterator[K]]) -> Iterator[K]:
 
 
 # -- The order of claims -----------------------------------------------------------------------------------------------
-# `obstacles` decides which cleanups may be claimed, and these functions put those cleanups in a fair order. The cost
-# depends on the number of namespaces and of results, never on the size of the backlog.
+# `obstacles` decides which cleanups may be claimed. The following functions put those cleanups in a fair order. The
+# cost depends on the number of namespaces and of results, never on the size of the backlog.
 
 
 def _claimable_namespaces(state: State) -> Iterator[str]:
@@ -368,7 +368,7 @@ class Queries:
 
     @property
     def incarnation_id(self) -> str:
-        """The random id of the cluster's current incarnation, or "" until a leader has generated one."""
+        """The random id that the cluster gets when it is founded or restored, or "" until a leader generates it."""
         return self._state.incarnation_id
 
     @property
@@ -440,7 +440,7 @@ class Queries:
         return tuple(self._state.digest_notes.values())
 
     def latest_digest_mismatch(self) -> DigestNote | None:
-        """Return the latest digest note on which nodes disagree, or None. Resuming cleanups clears the mismatch."""
+        """Return the latest state digest on which nodes disagree, or None. Resuming cleanups clears the mismatch."""
         return membership.latest_digest_mismatch(self._state)
 
     @property
@@ -462,12 +462,12 @@ class Queries:
 
     @property
     def fleet_brake(self) -> FleetBrake | None:
-        """The settings and state of the fleet's brake, or None until every member is new enough to support it."""
+        """The settings and state of the cluster-wide brake, or None until every member is new enough to support it."""
         return self._state.fleet
 
     @property
     def fleet_brake_ends_ms(self) -> int:
-        """When the fleet's brake reaches its time limit, or 0 if it is not engaged or has no time limit."""
+        """When the cluster-wide brake reaches its time limit, or 0 if it is not engaged or has no time limit."""
         return brakes.timeout_at_ms(self._state, brake_scopes.FLEET)
 
     def brake_ends_ms(self, namespace: Namespace) -> int:
@@ -476,11 +476,13 @@ class Queries:
 
     @property
     def fleet_missing_holders(self) -> int:
-        """How many missing holders the fleet's brake is waiting for."""
+        """How many missing holders the cluster-wide brake is waiting for."""
         return len(self._state.fleet_missing)
 
     def count_missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
-        """Count the silent and the exited holders that a namespace's brake is waiting for, or by default the fleet's.
+        """Count the silent and the exited holders that a namespace's brake is waiting for.
+
+        By default, count those of the cluster-wide brake.
 
         This reads every missing holder.
         """
@@ -489,7 +491,7 @@ class Queries:
     def brake_needs_operator(self, scope: str) -> bool:
         """Return True if this brake is engaged, and its holders may be unable to reach the cluster.
 
-        `scope` is the name of a namespace, or "" for the fleet's brake.
+        `scope` is the name of a namespace, or "" for the cluster-wide brake.
         """
         return brake_status.needs_operator(self._state, scope)
 
@@ -499,12 +501,15 @@ class Queries:
         return 0 if review is None else review.began_ms
 
     def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:
-        """Return the namespaces in which this brake holds back only the missing holders' resources: see `scale_ins`."""
+        """Return the namespaces in which this brake's missing holders were shut down on purpose: see `scale_ins`.
+
+        There the brake delays only the cleanups of those holders' resources.
+        """
         review = self._state.brake_reviews.get(scope)
         return () if review is None else review.scaled_in
 
     def count_cut_off_holders(self) -> dict[str, int]:
-        """Return how many holders seem to be cut off from the cluster, by namespace, and under "" for the whole fleet.
+        """Return how many holders seem to be cut off from the cluster, by namespace, and under "" for all namespaces.
 
         The count from an engaged brake takes precedence over the count from `count_silent_together`.
         """
@@ -525,8 +530,8 @@ class Queries:
     def count_silent_together(self) -> dict[str, int]:
         """Return how many holders went silent together, for each namespace where that suggests a network cut.
 
-        The key "" has the count for the whole fleet, which may include the same holders again. A holder whose stream is
-        still open is not cut off, so it is not counted.
+        The key "" has the count for the whole cluster, which may include the same holders again. A holder whose stream
+        is still open is not cut off, so it is not counted.
         """
         unreachable = (self._state.overdue[each.session_id] for each in self.silent_sessions() if not each.has_stream)
         return cuts.count_silent_by_scope(self._state, unreachable)
@@ -802,7 +807,10 @@ class Queries:
         return find_ownership(self._state, target)
 
     def was_keep_lost_in_restore(self, token: int, lease_id: str, key: ResourceKey) -> bool:
-        """Return True if a restore has lost a keep. `token` is that of the keep, or of the lease that made the keep."""
+        """Return True if a restore has lost this request to make a resource permanent (a keep).
+
+        `token` is the fencing token of the keep, or of the lease whose release made the keep.
+        """
         return target_keeps.was_keep_lost_in_restore(self._state, token, self.lease(lease_id, self.clock_ms), key)
 
     def is_in_doubt(self, resource: Resource) -> bool:
@@ -810,16 +818,12 @@ class Queries:
         return doubts.is_in_doubt(self._state, resource)
 
     def count_in_doubt(self) -> dict[str, int]:
-        """Return how many resources are in doubt after a restore, for each namespace whose doubt no operator has
-        ended.
-        """
+        """Return for each namespace how many restored resources still need an operator's approval to be cleaned."""
         return {name: len(self._state.in_doubt.get(name, ())) for name in self._state.doubts}
 
     @property
     def are_all_namespaces_in_doubt(self) -> bool:
-        """True if the restored resources of every namespace are still in doubt, because no operator has ended a
-        doubt.
-        """
+        """True if the restored resources of every namespace still need an operator's approval to be cleaned."""
         state = self._state
         return sum(each.before_incarnation > 0 for each in state.doubts.values()) == len(state.namespaces)
 
@@ -837,8 +841,9 @@ class Queries:
         return 0
 
     def was_running_before(self, unix_ms: int) -> bool:
-        """Return True if the cluster's current incarnation has recorded a time of day that is earlier than
-        `unix_ms`.
+        """Return True if the cluster was already running before `unix_ms`, and has not been restored since.
+
+        This is decided from the wall-clock times that the cluster has recorded.
         """
         since_restore = takewhile(lambda note: note.unix_ms > 0, reversed(self._state.time_notes))
         return any(note.unix_ms < unix_ms for note in since_restore)
@@ -1019,8 +1024,8 @@ class Queries:
     ) -> Iterable[int]:
         """Return the generations above `after` of the resources that may match, in ascending order.
 
-        They come from the index by state, or from the index by name prefix if that has fewer. The latter has to be
-        sorted, so it is used only for short lists.
+        They come from the index by state, or from the index by name prefix if that has fewer. The results of the index
+        by name prefix have to be sorted, so that index is used only if there are few of them.
         """
         index = self._state.generations
         if namespace is None:
