@@ -27,7 +27,7 @@ class _Terminated(BaseException):
     """Raised in the main thread when the process receives SIGTERM."""
 
 
-def in_foreground(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None]]) -> SyncMethod[P, None]:
+def make_blocking_until_signal(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None]]) -> SyncMethod[P, None]:
     """Wrap an asynchronous method in a synchronous one that blocks until it ends, or until Ctrl-C or SIGTERM."""
     return sync_method(method, lambda _, coroutine: _run_until_interrupted(coroutine))
 

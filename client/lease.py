@@ -368,7 +368,7 @@ class Lease(HeldLease):
         scope = asyncio.timeout(None)
         try:
             async with scope:
-                watcher = asyncio.create_task(_expire_when_lost(scope, self.lost))
+                watcher = asyncio.create_task(_cancel_scope_when_lost(scope, self.lost))
                 try:
                     yield
                 finally:
@@ -386,6 +386,6 @@ class Lease(HeldLease):
         return LeaseLost(text, metadata={"lease_id": self.id, "resource": self.resource})
 
 
-async def _expire_when_lost(scope: asyncio.Timeout, lost: Lost) -> None:
+async def _cancel_scope_when_lost(scope: asyncio.Timeout, lost: Lost) -> None:
     await lost.wait()
     scope.reschedule(asyncio.get_running_loop().time())

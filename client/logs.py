@@ -72,11 +72,11 @@ def get_client_logger(name: str) -> logging.Logger:
     Applications configure loggers by name, so do not change a logger's name when its module moves.
     """
     logger = logging.getLogger(f"garbagetruck.client.{name}")
-    logger.addFilter(_escape_and_defer)  # a filter on a parent logger does not apply to its children
+    logger.addFilter(_escape_and_defer_log_record)  # a filter on a parent logger does not apply to its children
     return logger
 
 
-def _escape_and_defer(record: logging.LogRecord) -> bool:
+def _escape_and_defer_log_record(record: logging.LogRecord) -> bool:
     """Escape the record's message. On the client's thread, queue the record and return False to defer its handling."""
     message = record.getMessage()
     if not message.isprintable():

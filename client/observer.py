@@ -26,7 +26,7 @@ class Observer:
     def on_client_created(self, leases: Any, /) -> None:
         """Handle the creation of a client. `leases` is the new client's `HeldLeases`."""
 
-    def session_opened(self, session: Any, /) -> None:
+    def on_session_opened(self, session: Any, /) -> None:
         """Handle the opening of a `Session`. This is called on the event loop that runs the session's heartbeat."""
 
     def track_worker(self, _offer: Any, /) -> AbstractContextManager[None]:

@@ -130,7 +130,7 @@ class SharedClient(TemporaryCalls):
         """Close each client that has no open block and no pending keep. The next block opens a new client."""
         if is_forked():
             return
-        PROCESS.wait_for_exits()
+        PROCESS.wait_for_background_block_exits()
         with self._lock:
             idle_keys = [key for key, truck in self._trucks.items() if not truck.wrapped.leasing.is_busy]
             for key in idle_keys:

@@ -34,7 +34,7 @@ from garbagetruck.client.connection.portal import (
 )
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import GarbageTruckError
-from garbagetruck.client.foreground import in_foreground
+from garbagetruck.client.foreground import make_blocking_until_signal
 from garbagetruck.client.lease import HeldLease, Lease, Lost
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration
 from garbagetruck.client.session import Session
@@ -553,7 +553,7 @@ class SyncTruck(SyncWrapper[Truck]):
     """Protect an existing file during a `with` block. See `garbagetruck.use`."""
     take_over = make_converting_method(Truck.take_over, _return_unchanged)
     """Protect a ticket's file during a `with` block, then end the ticket. See `garbagetruck.take_over`."""
-    work = in_foreground(Truck.work)
+    work = make_blocking_until_signal(Truck.work)
     """Run a worker that deletes things with your function, until Ctrl-C or SIGTERM. See `Truck.work`."""
     handlers = make_blocking(Truck.handlers)
     """List the cleanup handlers and their workers. See `Truck.handlers`."""

@@ -29,12 +29,12 @@ from garbagetruck.client.connection.caller import (
     Openable,
     declare_attribute,
     hide_attributes,
-    read_consistency,
+    to_read_consistency,
     to_seconds,
 )
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import parse_endpoints
-from garbagetruck.client.connection.outage import Outage, read_fail_fast, shared_outage
+from garbagetruck.client.connection.outage import Outage, get_shared_outage_tracker, read_fail_fast
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration, OneCleanup
@@ -289,7 +289,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             lambda stubs: stubs.cluster.ListMembers,
             timeout,
             cluster_pb2.ListMembersRequest,
-            consistency=read_consistency(stale=stale),
+            consistency=to_read_consistency(stale=stale),
         )
         return records_from_messages(Member, answer.message.members)
 
@@ -407,7 +407,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             timeout,
             lambda: self._caller.build_request(
                 event_pb2.ListEventsRequest,
-                consistency=read_consistency(stale=stale),
+                consistency=to_read_consistency(stale=stale),
                 all_namespaces=all_namespaces,
                 resource=resource,
                 types=list(map(event_type_to_proto, types)),
@@ -548,7 +548,7 @@ def connect(
     fail_fast = read_fail_fast(fail_fast)
     world = world or real_world()
     if world.own_thread:
-        outage = shared_outage((addresses, credentials.sources), timeout_s, fail_fast=fail_fast)
+        outage = get_shared_outage_tracker((addresses, credentials.sources), timeout_s, fail_fast=fail_fast)
     else:
         outage = Outage(timeout_s, fail_fast=fail_fast)
     connection = Connection(addresses, world, credentials, prefer_leader=prefer_leader, outage=outage)

@@ -42,7 +42,7 @@ class Clients(Observer):
         self.leases.add(leases)
 
     @override
-    def session_opened(self, session: Session) -> None:
+    def on_session_opened(self, session: Session) -> None:
         self.sessions[session] = asyncio.get_running_loop()
 
     @override
@@ -61,7 +61,7 @@ class Clients(Observer):
         The deadline of each lease without a session moves earlier by that time. Each session sends a heartbeat instead,
         except that its deadline also moves earlier during a simulated outage.
         """
-        PROCESS.wait_for_exits()
+        PROCESS.wait_for_background_block_exits()
         for held in self.leases.copy():
             for lease in held.all_leases():
                 if not lease.session_id:

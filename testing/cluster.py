@@ -189,7 +189,7 @@ class Cluster:
         clients = self._clients
         if not 0 <= duration_ms <= ADVANCE_MS_MAX:
             raise invalid("duration", f"is {duration!r}; time only goes forward, by at most 100 years")
-        self._require_idle()
+        self._require_idle_node_process()
         with self._request_lock:
             clients.skip(duration_ms)
             if clients.outage:  # the cluster's clock stands still during an outage
@@ -334,7 +334,7 @@ class Cluster:
         if self._entered is not None and not self._is_advancing:
             self._send_request(messages.AskResults())
 
-    def _require_idle(self) -> NodeProcess:
+    def _require_idle_node_process(self) -> NodeProcess:
         """Return the node's process. Raise `ClusterError` if the cluster is not running, or if `advance` is in
         progress.
         """
@@ -346,7 +346,7 @@ class Cluster:
 
     def _send_request(self, request: messages.Request, answer: Callable[[messages.Call], bytes] | None = None) -> None:
         # This check comes before the lock, which `advance` may hold while it waits for this thread's event loop.
-        process = self._require_idle()
+        process = self._require_idle_node_process()
         with self._request_lock:
             self._is_advancing = answer is not None
             try:

@@ -69,21 +69,21 @@ class PlainFiles(Handler):
             return CleanupResult.already_gone()
         if path.parent.resolve() != path.parent:
             raise OSError(f"{path} lies behind a symbolic link; name its real path")
-        return CleanupResult.done(removed_bytes=delete(path, directories=self._options.directories))
+        return CleanupResult.done(removed_bytes=delete_file_or_folder(path, directories=self._options.directories))
 
 
-def delete(path: Path, *, directories: bool) -> int:
+def delete_file_or_folder(path: Path, *, directories: bool) -> int:
     """Delete a file, or with `directories` also a folder, and return the number of bytes that were removed."""
     if directories and path.is_dir() and not path.is_symlink():
-        size_bytes = sum(map(_size_of, path.rglob("*")))
+        size_bytes = sum(map(_size_in_bytes, path.rglob("*")))
         shutil.rmtree(path)
     else:
-        size_bytes = _size_of(path)
+        size_bytes = _size_in_bytes(path)
         path.unlink()
     return size_bytes
 
 
-def _size_of(path: Path) -> int:
+def _size_in_bytes(path: Path) -> int:
     return path.stat().st_size if path.is_file() and not path.is_symlink() else 0
 
 

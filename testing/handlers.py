@@ -93,7 +93,7 @@ class FunctionHandler(Recorder):
     def __init__(self, settings: HandlerSettings, call_test: CallTest) -> None:
         super().__init__(settings.name)
         self._options = read_options(settings.name, settings.options, FunctionOptions)
-        self._call_test = call_test
+        self._call_function_in_test_process = call_test
 
     @override
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
@@ -112,7 +112,7 @@ class FunctionHandler(Recorder):
         )
         fields = {name: getattr(call, name) for name in copied_fields}
         fields |= {"path": call.parameters.get("path", ""), "parameters": dict(call.parameters), "erase": call.erase}
-        answer = worker_pb2.TaskAnswer.FromString(await self._call_test(Call(self.name, fields)))
+        answer = worker_pb2.TaskAnswer.FromString(await self._call_function_in_test_process(Call(self.name, fields)))
         if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
             raise Keep(answer.reason)
         result = convert_worker_answer(answer, answer.reason)
@@ -140,15 +140,15 @@ class AnyHandlers(HandlerRegistry):
         """
         real = [each for each in super().handlers if not isinstance(each.handler, Recorder)]
         taken = {each.settings.name for each in real} | {each.settings.kind for each in real}
-        return (*real, *(_stub_registration(each) for name, each in self._stand_ins.items() if name not in taken))
+        return (*real, *(_build_stub_registration(each) for name, each in self._stand_ins.items() if name not in taken))
 
     @override
     def canonical_target(self, name: str, parameters: Mapping[str, str]) -> str:
         if name and self.find(name) is None:
-            self._add(_stub_registration(self._stand_ins.get(name) or Recorder(name)))
+            self._add(_build_stub_registration(self._stand_ins.get(name) or Recorder(name)))
         return super().canonical_target(name, parameters)
 
-    def expect_worker(self, name: str, *, per_host: bool) -> None:
+    def register_worker_handler(self, name: str, *, per_host: bool) -> None:
         """Register `name` as a handler of the kind `worker`, unless the test has already set that handler up."""
         known = self.find(name)
         if known is None or known.settings.kind == RECORDER:
@@ -184,11 +184,11 @@ class AnyHandlers(HandlerRegistry):
             raise HandlerSettingsError(name, "", f"the handler cannot start: {reason}", "correct its options")
 
 
-def _stub_registration(handler: Recorder) -> Registered:
+def _build_stub_registration(handler: Recorder) -> Registered:
     return Registered(HandlerSettings(name=handler.name, kind=RECORDER, options={}), handler)
 
 
-def function_handler(settings: HandlerSettings, call_test: CallTest) -> Registered:
+def build_function_handler_registration(settings: HandlerSettings, call_test: CallTest) -> Registered:
     """Return the registration of a handler that calls the test's function.
 
     Its attempts run one at a time. By default they get the longest possible timeout, so that a breakpoint does not fail

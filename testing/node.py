@@ -33,7 +33,7 @@ from garbagetruck.cluster.node.world import CONNECTIONS_MAX, Clocks, Threads, Wo
 from garbagetruck.cluster.raft.replica import Replica
 from garbagetruck.testing import messages
 from garbagetruck.testing.files import PlainFiles
-from garbagetruck.testing.handlers import AnyHandlers, CallTest, function_handler
+from garbagetruck.testing.handlers import AnyHandlers, CallTest, build_function_handler_registration
 from garbagetruck.testing.messages import ClusterError
 from garbagetruck.testing.process import HOST
 from garbagetruck.testing.skipping import Skip, SkippingClock, SkippingMachine, Time
@@ -83,7 +83,7 @@ class TestNode(Node):
         self._folders = Folders(self.root)
         self._time = Time()
         self._handlers = AnyHandlers(self._folders)
-        self._call_test = call_test
+        self._call_function_in_test_process = call_test
         self._tables: dict[str, Mapping[str, Any]] = {}
         self._api: ApiServer | None = None
         self._snapshots = ThreadPoolExecutor(1)
@@ -142,7 +142,7 @@ class TestNode(Node):
         await self.core.queue.submit((SetFleetBrake(0, "", "", FleetSettings()),), timeout_s=60)
         while self.machine.level_used < self.machine.level:  # noqa: ASYNC110 - the leader raises the level itself
             await asyncio.sleep(START_POLL_S)
-        await self.serve_clients(is_open=True)
+        await self.set_api_port_open(is_open=True)
 
     @override
     def _watch_stores(self) -> None:
@@ -150,7 +150,7 @@ class TestNode(Node):
         that.
         """
 
-    async def serve_clients(self, *, is_open: bool) -> None:
+    async def set_api_port_open(self, *, is_open: bool) -> None:
         if is_open and self._api is None:
             self._api = build_api_server(self)
             await self._api.start()
@@ -161,14 +161,14 @@ class TestNode(Node):
 
     @override
     async def stop(self) -> None:
-        await self.serve_clients(is_open=False)
+        await self.set_api_port_open(is_open=False)
         await super().stop()
         self._snapshots.shutdown()
 
     async def advance(self, request: messages.Advance) -> None:
         self.machine.silent |= request.silent_sessions
         for name, per_host in request.workers.items():
-            self._handlers.expect_worker(name, per_host=per_host)
+            self._handlers.register_worker_handler(name, per_host=per_host)
         await Skip(self, self.machine, self._time, request.workers).run(request.duration_ms)
 
     def crash(self, holder: str | None) -> None:
@@ -197,7 +197,11 @@ class TestNode(Node):
             given = read_handlers_file(Path(request.file), has_file_handler=False)
         tables = self._tables | dict(given)
         settings = self._load_settings(tables, os.environ).handlers.values()
-        new_handlers = [function_handler(each, self._call_test) for each in settings if each.kind == messages.FUNCTION]
+        new_handlers = [
+            build_function_handler_registration(each, self._call_function_in_test_process)
+            for each in settings
+            if each.kind == messages.FUNCTION
+        ]
         new_handlers += [
             Registered(each, PlainFiles(each)) for each in settings if each.kind == "file" and not IS_LINUX
         ]
@@ -229,7 +233,7 @@ class _AnyWorker(WorkerCalls):
     @override
     async def call(self, request: Message, grant: Grant, *, timeout_s: float) -> Any:
         if isinstance(request, worker_pb2.PollRequest) and request.concurrency:
-            self._handlers.expect_worker(request.handler, per_host=bool(request.host))
+            self._handlers.register_worker_handler(request.handler, per_host=bool(request.host))
         return await self._calls.call(request, grant, timeout_s=timeout_s)
 
 

@@ -93,7 +93,7 @@ class Server:
             case messages.Crash(holder):
                 node.crash(holder)
             case messages.Serve(is_open):
-                await node.serve_clients(is_open=is_open)
+                await node.set_api_port_open(is_open=is_open)
             case messages.AskResults():
                 pass
             case _:
@@ -106,10 +106,10 @@ class Server:
         number = next(self._numbers)
         folder = self._folder / str(number)
         folder.mkdir()
-        self._node = TestNode(folder, self._port, number, self._call_test, self.exit_process)
+        self._node = TestNode(folder, self._port, number, self._call_function_in_test_process, self.exit_process)
         await self._node.begin(base_folder)
 
-    async def _call_test(self, call: messages.Call) -> bytes:
+    async def _call_function_in_test_process(self, call: messages.Call) -> bytes:
         """Ask the test's process to run a handler function, and return its response.
 
         The exchange is shielded from cancellation, so that a late response is not mistaken for the next request.
@@ -124,7 +124,7 @@ class Server:
         return await asyncio.shield(exchange())
 
 
-def _drop_operator_calls(_logger: object, _method: str, event: EventDict) -> EventDict:
+def _drop_operator_call_logs(_logger: object, _method: str, event: EventDict) -> EventDict:
     """Drop the log events about operator calls. They bypass the log level, and are only noise in a test."""
     if event["event"] == "operator_call":
         raise structlog.DropEvent
@@ -137,7 +137,7 @@ def main() -> None:
     os.dup2(2, 1)  # a handler's output goes to standard error, so that it cannot corrupt the pipe
     os.write(pipe.outgoing.fileno(), GREETING)
     configure_logs(level="warning", log_format="console", node_id=NODE_ID)
-    structlog.configure(processors=[_drop_operator_calls, *structlog.get_config()["processors"]])
+    structlog.configure(processors=[_drop_operator_call_logs, *structlog.get_config()["processors"]])
     server = Server(pipe, int(sys.argv[1]), Path(tempfile.mkdtemp(prefix="garbagetruck-test-")))
 
     async def run() -> None:

@@ -14,7 +14,7 @@ from typing_extensions import override
 
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
-from garbagetruck.testing.files import delete
+from garbagetruck.testing.files import delete_file_or_folder
 from garbagetruck.testing.handlers import Recorder
 
 
@@ -32,7 +32,7 @@ class Folders(Recorder):
         named = {} if folder == self.default else {"root": str(folder)}
         self.roots.append(TemporaryRoot(location=str(folder), parameters=named, id=root_id, is_default=not named))
 
-    def _root_of(self, parameters: Mapping[str, str]) -> Path | None:
+    def _find_containing_root(self, parameters: Mapping[str, str]) -> Path | None:
         others = {key: value for key, value in parameters.items() if key != "path"}
         found = (Path(each.location) for each in self.roots if each.parameters == others)
         return next(found, None) if parameters.get("path") else None
@@ -40,21 +40,21 @@ class Folders(Recorder):
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
         """Return the same target for every way of naming a file, so that `use` finds a lease from `session.lease`."""
-        root = self._root_of(parameters)
+        root = self._find_containing_root(parameters)
         if root is not None:
             parameters = {"path": (root / parameters["path"]).as_posix().removeprefix(f"{self.default.as_posix()}/")}
         return super().canonical_target(parameters)
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        root = self._root_of(call.parameters)
-        removed_bytes = None if root is None else _delete_within(root, root / call.parameters["path"])
+        root = self._find_containing_root(call.parameters)
+        removed_bytes = None if root is None else _delete_if_inside_root(root, root / call.parameters["path"])
         return replace(await super().clean(call), removed_bytes=removed_bytes)
 
 
-def _delete_within(root: Path, path: Path) -> int:
+def _delete_if_inside_root(root: Path, path: Path) -> int:
     """Delete `path` if it exists and really lies below `root`, and return the number of bytes that were removed."""
     is_within = root in path.parents and ".." not in path.parts and path.parent.resolve() == path.parent
     if is_within and os.path.lexists(path):
-        return delete(path, directories=True)
+        return delete_file_or_folder(path, directories=True)
     return 0

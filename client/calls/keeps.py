@@ -111,7 +111,7 @@ class Keeps:
         self._polls_left = POLLS_MAX
         self._start_watching()
         if kept.incarnation < self._caller.connection.incarnation.number or not kept.token:
-            self._request_check()
+            self._wake_restore_watcher()
 
     def forget(self, key: Key) -> None:
         """Stop remembering a keep, for example because the program has undone it with `unkeep`. This is thread-safe."""
@@ -126,15 +126,15 @@ class Keeps:
             self._is_due = asyncio.Event()
             self._is_done = asyncio.Event()
             self._watching = asyncio.create_task(self._watch_for_restores(), name="keeps")
-            connection.incarnation.on_change = self._request_check
+            connection.incarnation.on_change = self._wake_restore_watcher
             connection.closers.add(self._close)
-            self._request_check()
+            self._wake_restore_watcher()
 
     async def resume(self) -> None:
         """Start watching for restores when a client opens with keeps that were remembered earlier."""
         self._start_watching()
 
-    def _request_check(self) -> None:
+    def _wake_restore_watcher(self) -> None:
         """Wake the background task, so that it checks for keeps that must be repeated."""
         self._is_done.clear()
         self._is_due.set()
@@ -164,11 +164,11 @@ class Keeps:
             if self._is_due.is_set():
                 await self._repeat_lost_keeps()
                 if not connection.answers:
-                    await self._poll_incarnation()
+                    await self._poll_for_restore()
             elif connection.answers == answers:
-                await self._poll_incarnation()
+                await self._poll_for_restore()
 
-    async def _poll_incarnation(self) -> None:
+    async def _poll_for_restore(self) -> None:
         """Send a cheap request, whose response shows the connection whether the cluster has been restored from a
         backup.
         """
@@ -185,7 +185,7 @@ class Keeps:
         A keep that fails is retried in the next round, so that it does not block the others.
         """
         backoff = CallBackoff(self._caller.world.random)
-        while unchecked := self._find_unchecked_keeps():
+        while unchecked := self._find_keeps_to_repeat():
             for start in range(0, len(unchecked), CONCURRENT_REPEATS_MAX):
                 batch = unchecked[start : start + CONCURRENT_REPEATS_MAX]
                 finished = await asyncio.gather(*(self._repeat_keep(key, kept) for key, kept in batch))
@@ -194,7 +194,7 @@ class Keeps:
         self._is_due.clear()
         self._is_done.set()
 
-    def _find_unchecked_keeps(self) -> list[tuple[Key, Kept]]:
+    def _find_keeps_to_repeat(self) -> list[tuple[Key, Kept]]:
         """Return the keeps that predate the latest restore or whose fencing token is still unknown, the newest
         first.
         """

@@ -21,7 +21,7 @@ from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.base.tickets import resembles_ticket, ticket_as_name_warning
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.client.calls.keeps import Keeps, Kept
-from garbagetruck.client.connection import Reply, final_error, item_errors
+from garbagetruck.client.connection import Reply, choose_error_to_raise, parse_batch_item_errors
 from garbagetruck.client.connection.caller import (
     Caller,
     Listing,
@@ -29,7 +29,7 @@ from garbagetruck.client.connection.caller import (
     build_message,
     hide_attributes,
     on_client_thread,
-    read_consistency,
+    to_read_consistency,
     to_seconds,
 )
 from garbagetruck.client.connection.coalescing import ACQUIRE, ITEM_FIELDS_LEVEL, RELEASE, RENEW, Acquired, send
@@ -59,7 +59,7 @@ from garbagetruck.client.records.translate import (
     record_from_message,
     records_from_messages,
     to_milliseconds,
-    write_cleanup,
+    write_cleanup_to_message,
 )
 from garbagetruck.client.world import default_holder_name, user_at_host
 from garbagetruck.v1 import lease_pb2
@@ -196,10 +196,12 @@ class Leases(ShortTracebacks):
         )
         answer = await self._calls.acquire(item, timeout)
         lease = self._held.remember(answer.message.lease, answer.first_sent_ns)
-        self._note_acquire(lease, resource, cleanup, unkeep=bool(unkeep))
+        self._record_cleanup_and_unkeep(lease, resource, cleanup, unkeep=bool(unkeep))
         return lease
 
-    def _note_acquire(self, lease: Lease, resource: str, cleanup: CleanupArgument, *, unkeep: bool) -> None:
+    def _record_cleanup_and_unkeep(
+        self, lease: Lease, resource: str, cleanup: CleanupArgument, *, unkeep: bool
+    ) -> None:
         """Update the client's records of keeps after an acquire.
 
         The lease's cleanup is stored, in case the resource is kept later and that keep must be sent again after a
@@ -238,10 +240,10 @@ class Leases(ShortTracebacks):
                 if outcome.HasField("lease"):
                     results.append(self._held.remember(outcome.lease, answer.first_sent_ns))
                 else:
-                    results.append(final_error(error_from_status(outcome.error), unknown=answer.uncertain))
+                    results.append(choose_error_to_raise(error_from_status(outcome.error), unknown=answer.uncertain))
         for asked, result in zip(requests, results, strict=True):
             if isinstance(result, Lease):
-                self._note_acquire(result, asked.resource, asked.cleanup, unkeep=bool(asked.unkeep))
+                self._record_cleanup_and_unkeep(result, asked.resource, asked.cleanup, unkeep=bool(asked.unkeep))
         return results
 
     @on_client_thread
@@ -302,7 +304,7 @@ class Leases(ShortTracebacks):
         results: list[float | GarbageTruckError] = []
         for batch in batched(leases, BATCH_ITEMS_MAX):
             ids = [lease_id_of(lease) for lease in batch]
-            with self._held.tracking_renewal(ids.copy, ttl):
+            with self._held.handling_unknown_renewal_outcome(ids.copy, ttl):
                 answer = await self._calls.renew_many(ids, ttl, timeout)
             results += self._note_renewals(ids, answer, ttl)
         return results
@@ -325,7 +327,7 @@ class Leases(ShortTracebacks):
         page_token = ""
         is_first = True
         while page_token or is_first:
-            with self._held.tracking_renewal(
+            with self._held.handling_unknown_renewal_outcome(
                 lambda: [each.id for each in self._held.all_leases() if each.holder == holder], ttl
             ):
                 answer = await self._calls.renew_many((), ttl, timeout, holder=holder, page_token=page_token)
@@ -398,7 +400,7 @@ class Leases(ShortTracebacks):
                 await self._calls.release(lease_id, timeout, keep_resource=keep_resource)
             self._held.note_release(lease_id, None)
             if keep_resource:
-                self._note_keep(leases, incarnation)
+                self._remember_keep_for_restore(leases, incarnation)
             return None
         results: list[GarbageTruckError | None] = []
         for batch in batched(leases, BATCH_ITEMS_MAX):
@@ -406,15 +408,15 @@ class Leases(ShortTracebacks):
             answer = await self._calls.release_many(
                 ids, timeout, keep_resource=keep_resource, on_behalf=on_behalf, reason=reason
             )
-            refused = item_errors(answer)
+            refused = parse_batch_item_errors(answer)
             for position, lease_id in enumerate(ids):
                 self._held.note_release(lease_id, refused.get(position), on_behalf=on_behalf)
                 if keep_resource and position not in refused:
-                    self._note_keep(batch[position], incarnation)
+                    self._remember_keep_for_restore(batch[position], incarnation)
                 results.append(refused.get(position))
         return results
 
-    def _note_keep(self, lease_or_id: One, incarnation: int) -> None:
+    def _remember_keep_for_restore(self, lease_or_id: One, incarnation: int) -> None:
         """Remember that a lease's release kept its resource, so that the keep can be repeated after a restore."""
         lease_id = lease_id_of(lease_or_id)
         lease = self._held.get(lease_id)
@@ -481,7 +483,7 @@ class Leases(ShortTracebacks):
             lambda stubs: stubs.lease.GetLease,
             timeout,
             lease_pb2.GetLeaseRequest,
-            consistency=read_consistency(stale=stale),
+            consistency=to_read_consistency(stale=stale),
             lease_id=lease_id,
         )
         return self._held.build_lease(answer.message.lease, answer.sent_ns)
@@ -513,7 +515,7 @@ class Leases(ShortTracebacks):
             timeout,
             lambda: self._caller.build_request(
                 lease_pb2.ListLeasesRequest,
-                consistency=read_consistency(stale=stale),
+                consistency=to_read_consistency(stale=stale),
                 resource=resource,
                 holder=holder,
                 session_id=session_id,
@@ -538,7 +540,7 @@ class Leases(ShortTracebacks):
             lambda stubs: stubs.lease.ListHolders,
             timeout,
             lambda: self._caller.build_request(
-                lease_pb2.ListHoldersRequest, consistency=read_consistency(stale=stale), holder=holder
+                lease_pb2.ListHoldersRequest, consistency=to_read_consistency(stale=stale), holder=holder
             ),
             lambda answer: records_from_messages(Holder, answer.message.holders),
             page_size,
@@ -577,7 +579,10 @@ class Leases(ShortTracebacks):
             return default_holder_name()
 
     async def _renew_one(self, lease_id: str, ttl: Duration, timeout: float | None) -> float:
-        with self._held.marking_lost_on_error(lease_id), self._held.tracking_renewal(lambda: [lease_id], ttl):
+        with (
+            self._held.marking_lost_on_error(lease_id),
+            self._held.handling_unknown_renewal_outcome(lambda: [lease_id], ttl),
+        ):
             # A renewal with a new TTL is never batched, because the order of such calls decides when the lease ends.
             options = (("ttl_ms", to_milliseconds(ttl, "ttl_ms")),)
             answer = await send(self._caller, RENEW, lease_id, timeout, options, alone=bool(ttl) or not lease_id)
@@ -587,16 +592,18 @@ class Leases(ShortTracebacks):
         self, ids: Sequence[str], answer: Reply[lease_pb2.BatchRenewResponse], ttl: Duration
     ) -> list[float | GarbageTruckError]:
         """Update the leases from a batch renewal, and return the seconds left or the error for each lease."""
-        refused = item_errors(answer)
+        refused = parse_batch_item_errors(answer)
         results: list[float | GarbageTruckError] = []
         for position, (lease_id, remaining_ms) in enumerate(zip(ids, answer.message.remaining_ms, strict=True)):
             if (error := refused.get(position)) is None:
                 results.append(self._held.note_renewal(lease_id, answer.sent_ns, remaining_ms, changed=bool(ttl)))
             else:
-                self._held.note_loss(lease_id, error)
+                self._held.mark_lost_if_ended(lease_id, error)
                 results.append(error)
         unknown = (ids[position] for position, error in refused.items() if isinstance(error, OutcomeUnknown))
-        self._held.note_uncertain_renewal(unknown, answer.first_sent_ns, to_milliseconds(ttl, "ttl_ms"))
+        self._held.shorten_deadlines_after_unknown_renewal(
+            unknown, answer.first_sent_ns, to_milliseconds(ttl, "ttl_ms")
+        )
         return results
 
 
@@ -703,7 +710,7 @@ class HeldLeases:
         return max(0, until_ns - self._boottime_ns()) / NS_PER_S
 
     @contextmanager
-    def tracking_renewal(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:
+    def handling_unknown_renewal_outcome(self, lease_ids: Callable[[], Iterable[str]], ttl: Duration) -> Iterator[None]:
         """Return a context manager for a renewal call that handles an unknown outcome of that call.
 
         The renewal may then have set a shorter `ttl`, so the local deadlines of these leases are shortened to be safe.
@@ -713,10 +720,10 @@ class HeldLeases:
         try:
             yield
         except (OutcomeUnknown, asyncio.CancelledError):
-            self.note_uncertain_renewal(lease_ids(), sent_ns, ttl_ms)
+            self.shorten_deadlines_after_unknown_renewal(lease_ids(), sent_ns, ttl_ms)
             raise
 
-    def note_uncertain_renewal(self, lease_ids: Iterable[str], sent_ns: int, ttl_ms: int) -> None:
+    def shorten_deadlines_after_unknown_renewal(self, lease_ids: Iterable[str], sent_ns: int, ttl_ms: int) -> None:
         """Shorten the leases' deadlines in case a renewal with an unknown outcome has set the TTL to `ttl_ms`."""
         if not ttl_ms:
             return
@@ -731,7 +738,7 @@ class HeldLeases:
         try:
             yield
         except GarbageTruckError as error:
-            self.note_loss(lease_id, error)
+            self.mark_lost_if_ended(lease_id, error)
             raise
 
     def get(self, lease_id: str) -> Lease | None:
@@ -741,7 +748,7 @@ class HeldLeases:
         """Return the tracked leases that the program still refers to."""
         return [lease for each in self._leases.valuerefs() if (lease := each())]
 
-    def note_loss(self, lease_id: str, error: GarbageTruckError) -> None:
+    def mark_lost_if_ended(self, lease_id: str, error: GarbageTruckError) -> None:
         """Mark the lease as lost if the error shows that the lease has ended."""
         lease = self._leases.get(lease_id)
         if lease is not None and isinstance(error, LeaseEnded | LeaseNotFound):
@@ -756,7 +763,7 @@ class HeldLeases:
         if lease is None:
             return
         if error is not None:
-            self.note_loss(lease_id, error)
+            self.mark_lost_if_ended(lease_id, error)
         elif on_behalf:
             lease.described.record = replace(lease.record, state=LeaseState.RELEASED)
             lease.lost.set("it was released on behalf of its holder")
@@ -776,8 +783,8 @@ class LeaseCalls(Service):
     """Builds and sends the lease mutations of one namespace. Each raises the same errors as its method in `Leases`."""
 
     async def acquire(self, item: lease_pb2.AcquireItem, timeout: float | None) -> Reply[Acquired]:
-        if field := _find_newer_field(item):
-            timeout = await self._caller.require_level(ITEM_FIELDS_LEVEL, field, timeout)
+        if field := _find_field_unknown_to_old_nodes(item):
+            timeout = await self._caller.require_feature_level(ITEM_FIELDS_LEVEL, field, timeout)
         if not item.request_id:
             item.request_id = self._caller.world.new_request_id()
         return await send(self._caller, ACQUIRE, item, timeout)
@@ -786,8 +793,8 @@ class LeaseCalls(Service):
         self, items: Sequence[lease_pb2.AcquireItem], timeout: float | None, *, request_id: str = ""
     ) -> Reply[lease_pb2.BatchAcquireResponse]:
         """Acquire one batch of leases, as produced by `split_into_batches`."""
-        if field := _find_newer_field_in_batch(items):
-            timeout = await self._caller.require_level(ITEM_FIELDS_LEVEL, field, timeout)
+        if field := _find_batch_field_unknown_to_old_nodes(items):
+            timeout = await self._caller.require_feature_level(ITEM_FIELDS_LEVEL, field, timeout)
         answer = await self._caller.mutate(
             lambda stubs: stubs.lease.BatchAcquire,
             timeout,
@@ -849,7 +856,7 @@ class LeaseCalls(Service):
             actor=user_at_host() if on_behalf and not is_own else "",
         )
 
-    async def release_acquires(
+    async def release_by_request_ids(
         self, session_id: str, request_ids: Sequence[str], timeout: float | None
     ) -> Reply[lease_pb2.BatchReleaseResponse]:
         """Release, on behalf of their holder, any leases that the acquires with these request ids have created."""
@@ -920,7 +927,7 @@ def _build_item(
     item = lease_pb2.AcquireItem()
     cleanups = parse_cleanup_argument(cleanup)
     for each in cleanups:
-        write_cleanup(each, item.cleanup if len(cleanups) == 1 else item.cleanups.add())
+        write_cleanup_to_message(each, item.cleanup if len(cleanups) == 1 else item.cleanups.add())
     if grace is not None:
         item.grace_ms = to_milliseconds(grace, "grace_ms")
     item.ttl_ms = to_milliseconds(ttl, "ttl_ms")
@@ -939,7 +946,7 @@ def _build_item(
     return item
 
 
-def _find_newer_field(item: lease_pb2.AcquireItem) -> str:
+def _find_field_unknown_to_old_nodes(item: lease_pb2.AcquireItem) -> str:
     """Return the name of a field that is set in the item and that older nodes would ignore, or "" if there is none.
 
     Such fields need the feature level `ITEM_FIELDS_LEVEL`.
@@ -949,11 +956,11 @@ def _find_newer_field(item: lease_pb2.AcquireItem) -> str:
     return "existing" if item.existing else ""
 
 
-def _find_newer_field_in_batch(items: Sequence[lease_pb2.AcquireItem]) -> str:
+def _find_batch_field_unknown_to_old_nodes(items: Sequence[lease_pb2.AcquireItem]) -> str:
     """Return the name of a field that is set in any item and that older nodes would ignore, or "" if there is none."""
     names = set()
     for item in items:
-        if name := _find_newer_field(item):
+        if name := _find_field_unknown_to_old_nodes(item):
             names.add(name)
         elif item.request_id:
             names.add("an item's request_id")

@@ -9,8 +9,8 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
-from garbagetruck.client.connection import Reply, item_errors
-from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, read_consistency
+from garbagetruck.client.connection import Reply, parse_batch_item_errors
+from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, to_read_consistency
 from garbagetruck.client.errors import FeatureNotBuilt, FieldViolation, GarbageTruckError, InvalidArgument, invalid
 from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import (
@@ -133,7 +133,7 @@ class Sessions(Service):
     async def _close_if_silent(self, session_id: str, timeout: float | None) -> int:
         answer = await self._caller.mutate(
             lambda stubs: stubs.session.CloseSilentSession,
-            await self._caller.require_level(IF_SILENT_LEVEL, "if_silent", timeout),
+            await self._caller.require_feature_level(IF_SILENT_LEVEL, "if_silent", timeout),
             session_pb2.CloseSilentSessionRequest,
             session_id=session_id,
             actor=user_at_host(),
@@ -171,7 +171,7 @@ class Sessions(Service):
             lambda stubs: stubs.session.GetSession,
             timeout,
             session_pb2.GetSessionRequest,
-            consistency=read_consistency(stale=stale),
+            consistency=to_read_consistency(stale=stale),
             session_id=session_id,
         )
         return record_from_message(SessionRecord, answer.message.session)
@@ -191,7 +191,7 @@ class Sessions(Service):
             lambda stubs: stubs.session.ListSessions,
             timeout,
             lambda: self._caller.build_request(
-                session_pb2.ListSessionsRequest, consistency=read_consistency(stale=stale), holder=holder
+                session_pb2.ListSessionsRequest, consistency=to_read_consistency(stale=stale), holder=holder
             ),
             lambda answer: records_from_messages(SessionRecord, answer.message.sessions),
             page_size,
@@ -249,7 +249,7 @@ class Resources(Service):
             lambda stubs: stubs.resource.GetResource,
             timeout,
             resource_pb2.GetResourceRequest,
-            consistency=read_consistency(stale=stale),
+            consistency=to_read_consistency(stale=stale),
             resource=resource,
         )
         return record_from_message(Resource, answer.message.resource)
@@ -292,7 +292,7 @@ class Resources(Service):
             timeout,
             lambda: self._caller.build_request(
                 resource_pb2.ListResourcesRequest,
-                consistency=read_consistency(stale=stale),
+                consistency=to_read_consistency(stale=stale),
                 states=map(resource_state_to_proto, states),
                 name_prefix=name_prefix,
                 labels=labels,
@@ -423,7 +423,7 @@ class Resources(Service):
             lambda stubs: stubs.resource.Explain,
             timeout,
             resource_pb2.ExplainRequest,
-            consistency=read_consistency(stale=stale),
+            consistency=to_read_consistency(stale=stale),
             resource=resource,
         )
         return record_from_message(Story, answer.message)
@@ -467,7 +467,7 @@ class Cleanups(Service):
             lambda stubs: stubs.cleanup.GetCleanup,
             timeout,
             cleanup_pb2.GetCleanupRequest,
-            consistency=read_consistency(stale=stale),
+            consistency=to_read_consistency(stale=stale),
             resource=resource,
         )
         return record_from_message(PendingCleanup, answer.message.cleanup)
@@ -518,7 +518,7 @@ class Cleanups(Service):
             lambda: self._caller.build_request(
                 cleanup_pb2.ListCleanupsRequest,
                 all_namespaces=all_namespaces,
-                consistency=read_consistency(stale=stale),
+                consistency=to_read_consistency(stale=stale),
                 states=map(resource_state_to_proto, states),
                 handler=handler,
                 name_prefix=name_prefix,
@@ -654,7 +654,7 @@ class Cleanups(Service):
             timeout,
             lambda: self._caller.build_request(
                 cleanup_pb2.PreviewRequest,
-                consistency=read_consistency(stale=stale),
+                consistency=to_read_consistency(stale=stale),
                 within_ms=to_milliseconds(within, "within_ms"),
                 with_timers=with_timers,
                 labels=dict(labels or {}),
@@ -824,7 +824,7 @@ class Cleanups(Service):
                 for each in cleanups
             ],
         )
-        refused = item_errors(answer)
+        refused = parse_batch_item_errors(answer)
         return [refused.get(position) for position in range(len(cleanups))]
 
     async def pause(self, *, all_namespaces: bool = False, reason: str = "", timeout: float | None = None) -> None:
@@ -868,7 +868,7 @@ class Cleanups(Service):
             FeatureNotEnabled: `end_wait` was given, and a node of the cluster is too old for it.
         """
         if end_wait:  # An older node would ignore the field, and lift a pause instead.
-            timeout = await self._caller.require_level(END_WAIT_LEVEL, "end_wait", timeout)
+            timeout = await self._caller.require_feature_level(END_WAIT_LEVEL, "end_wait", timeout)
         await self._caller.mutate(
             lambda stubs: stubs.cleanup.Resume,
             timeout,
@@ -977,7 +977,7 @@ class Namespaces(Service):
             timeout,
             namespace_pb2.NamespaceServiceGetRequest,
             namespace=name,
-            consistency=read_consistency(stale=stale),
+            consistency=to_read_consistency(stale=stale),
         )
         return record_from_message(Namespace, answer.message.namespace)
 
@@ -993,7 +993,7 @@ class Namespaces(Service):
             lambda stubs: stubs.namespace.List,
             timeout,
             lambda: self._caller.build_request(
-                namespace_pb2.NamespaceServiceListRequest, consistency=read_consistency(stale=stale)
+                namespace_pb2.NamespaceServiceListRequest, consistency=to_read_consistency(stale=stale)
             ),
             lambda answer: records_from_messages(Namespace, answer.message.namespaces),
             page_size,
@@ -1032,7 +1032,7 @@ class Namespaces(Service):
         """
         for setting, level in SETTING_LEVELS.items():
             if getattr(cleanup, setting, None) is not None:  # An older node would silently ignore the setting.
-                timeout = await self._caller.require_level(level, setting, timeout)
+                timeout = await self._caller.require_feature_level(level, setting, timeout)
         answer = await self._caller.mutate(
             lambda stubs: stubs.namespace.Set,
             timeout,

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import FeatureNotBuilt, ServerFault
 from garbagetruck.client.records import Cleanup, OneCleanup
-from garbagetruck.client.records.translate import parse_cleanup_argument, write_cleanup
+from garbagetruck.client.records.translate import parse_cleanup_argument, write_cleanup_to_message
 from garbagetruck.v1 import resource_pb2
 
 ITEMS_PER_REQUEST_MAX = 1_000
@@ -88,7 +88,7 @@ async def inspect_targets(
             )
         except FeatureNotBuilt as error:
             raise FeatureNotBuilt("the node cannot inspect targets; upgrade every node to version 0.3") from error
-        _append_standings(inspection, answer.message)
+        _append_target_results(inspection, answer.message)
     answers = iter(inspection.copy())
     inspection[:] = [next(answers) if was_sent else _INVALID_UTF8 for was_sent in is_sendable]
     return inspection
@@ -110,13 +110,13 @@ def _build_request(cleanups: Sequence[Cleanup], *, names_only: bool) -> resource
     request = resource_pb2.InspectTargetsRequest(names_only=names_only)
     items = request.items
     for each in cleanups:
-        write_cleanup(each, items.add())
+        write_cleanup_to_message(each, items.add())
     while len(items) > 1 and request.ByteSize() > REQUEST_BYTES_MAX:
         del items[len(items) // 2 :]
     return request
 
 
-def _append_standings(inspection: Inspection, response: resource_pb2.InspectTargetsResponse) -> None:
+def _append_target_results(inspection: Inspection, response: resource_pb2.InspectTargetsResponse) -> None:
     """Append the response's result for each target to `inspection`.
 
     This also updates the attributes of `inspection` that show how far back the cluster remembers kept targets.

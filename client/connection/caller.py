@@ -258,7 +258,7 @@ class Caller:
         """Return `timeout` in seconds, or the default timeout if it is None."""
         return self.timeout_s if timeout is None else to_seconds(timeout, "timeout")
 
-    async def require_level(self, level: int, feature: str, timeout: float | None) -> float:
+    async def require_feature_level(self, level: int, feature: str, timeout: float | None) -> float:
         """Raise `FeatureNotEnabled` unless all nodes are new enough to support feature level `level`.
 
         Without this check, an older node would silently ignore the request field that `feature` names. Return the
@@ -367,6 +367,6 @@ def declare_attribute(kind: type[ItemT]) -> ItemT:
     return cast("ItemT", kind)
 
 
-def read_consistency(*, stale: bool) -> header_pb2.ReadConsistency.ValueType:
+def to_read_consistency(*, stale: bool) -> header_pb2.ReadConsistency.ValueType:
     """Return the API's read consistency for the `stale` argument of a call."""
     return header_pb2.READ_CONSISTENCY_STALE if stale else header_pb2.READ_CONSISTENCY_LINEARIZABLE

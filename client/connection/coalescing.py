@@ -19,7 +19,7 @@ from typing import Any, Generic, TypeVar
 from google.rpc.status_pb2 import Status
 
 from garbagetruck.client import errors
-from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, Reply, final_error
+from garbagetruck.client.connection import LAST_ATTEMPT_S_MIN, Reply, choose_error_to_raise
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.client.connection.failures import error_from_status
@@ -78,16 +78,18 @@ class Acquired:
     lease: lease_pb2.Lease
 
 
-def _split_acquires(response: lease_pb2.BatchAcquireResponse, _: int) -> list[Any]:
+def _split_acquire_batch_response(response: lease_pb2.BatchAcquireResponse, _: int) -> list[Any]:
     header = response.header
     return [Acquired(header, each.lease) if each.HasField("lease") else each.error for each in response.results]
 
 
-def _split_renewals(response: lease_pb2.BatchRenewResponse, _: int) -> list[Any]:
-    return _insert_errors(response, [lease_pb2.RenewResponse(remaining_ms=each) for each in response.remaining_ms])
+def _split_renew_batch_response(response: lease_pb2.BatchRenewResponse, _: int) -> list[Any]:
+    return _replace_failed_items_with_errors(
+        response, [lease_pb2.RenewResponse(remaining_ms=each) for each in response.remaining_ms]
+    )
 
 
-def _insert_errors(
+def _replace_failed_items_with_errors(
     response: lease_pb2.BatchRenewResponse | lease_pb2.BatchReleaseResponse, results: list[Any]
 ) -> list[Any]:
     """Replace the result of each failed item with its error status, and return `results`."""
@@ -100,20 +102,20 @@ ACQUIRE: BatchedCall[Acquired] = BatchedCall(
     "Acquire",
     "items",
     lambda item: {field.name: value for field, value in item.ListFields()},
-    _split_acquires,
+    _split_acquire_batch_response,
     ITEM_FIELDS_LEVEL,
 )
 RENEW: BatchedCall[lease_pb2.RenewResponse] = BatchedCall(
     "Renew",
     "lease_ids",
     lambda lease_id: {"lease_id": lease_id},
-    _split_renewals,
+    _split_renew_batch_response,
 )
 RELEASE: BatchedCall[lease_pb2.ReleaseResponse] = BatchedCall(
     "Release",
     "lease_ids",
     RENEW.unary_fields,
-    lambda batch, count: _insert_errors(batch, [lease_pb2.ReleaseResponse()] * count),
+    lambda batch, count: _replace_failed_items_with_errors(batch, [lease_pb2.ReleaseResponse()] * count),
 )
 
 
@@ -279,7 +281,7 @@ class _Lane:
     async def _send_batch(self, calls: list[_Call], within_s: float) -> Reply[Any]:
         caller = self._caller
         kind = self._kind
-        within_s = await caller.require_level(kind.feature_level, "coalescing", within_s)
+        within_s = await caller.require_feature_level(kind.feature_level, "coalescing", within_s)
         fields = {kind.items_field: [each.item for each in calls], **dict(self._options)}
         make = getattr(lease_pb2, f"Batch{kind.method}Request")
         request = caller.build_request(make, request_id=caller.world.new_request_id(), **fields)
@@ -315,4 +317,4 @@ class _Lane:
             # A session reads the cluster's id and incarnation number from the error, to detect a restore from a backup.
             header: header_pb2.ResponseHeader = reply.message.header
             error.metadata = {"cluster_id": header.cluster_id, "incarnation": str(header.incarnation), **error.metadata}
-        call.result.set_exception(final_error(error, unknown=reply.uncertain))
+        call.result.set_exception(choose_error_to_raise(error, unknown=reply.uncertain))

@@ -31,12 +31,12 @@ from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoint, Endpoints, Stubs
 from garbagetruck.client.connection.failures import (
     OUT_OF_SERVICE,
-    connection_error,
+    build_connection_error,
+    build_not_sent_error,
     error_from_rpc,
     error_from_status,
     is_retryable,
     may_have_been_applied,
-    not_sent_error,
 )
 from garbagetruck.client.connection.members import Members
 from garbagetruck.client.connection.outage import BriefWait, Outage
@@ -90,7 +90,9 @@ class Attempts(Generic[ResponseT]):
         """The send time of the first unanswered attempt that may have been applied, or None if there is none."""
         return min((*self._in_flight.values(), *self._uncertain), default=None)
 
-    async def run_alone(self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int) -> tuple[ResponseT, int]:
+    async def run_single_attempt(
+        self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int
+    ) -> tuple[ResponseT, int]:
         """Run one attempt to completion, and return its response and send time."""
         try:
             return await attempt_call, sent_ns
@@ -123,7 +125,7 @@ class Attempts(Generic[ResponseT]):
             if not ended:
                 nothing = grpc.aio.Metadata()
                 raise grpc.aio.AioRpcError(grpc.StatusCode.DEADLINE_EXCEEDED, nothing, nothing, "Deadline Exceeded")
-            if (answer := self._collect_finished(ended)) is not None:
+            if (answer := self._collect_finished_attempts(ended)) is not None:
                 return answer
             if latest in ended:
                 latest.result()  # The latest attempt failed, so this raises its error.
@@ -133,7 +135,7 @@ class Attempts(Generic[ResponseT]):
         loop = asyncio.get_running_loop()
         until = loop.time() + within_s
         while self._in_flight and (ended := await self._wait_for_any(until - loop.time())):
-            if (answer := self._collect_finished(ended)) is not None:
+            if (answer := self._collect_finished_attempts(ended)) is not None:
                 return answer
         return None
 
@@ -142,7 +144,7 @@ class Attempts(Generic[ResponseT]):
         ended, _ = await asyncio.wait(self._in_flight, timeout=max(0.0, within_s), return_when=asyncio.FIRST_COMPLETED)
         return ended
 
-    def _collect_finished(self, ended: Iterable[asyncio.Task[ResponseT]]) -> tuple[ResponseT, int] | None:
+    def _collect_finished_attempts(self, ended: Iterable[asyncio.Task[ResponseT]]) -> tuple[ResponseT, int] | None:
         """Record the results of finished attempts. Return a response and its send time if any attempt succeeded."""
         answer = None
         for attempt in ended:
@@ -230,7 +232,7 @@ class LatestIncarnation:
         """Return True if `incarnation` belongs to a different cluster than the one that answered first."""
         return bool(self._incarnation.cluster_id) and incarnation.cluster_id not in ("", self._incarnation.cluster_id)
 
-    def check_response_superseded(self, response: object) -> bool:
+    def is_response_outdated_else_record(self, response: object) -> bool:
         """Return True if the response comes from a node that still has the state from before the latest known restore.
 
         If the response shows a newer restore, this also records that restore as the latest.
@@ -391,7 +393,7 @@ class Connection:
         self.observer = find_observer(addresses) if world.own_thread else Observer()
         self.outage = outage or Outage()
         self.postponed = Postponed(self.outage, self._portal)
-        self._probe = Probe(self._endpoints, credentials, self.incarnation.check_response_superseded)
+        self._probe = Probe(self._endpoints, credentials, self.incarnation.is_response_outdated_else_record)
 
     @property
     def access_summary(self) -> tuple[str, bool]:
@@ -401,7 +403,7 @@ class Connection:
         """
         return ",".join(self._addresses), self._credentials.are_given
 
-    def create_sibling(self) -> "Connection":
+    def create_second_connection(self) -> "Connection":
         """Create a second connection to the same cluster, with separate channels and its own current node."""
         connection = Connection(self._addresses, self.world, copy(self._credentials), prefer_leader=self._prefer_leader)
         connection.members.known = self.members.known
@@ -465,7 +467,7 @@ class Connection:
     def is_open(self) -> bool:
         return len(self._endpoints) > 0 and (self._portal is None or self._portal.is_open)
 
-    def create_brief_wait(self, *, falls_back: bool = False) -> BriefWait:
+    def create_fallback_time_limit(self, *, falls_back: bool = False) -> BriefWait:
         """Create the short time limit for which `temp_file` or `temp_dir` with `fallback=True` waits for the
         cluster.
         """
@@ -570,7 +572,7 @@ class Connection:
         async def send() -> Reply[ResponseT]:
             if self.observer.outage:
                 outage = Unavailable(f"{self.observer.outage}; nothing was applied")
-                raise final_error(outage, unknown=mutates and uncertain_ns is not None)
+                raise choose_error_to_raise(outage, unknown=mutates and uncertain_ns is not None)
             deadline = asyncio.get_running_loop().time() + timeout_s
             with _clearing_error_frames():
                 attempts: Attempts[ResponseT]
@@ -578,10 +580,10 @@ class Connection:
                     reply = await self._call_with_retries(
                         select, request, attempts, timeout_s, mutates=mutates, renews=renews
                     )
-                if not mutates and self._may_have_better_answer(reply.message):
+                if not mutates and self._should_try_node_with_state(reply.message):
                     reply = await self._read_from_other_nodes(select, request, deadline) or reply
             if mutates:  # A read does not prove that an outage is over: some reads need no leader.
-                self.outage.note_answer()
+                self.outage.record_cluster_available()
             return reply
 
         return await self.run(send())
@@ -611,17 +613,19 @@ class Connection:
             error: GarbageTruckError | None
             try:
                 if len(self._endpoints) - len(self._endpoints.learned) > 1:
-                    answer = await attempts.run_alone(self._send_attempt(endpoint, select, request, within_s), sent_ns)
+                    answer = await attempts.run_single_attempt(
+                        self._send_attempt(endpoint, select, request, within_s), sent_ns
+                    )
                 else:
                     attempt = self._send_attempt(endpoint, select, request, remaining_s)
-                    may_give_up = partial(self._may_give_up_on, endpoint)
+                    may_give_up = partial(self._may_time_out_attempt, endpoint)
                     answer = await attempts.run_overlapping(attempt, sent_ns, within_s, may_give_up)
-                error = self._error_if_superseded(endpoint, incarnation_from_response(answer[0]))
+                error = self._error_if_outdated_or_other_cluster(endpoint, incarnation_from_response(answer[0]))
                 if error is None:
                     return _build_reply(*answer, attempts)
             except grpc.aio.AioRpcError as failed:
                 error = error_from_rpc(failed)
-                override = self._error_if_superseded(endpoint, incarnation_from_error(error))
+                override = self._error_if_outdated_or_other_cluster(endpoint, incarnation_from_error(error))
                 override = override or self._error_if_other_cluster(endpoint, incarnation_from_error(error), failures)
                 error = override or error
                 failure = failed if override is None else None
@@ -632,8 +636,8 @@ class Connection:
             if failure is not None and not (may_retry or is_retryable(failure)):
                 if error.reason in NODE_LOCAL_REASONS | ACCESS_REASONS:
                     self._endpoints.mark_failed(endpoint)  # The next call, perhaps a heartbeat, must try another node.
-                raise final_error(self._add_token_problem(error), unknown=unknown) from failure
-            errors[endpoint.address] = _merge_node_errors(errors.pop(endpoint.address, None), error)
+                raise choose_error_to_raise(self._explain_missing_token(error), unknown=unknown) from failure
+            errors[endpoint.address] = _choose_node_error_to_report(errors.pop(endpoint.address, None), error)
             self.outage.note_failed_attempt(error)
             failures += 1
             delay_s = self._select_next_node(endpoint, error, backoff, failures)
@@ -642,13 +646,13 @@ class Connection:
             await asyncio.sleep(delay_s)
             remaining_s = deadline - loop.time()
         late = await attempts.wait_for_remaining(deadline - loop.time())
-        if late is not None and not self.incarnation.check_response_superseded(late[0]):
+        if late is not None and not self.incarnation.is_response_outdated_else_record(late[0]):
             return _build_reply(*late, attempts)
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         self.outage.note_timeout(last, timeout_s, deadline, renews=renews)
-        raise final_error(last, unknown=mutates and attempts.uncertain_since_ns is not None)
+        raise choose_error_to_raise(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
-    def _may_have_better_answer(self, response: object) -> bool:
+    def _should_try_node_with_state(self, response: object) -> bool:
         """Return True if the responding node has no cluster state yet, and there are other nodes to try."""
         return is_from_empty_node(response) and len(self._endpoints) > 1
 
@@ -657,7 +661,7 @@ class Connection:
 
         From version 0.7 on, such a node refuses the watch itself.
         """
-        return self._may_have_better_answer(response) and not response.header.leader_id
+        return self._should_try_node_with_state(response) and not response.header.leader_id
 
     async def _read_from_other_nodes(
         self, select: Unary[RequestT, ResponseT], request: RequestT, deadline: float
@@ -668,7 +672,7 @@ class Connection:
         """
         loop = asyncio.get_running_loop()
         timeout_s = deadline - loop.time()
-        for endpoint in self._endpoints.list_starting_at_current():
+        for endpoint in self._endpoints.list_in_round_robin_order():
             remaining_s = deadline - loop.time()
             if remaining_s < LAST_ATTEMPT_S_MIN:
                 break
@@ -679,16 +683,18 @@ class Connection:
             except grpc.aio.AioRpcError as failure:
                 error = error_from_rpc(failure)
                 if not is_retryable(failure):
-                    raise self._add_token_problem(error) from failure
+                    raise self._explain_missing_token(error) from failure
                 self._endpoints.mark_failed(endpoint, silent=isinstance(error, DeadlineExceeded))
                 continue
-            is_superseded = self._error_if_superseded(endpoint, incarnation_from_response(message)) is not None
+            is_superseded = (
+                self._error_if_outdated_or_other_cluster(endpoint, incarnation_from_response(message)) is not None
+            )
             if not is_superseded and not is_from_empty_node(message):
                 return Reply(message, sent_ns, sent_ns)
             self._endpoints.mark_failed(endpoint)
         return None
 
-    def _may_give_up_on(self, endpoint: Endpoint) -> bool:
+    def _may_time_out_attempt(self, endpoint: Endpoint) -> bool:
         """Return True if an attempt that got no response from `endpoint` may time out now.
 
         Return False while the endpoint is the client's only one and gRPC is still connecting to it.
@@ -707,13 +713,13 @@ class Connection:
                 if not endpoint.is_connected():  # Connecting to a frozen node must not use up the whole timeout.
                     await self._connect(endpoint, min(within_s, ATTEMPT_S_MAX))
                 message = await self._send_attempt(endpoint, select, request, within_s)
-                error: GarbageTruckError | None = self._error_if_superseded(
+                error: GarbageTruckError | None = self._error_if_outdated_or_other_cluster(
                     endpoint, incarnation_from_response(message)
                 )
                 if error is None:
                     return message
             except grpc.aio.AioRpcError as failure:
-                error = self._add_token_problem(error_from_rpc(failure))
+                error = self._explain_missing_token(error_from_rpc(failure))
             self._select_next_node(endpoint, error, CallBackoff(self.world.random), 1)
             if error.reason in ACCESS_REASONS:
                 self._endpoints.replace_refused_channel(endpoint)
@@ -775,7 +781,7 @@ class Connection:
                 async with asyncio.timeout(within_s):
                     message = await anext(messages)
                 within_s = silence_s_max
-                superseded = self._error_if_superseded(endpoint, incarnation_from_response(message))
+                superseded = self._error_if_outdated_or_other_cluster(endpoint, incarnation_from_response(message))
                 if superseded is not None:
                     self._endpoints.mark_failed(endpoint)
                     raise superseded
@@ -793,7 +799,7 @@ class Connection:
             error = error_from_rpc(failure)
             if is_retryable(failure):
                 self._select_next_node(endpoint, error, CallBackoff(self.world.random), 1)
-            raise self._add_token_problem(error) from failure
+            raise self._explain_missing_token(error) from failure
         except TimeoutError as silence:
             self._endpoints.mark_failed(endpoint, silent=True)
             raise Unavailable(f"{endpoint.address} sent nothing for {within_s:g} s") from silence
@@ -846,14 +852,16 @@ class Connection:
                 await check(b"", timeout=grpc_timeout(within_s))
         except grpc.aio.AioRpcError as failure:
             if is_retryable(failure):
-                raise connection_error(endpoint.address, failure, uses_tls=self._credentials.uses_tls) from failure
+                raise build_connection_error(
+                    endpoint.address, failure, uses_tls=self._credentials.uses_tls
+                ) from failure
         if endpoint.address in self._endpoints.learned:  # The address may belong to another cluster by now.
-            await self.members.fetch_from(endpoint, deadline - loop.time())
+            await self.members.fetch_members_from(endpoint, deadline - loop.time())
             if endpoint.address not in self._endpoints.learned:
-                raise not_sent_error(f"{endpoint.address} {NO_MEMBER}")
+                raise build_not_sent_error(f"{endpoint.address} {NO_MEMBER}")
         return deadline - loop.time()
 
-    def _add_token_problem(self, error: GarbageTruckError) -> GarbageTruckError:
+    def _explain_missing_token(self, error: GarbageTruckError) -> GarbageTruckError:
         """Extend an `Unauthenticated` error with the reason why no token was sent, which only the client knows."""
         if isinstance(error, Unauthenticated) and (problem := self._credentials.token_problem):
             return Unauthenticated(f"{problem} ({error.message})", reason=error.reason, metadata=error.metadata)
@@ -869,7 +877,7 @@ class Connection:
         if not self.members.is_started and header.cluster_id and not self.is_closing:
             self.members.start()
 
-    def _error_if_superseded(self, endpoint: Endpoint, incarnation: Incarnation) -> Unavailable | None:
+    def _error_if_outdated_or_other_cluster(self, endpoint: Endpoint, incarnation: Incarnation) -> Unavailable | None:
         """Return a retryable error if a response must be ignored, and otherwise None.
 
         A response is ignored if its node still has the state from before the latest known restore. It is also ignored
@@ -877,7 +885,7 @@ class Connection:
         """
         is_learned = endpoint.address in self._endpoints.learned
         if is_learned and incarnation.cluster_id not in ("", self.members.known.cluster_id):
-            self._endpoints.remove_learned(endpoint.address)
+            self._endpoints.remove_discovered_endpoint(endpoint.address)
             return Unavailable(f"{endpoint.address} {NO_MEMBER}")
         if not self.incarnation.check_superseded(incarnation):
             return None
@@ -944,7 +952,7 @@ def _build_reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]
     return Reply(message, sent_ns, min(sent_ns, uncertain_since_ns), uncertain=True)
 
 
-def _merge_node_errors(earlier: GarbageTruckError | None, latest: GarbageTruckError) -> GarbageTruckError:
+def _choose_node_error_to_report(earlier: GarbageTruckError | None, latest: GarbageTruckError) -> GarbageTruckError:
     """Return the error to report for a node that failed more than once.
 
     This is usually the latest error. But if the node was unavailable and then timed out, the outage is reported as the
@@ -955,7 +963,7 @@ def _merge_node_errors(earlier: GarbageTruckError | None, latest: GarbageTruckEr
     return latest
 
 
-def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
+def choose_error_to_raise(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
     """Return the error that a failed call should raise.
 
     `last` is the error of the last attempt, and `unknown` is True if some attempt may have been applied. In that case
@@ -969,7 +977,9 @@ def final_error(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:
     return OutcomeUnknown(message, metadata=last.metadata)
 
 
-def item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:
+def parse_batch_item_errors(answer: Reply[Any]) -> dict[int, GarbageTruckError]:
     """Return the errors of the failed items in a batch response, by the items' positions."""
     errors: Sequence[ItemError] = answer.message.errors
-    return {each.index: final_error(error_from_status(each.status), unknown=answer.uncertain) for each in errors}
+    return {
+        each.index: choose_error_to_raise(error_from_status(each.status), unknown=answer.uncertain) for each in errors
+    }

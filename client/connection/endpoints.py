@@ -223,7 +223,7 @@ class Endpoints:
         """True if the current endpoint is connected and has not failed recently."""
         return self.current.is_connected() and not self._has_failed_within(self.current.address, AVOID_NS)
 
-    def list_starting_at_current(self) -> list[Endpoint]:
+    def list_in_round_robin_order(self) -> list[Endpoint]:
         """Return all endpoints in round-robin order, starting with the current one."""
         count = len(self._endpoints)
         return [self._endpoint_at((self._current + offset) % count) for offset in range(count)]
@@ -231,14 +231,14 @@ class Endpoints:
     def find(self, address: str) -> Endpoint | None:
         return next((each for each in self._endpoints if each.address == address), None)
 
-    def add_learned(self, endpoint: Endpoint, header: header_pb2.ResponseHeader) -> None:
+    def add_discovered_endpoint(self, endpoint: Endpoint, header: header_pb2.ResponseHeader) -> None:
         """Add the endpoint of a member that has just answered, unless its address is known or there is no room."""
         if not self.find(endpoint.address) and 0 < len(self._endpoints) < ENDPOINTS_MAX:
             self._endpoints.append(endpoint)
             self.learned.add(endpoint.address)
             self.record_response(endpoint, header)
 
-    def remove_learned(self, address: str) -> None:
+    def remove_discovered_endpoint(self, address: str) -> None:
         """Remove the endpoint of `address`, if the client discovered that address rather than being configured with it.
 
         Calls in flight continue to use the endpoint's channel until they end.
@@ -291,11 +291,11 @@ class Endpoints:
             # Idle channels are switched too. Otherwise a failover could use a long outdated certificate.
             for index, each in enumerate(self._endpoints):
                 if each.address in self._successors and each.is_connected():
-                    self._switch_to_successor(index)
-        self._switch_to_successor(position)
+                    self._switch_to_replacement_channel(index)
+        self._switch_to_replacement_channel(position)
         return self._endpoints[position]
 
-    def _switch_to_successor(self, position: int) -> None:
+    def _switch_to_replacement_channel(self, position: int) -> None:
         """If the endpoint at `position` has a replacement channel with newer TLS files, start connecting that channel.
 
         The replacement takes over once it is connected, or immediately if the old channel is not connected either.

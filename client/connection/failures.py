@@ -39,7 +39,7 @@ TEMPORARY_REFUSALS = frozenset({"HANDLER_DISABLED", "OWNER_UNKNOWN", "RATE_LIMIT
 _CODE_NAMES = {number: name for name, number in code_pb2.Code.items()}
 
 
-def connection_error(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls: bool) -> "grpc.aio.AioRpcError":
+def build_connection_error(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls: bool) -> "grpc.aio.AioRpcError":
     """Build the error for a request that was not sent because connecting failed, with the cause and advice."""
     cause = (failure.details() or "").removeprefix(f"{NEVER_CONNECTED}; last error: ")
     advice = "is the cluster up?"
@@ -54,10 +54,10 @@ def connection_error(address: str, failure: "grpc.aio.AioRpcError", *, uses_tls:
         advice = "check that this is a TLS port, and check the CA, the host name and the client's certificate"
     else:
         advice = "is the cluster up, and is this its API port without TLS?"
-    return not_sent_error(f"cannot connect to {address} ({cause}); {advice}")
+    return build_not_sent_error(f"cannot connect to {address} ({cause}); {advice}")
 
 
-def not_sent_error(message: str) -> "grpc.aio.AioRpcError":
+def build_not_sent_error(message: str) -> "grpc.aio.AioRpcError":
     """Build a gRPC error for a request that certainly did not reach any node."""
     nothing = grpc.aio.Metadata()
     return grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, nothing, nothing, message, NEVER_CONNECTED)
@@ -146,6 +146,6 @@ def may_have_been_applied(failure: BaseException) -> bool:
 
 def was_never_sent(error: "grpc.aio.AioRpcError") -> bool:
     """Return True if the request certainly did not reach any server."""
-    if error.debug_error_string() == NEVER_CONNECTED:  # `not_sent_error` sets this marker.
+    if error.debug_error_string() == NEVER_CONNECTED:  # `build_not_sent_error` sets this marker.
         return True
     return error.code() is grpc.StatusCode.UNAVAILABLE and (error.details() or "").startswith(NEVER_CONNECTED)

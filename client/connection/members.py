@@ -122,7 +122,7 @@ class Members:
                 endpoint = current
                 if connected and not current.is_connected():
                     endpoint = connected[0]
-                self._start_task(endpoint.address, partial(self.fetch_from, endpoint))
+                self._start_task(endpoint.address, partial(self.fetch_members_from, endpoint))
             self._probe_unconnected_members()
             await asyncio.sleep(TICK_S)
 
@@ -139,13 +139,13 @@ class Members:
         """Fetch the list of members from this address, and pause if the node refuses."""
         found = self._endpoints.find(address)
         # A new endpoint is not stored in a local, so that its channel is freed before the pause.
-        may_retry_soon = await self.fetch_from(
+        may_retry_soon = await self.fetch_members_from(
             found or self._endpoints.create_endpoint(address), wait_for_ready=not found
         )
         if not may_retry_soon:
             await asyncio.sleep(PAUSE_AFTER_REFUSAL_S)
 
-    async def fetch_from(
+    async def fetch_members_from(
         self, endpoint: Endpoint, within_s: float = POLL_S_MAX, *, wait_for_ready: bool = False
     ) -> bool:
         """Fetch the list of members from `endpoint`, and add or drop that endpoint according to the result.
@@ -162,18 +162,18 @@ class Members:
             )
         except grpc.aio.AioRpcError as failure:
             if not endpoint.is_connected():
-                self._endpoints.remove_learned(endpoint.address)
+                self._endpoints.remove_discovered_endpoint(endpoint.address)
             if not wait_for_ready and not is_retryable(failure):
                 self.is_started = False
             return is_retryable(failure)
         before = self.known
         is_other_cluster = before.cluster_id not in ("", response.header.cluster_id)
         if is_other_cluster and endpoint.address.lower() not in self._given_addresses:
-            self._endpoints.remove_learned(endpoint.address)
+            self._endpoints.remove_discovered_endpoint(endpoint.address)
             return not response.header.cluster_id  # A joining node has no cluster id yet.
         self._update_known_members(response)
         if endpoint.address in self.known.addresses:
-            self._endpoints.add_learned(endpoint, response.header)
+            self._endpoints.add_discovered_endpoint(endpoint, response.header)
         if self.known.addresses != before.addresses and self.is_started:
             self._probe_unconnected_members()
         return True
@@ -199,4 +199,4 @@ class Members:
         self.known = Known(header.cluster_id, position, others) if self._may_learn else Known()
         still_members = self.known.addresses if known.cluster_id else ()
         for address in self._endpoints.learned - set(still_members):
-            self._endpoints.remove_learned(address)
+            self._endpoints.remove_discovered_endpoint(address)

@@ -153,7 +153,7 @@ class Outage:
 
     # -- Results of calls ----------------------------------------------------------------------------------------------
 
-    def note_answer(self) -> None:
+    def record_cluster_available(self) -> None:
         """Mark any outage as over, because the cluster has given a response that needs a working leader."""
         self._answered_s = _now_s()
         self.cause = ""
@@ -190,7 +190,7 @@ class Outage:
             if self._timeouts == TIMEOUTS_BEFORE_HINT:
                 logger.warning("%s", HINT)
 
-    def note_brief_wait_timeout(self, waited_since_s: float) -> None:
+    def record_fallback_timeout(self, waited_since_s: float) -> None:
         """Assume an outage, because `temp_file` or `temp_dir` with `fallback=True` got no response in time.
 
         This does nothing if other calls have received responses since `waited_since_s`.
@@ -208,7 +208,7 @@ class Outage:
             self._clients.remove(client)
         self._closed_s = _now_s()
         if not self._is_shared:
-            await self._stop_if_unused()
+            await self._stop_probe_if_unused()
 
     def _begin_outage(self) -> None:
         """Record that the cluster seems to be unavailable, and start polling for its return in the background.
@@ -223,7 +223,7 @@ class Outage:
         self._probing.add(task)
         task.add_done_callback(self._probing.discard)
         if self._is_shared:
-            self._keep_thread_alive_for(task)
+            self._keep_thread_alive_for_probe(task)
 
     def _end_outage(self) -> None:
         self.is_down = False
@@ -263,9 +263,9 @@ class Outage:
         if address and self.is_suspected:
             for each in self._clients:
                 each.reconnect(address)
-            self.note_answer()
+            self.record_cluster_available()
 
-    def _keep_thread_alive_for(self, probing: asyncio.Task[None]) -> None:
+    def _keep_thread_alive_for_probe(self, probing: asyncio.Task[None]) -> None:
         """Keep the client's background thread running until the task `probing`, which polls for the outage's end, is
         done.
 
@@ -275,7 +275,7 @@ class Outage:
         def stop_probe() -> None:
             # `RuntimeError` means that the probe has just ended, and that no new thread can be started.
             with suppress(RuntimeError), Portal() as portal:
-                portal.run(self._stop_if_unused())
+                portal.run(self._stop_probe_if_unused())
 
         stack = ExitStack()
         stack.enter_context(Portal())
@@ -283,14 +283,14 @@ class Outage:
         stack.callback(PROCESS.probe_stoppers.discard, stop_probe)
         probing.add_done_callback(lambda _: stack.close())
 
-    async def _stop_if_unused(self) -> None:
+    async def _stop_probe_if_unused(self) -> None:
         if self._probing and not self._clients:
             self._end_outage()
             await asyncio.wait(self._probing)
 
 
 @lru_cache(CLUSTERS_REMEMBERED_MAX)
-def shared_outage(_route: Hashable, timeout_s: float, *, fail_fast: bool) -> Outage:
+def get_shared_outage_tracker(_route: Hashable, timeout_s: float, *, fail_fast: bool) -> Outage:
     """Return the `Outage` that this process's clients share if they have the same endpoints, credentials and
     settings.
     """
@@ -339,7 +339,7 @@ class BriefWait:
             finally:
                 self._remaining_s -= _now_s() - began_s
         if not self._is_simulated:
-            outage.note_brief_wait_timeout(began_s)
+            outage.record_fallback_timeout(began_s)
         if self._falls_back:
             outage.warn_of_fallback(began_s)
         raise NoAnswerInTime("the cluster did not answer within a second")

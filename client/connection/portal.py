@@ -108,12 +108,12 @@ class _Bridge:
         """Run `awaitable` on the client's loop. If the caller is cancelled, cancel the job and wait for it to end."""
         job = _Job(awaitable, self._on_job_done)
         if not self._outgoing:
-            self._loop.call_soon(self._submit_outgoing)
+            self._loop.call_soon(self._submit_queued_jobs)
         self._outgoing.append(job)
         try:
             await self._add_waiter(job)
         except asyncio.CancelledError:
-            self._submit_outgoing()
+            self._submit_queued_jobs()
             if hasattr(job, "loop") and not is_forked():
                 job.give_up()
                 if job in self._waiters:
@@ -126,7 +126,7 @@ class _Bridge:
         waiter = self._waiters[job] = self._loop.create_future()
         return waiter
 
-    def _submit_outgoing(self) -> None:
+    def _submit_queued_jobs(self) -> None:
         jobs = self._outgoing
         self._outgoing = []
         try:

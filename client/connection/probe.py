@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from garbagetruck.base.forking import grpc
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import Endpoints
-from garbagetruck.client.connection.failures import error_from_rpc, is_outage, not_sent_error
+from garbagetruck.client.connection.failures import build_not_sent_error, error_from_rpc, is_outage
 from garbagetruck.client.connection.process import CONNECT_S_MAX, PROCESS
 from garbagetruck.client.world import grpc_timeout, monotonic_s
 from garbagetruck.v1.cluster_pb2 import ListMembersRequest
@@ -75,6 +75,6 @@ class Probe:
                 self._connecting.add(scope)
                 yield
         except TimeoutError:
-            raise not_sent_error("no answer in time") from None
+            raise build_not_sent_error("no answer in time") from None
         finally:
             self._connecting.discard(scope)

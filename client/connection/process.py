@@ -244,7 +244,7 @@ class _Process:
             self._closed_since_fork = True
         return not self.portals
 
-    def wait_for_exits(self) -> None:
+    def wait_for_background_block_exits(self) -> None:
         """Wait up to `EXITS_S_MAX` for the blocks that are ending in the background, such as before a fork or an
         exit.
         """
@@ -271,7 +271,7 @@ class _Process:
             at_fork(ForkStep.CONNECTIONS, before=self._before_fork, in_parent=self._after_fork, in_child=is_forked)
             atexit.register(self.stop_unused_probes)
             # This hook also detects a fork from C that the child has not noticed yet.
-            atexit.register(self.wait_for_exits)
+            atexit.register(self.wait_for_background_block_exits)
 
     def _before_fork(self) -> None:
         """Let gRPC stop if no client is open, and record whether the child will be able to use gRPC."""
@@ -279,7 +279,7 @@ class _Process:
         self._forks_in_progress += 1
         if self.refusal:
             return
-        self.wait_for_exits()
+        self.wait_for_background_block_exits()
         self.stop_unused_probes()
         if self.portals and not fork_handlers_are_off():
             logger.warning("forking while connected: gRPC's fork handlers may crash the child; set %s=0", SETTING)
@@ -294,7 +294,7 @@ class _Process:
     def _after_fork(self) -> None:
         self._forks_in_progress -= 1
 
-    def note_fork(self) -> None:
+    def reset_after_fork(self) -> None:
         """Reset the state in a forked child, and set `refusal` if the child cannot use gRPC.
 
         This runs in the child's fork hook. If no hook ran, it runs when the child first uses the client.
@@ -392,7 +392,7 @@ def is_forked() -> bool:
     Any client that is open in such a process belongs to the parent.
     """
     if os.getpid() != PROCESS.pid:
-        PROCESS.note_fork()
+        PROCESS.reset_after_fork()
     return bool(PROCESS.refusal)
 
 

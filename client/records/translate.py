@@ -90,7 +90,7 @@ def cleanup_message(cleanup: records.Cleanup) -> cleanup_spec_pb2.CleanupSpec:
     )
 
 
-def write_cleanup(cleanup: records.Cleanup, message: cleanup_spec_pb2.CleanupSpec) -> None:
+def write_cleanup_to_message(cleanup: records.Cleanup, message: cleanup_spec_pb2.CleanupSpec) -> None:
     """Write a cleanup into an existing message, which takes a third of the time of building and copying a new one."""
     try:
         message.handler = cleanup.handler
@@ -135,7 +135,7 @@ _SOURCES: Mapping[tuple[type, str], str] = {
 """The name of the message's field, by (record type, field name), where the two names differ."""
 
 
-def _optional_field_reader(name: str) -> Callable[[Any], object]:
+def _build_optional_field_reader(name: str) -> Callable[[Any], object]:
     """Return a function that reads the optional field `name` from a message, or returns None if the field is unset."""
     return lambda message: getattr(message, name) if message.HasField(name) else None
 
@@ -157,17 +157,17 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (overview.Namespace, "pause_is_global"): attrgetter("pause.all_namespaces"),
     (overview.Namespace, "pause_reason"): attrgetter("pause.reason"),
     (overview.Brake, "wait_ms_max"): lambda brake: brake.wait_ms_max or None,
-    (overview.CleanupSettings, "silence_wait_ms"): _optional_field_reader("silence_wait_ms"),
-    (overview.CleanupSettings, "scratch_grace_ms"): _optional_field_reader("scratch_grace_ms"),
+    (overview.CleanupSettings, "silence_wait_ms"): _build_optional_field_reader("silence_wait_ms"),
+    (overview.CleanupSettings, "scratch_grace_ms"): _build_optional_field_reader("scratch_grace_ms"),
     (overview.CleanupStatus, "unknown_handlers"): lambda status: {
         each.handler: each.waiting for each in status.unknown_handlers
     },
     (overview.ClusterStatus, "age_ms"): lambda _: (
         0
     ),  # `cluster_status_from_response` fills this in from the response's header.
-    (records.ExpectedEnd, "in_ms"): _optional_field_reader("in_ms"),
-    (HistoryRow, "removed_bytes"): _optional_field_reader("removed_bytes"),
-    (Space, "trash_bytes"): _optional_field_reader("trash_bytes"),
+    (records.ExpectedEnd, "in_ms"): _build_optional_field_reader("in_ms"),
+    (HistoryRow, "removed_bytes"): _build_optional_field_reader("removed_bytes"),
+    (Space, "trash_bytes"): _build_optional_field_reader("trash_bytes"),
     (Story, "clock_ms"): attrgetter("header.clock_ms"),
 }
 """The functions that compute a field from the whole message, by (record type, field name)."""

@@ -118,12 +118,12 @@ class Holdings:
     def _require_open_session(self) -> None:
         """Raise `SessionLost` if the session is lost, or `SessionEnded` if it was closed."""
         if self._state.lost.is_set():
-            raise self.session_lost_error()
+            raise self.build_session_lost_error()
         if self._state.lost.is_given_back:
             message = f"session {self._registration.session_id!r} was closed; open a new one"
             raise SessionEnded(message, metadata={"end_reason": "released"})
 
-    def session_lost_error(self) -> SessionLost:
+    def build_session_lost_error(self) -> SessionLost:
         session_id = self._registration.session_id
         return SessionLost(
             f"session {session_id} is lost: {self._state.lost.reason}", metadata={"session_id": session_id}
@@ -150,7 +150,7 @@ class Holdings:
             if not task.done():
                 tracked.apply_event(Event.KEEP_DELEGATED)  # The caller is gone, so the session must retry.
         if task.cancelled():
-            raise _unconfirmed_keeps_error([tracked])
+            raise _build_unconfirmed_keeps_error([tracked])
         if not task.done():
             raise OutcomeUnknown(
                 f"the keep of {tracked.lease.resource!r} is not confirmed yet; the session will retry it"
@@ -220,13 +220,13 @@ class Holdings:
         wait = None
         # If the file has vanished, only the cluster knows whether a cleanup deleted it. The program needs that
         # response, so the wait is not shortened.
-        if tracked.is_scratch and not tracked.may_be_cleaned:
-            wait = connection.create_brief_wait()
+        if tracked.is_scratch and not tracked.may_have_been_cleaned:
+            wait = connection.create_fallback_time_limit()
         await connection.postponed.send(
             partial(self._release_block_lease, tracked), ticket=tracked.asked.ticket, wait=wait
         )
 
-    def leave_to_heartbeat(self, tracked: TrackedLease) -> None:
+    def release_with_next_heartbeat(self, tracked: TrackedLease) -> None:
         """End a block without waiting, and have the next heartbeat release its lease. This is thread-safe."""
         tracked.in_block = False
         tracked.apply_event(Event.RELEASE_DELEGATED)
@@ -253,7 +253,7 @@ class Holdings:
         if self._keeps:
             await asyncio.wait(self._keeps, timeout=within_s)
 
-    async def finish_keeps(self) -> None:
+    async def wait_for_keeps_or_raise(self) -> None:
         """Wait for the pending requests that make resources permanent, for at most the client's default timeout.
 
         Raises `OutcomeUnknown` if the cluster has not confirmed all of them by then.
@@ -262,7 +262,7 @@ class Holdings:
         if unconfirmed := [tracked for task, tracked in self._keeps.items() if not task.done()]:
             for tracked in unconfirmed:
                 tracked.lease.lost.set("its session was closed")
-            raise _unconfirmed_keeps_error(unconfirmed)
+            raise _build_unconfirmed_keeps_error(unconfirmed)
 
     async def cancel_pending(self) -> None:
         """Cancel the acquires and keeps in flight, and wait for them to end."""
@@ -299,28 +299,28 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         """Have a heartbeat release the lease of a block whose body will not run. This is thread-safe."""
         self._holdings.abandon(self._tracked)
 
-    def leave_to_heartbeat(self) -> None:
+    def release_with_next_heartbeat(self) -> None:
         """End the block without waiting, and have the next heartbeat release its lease. This is thread-safe."""
-        self._holdings.leave_to_heartbeat(self._tracked)
+        self._holdings.release_with_next_heartbeat(self._tracked)
 
-    def note_admitted(self) -> None:
+    def skip_fail_fast_check(self) -> None:
         """Make the block's acquire skip the `fail_fast` check for a known outage, because the caller has made that
         check.
         """
         self._tracked.is_admitted = True
 
-    def note_scratch(self) -> None:
+    def mark_as_fallback_block(self) -> None:
         """Record that the lease is for a file or folder with `fallback=True`, so that leaving waits only briefly."""
         self._tracked.is_scratch = True
 
-    def note_place(self, place: Place) -> None:
+    def record_file_location(self, place: Place) -> None:
         """Record the location of the block's temporary file.
 
         If the file is made permanent and a restore loses that, the client needs the location to send the keep again.
         """
         self._tracked.place = place
 
-    def note_moved_away(self, *, kept_as: bool) -> None:
+    def record_file_moved_or_removed(self, *, kept_as: bool) -> None:
         """Record that the program has renamed or removed the file, so that the release reports it.
 
         This is thread-safe.
@@ -366,7 +366,7 @@ def retrieve_exception(task: asyncio.Task[Any]) -> None:
         task.exception()
 
 
-def _unconfirmed_keeps_error(leases: list[TrackedLease]) -> OutcomeUnknown:
+def _build_unconfirmed_keeps_error(leases: list[TrackedLease]) -> OutcomeUnknown:
     others = f" and {len(leases) - 1} more" if len(leases) > 1 else ""
     return OutcomeUnknown(
         f"the session was closed before the cluster confirmed the keep of {leases[0].lease.resource!r}{others}; "

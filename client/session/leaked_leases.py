@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls
-from garbagetruck.client.connection import item_errors
+from garbagetruck.client.connection import parse_batch_item_errors
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.errors import (
     FeatureNotEnabled,
@@ -61,7 +61,7 @@ class LeakedLeases:
         return bool(self.lease_ids or self._acquires)
 
     @contextmanager
-    def tracking_acquires(self, *request_ids: str) -> Iterator[None]:
+    def recording_unknown_acquires(self, *request_ids: str) -> Iterator[None]:
         """Return a context manager for acquire calls, which records their request ids if their outcome is unknown.
 
         Any leases that those calls have created are released later. The calls must be sent with `unique_request_id`.
@@ -78,7 +78,7 @@ class LeakedLeases:
         """Record acquires whose outcome is unknown. Empty request ids are ignored."""
         self._acquires.update(dict.fromkeys(filter(None, request_ids)))
 
-    def note_restore(self) -> None:
+    def requeue_releases_after_restore(self) -> None:
         """Queue the recent releases again, because a restored cluster may have lost them."""
         self.lease_ids += [each for each, is_request in self._released if not is_request]
         self.add_acquires(*(each for each, is_request in self._released if is_request))
@@ -90,20 +90,22 @@ class LeakedLeases:
         Call this again until no such lease is left, but never concurrently.
         """
         for ids in batched(self.lease_ids, BATCH_ITEMS_MAX):
-            refused = item_errors(await self._calls.release_many(ids, within_s, on_behalf=True, is_own=True))
+            refused = parse_batch_item_errors(
+                await self._calls.release_many(ids, within_s, on_behalf=True, is_own=True)
+            )
             released_ids = {each for position, each in enumerate(ids) if is_release_final(refused.get(position))}
             self.lease_ids = [each for each in self.lease_ids if each not in released_ids]
             self._released += ((each, False) for each in ids if each in released_ids)
         for ids in batched(list(self._acquires), BATCH_ITEMS_MAX):
-            await self._release_acquires(ids, within_s)
+            await self._release_by_request_ids(ids, within_s)
 
-    async def _release_acquires(self, request_ids: list[str], within_s: float) -> None:
+    async def _release_by_request_ids(self, request_ids: list[str], within_s: float) -> None:
         """Release any leases that the acquires with these request ids have created.
 
         If an acquire may still be on its way to the cluster, its request id stays queued for another release.
         """
         try:
-            answer = await self._calls.release_acquires(self._session_id, request_ids, within_s)
+            answer = await self._calls.release_by_request_ids(self._session_id, request_ids, within_s)
         except (InvalidArgument, FeatureNotEnabled):
             logger.warning(
                 "session %s: an unanswered acquire may have created a lease that lasts until the session ends; "
@@ -113,7 +115,7 @@ class LeakedLeases:
             for each in request_ids:
                 del self._acquires[each]
             return
-        refused = item_errors(answer)
+        refused = parse_batch_item_errors(answer)
         clock_ms = answer.message.header.clock_ms
         for position, request_id in enumerate(request_ids):
             error = refused.get(position)

@@ -22,7 +22,12 @@ from garbagetruck.base.batching import batched
 from garbagetruck.client.calls.keeps import TOKEN_COUNTER_BITS
 from garbagetruck.client.calls.leases import BATCH_ITEMS_MAX, LeaseCalls, split_into_batches
 from garbagetruck.client.calls.services import Resources
-from garbagetruck.client.connection import Incarnation, final_error, incarnation_from_error, incarnation_from_response
+from garbagetruck.client.connection import (
+    Incarnation,
+    choose_error_to_raise,
+    incarnation_from_error,
+    incarnation_from_response,
+)
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.coalescing import ITEM_FIELDS_LEVEL
 from garbagetruck.client.connection.failures import error_from_status
@@ -172,19 +177,19 @@ class Recovery:
         for start, items in split_into_batches(requests):
             for item in items:
                 item.unique_request_id = has_ids
-            with self.leaked.tracking_acquires(*(each.request_id for each in items)):
+            with self.leaked.recording_unknown_acquires(*(each.request_id for each in items)):
                 answer = await LeaseCalls(self.caller).acquire_many(items, self.call_timeout_s())
             # Each batch is recorded immediately, so that it is not acquired again if the next batch fails.
             incarnation = incarnation_from_response(answer.message)
             for tracked, item, result in zip(leases[start:], items, answer.message.results, strict=False):
                 if result.HasField("lease"):
-                    failure = self._handle_grant(tracked, item, result.lease, incarnation) or failure
+                    failure = self._handle_reacquired_lease(tracked, item, result.lease, incarnation) or failure
                 else:
-                    error = final_error(error_from_status(result.error), unknown=answer.uncertain)
-                    failure = self._handle_refusal(tracked, item, error) or failure
+                    error = choose_error_to_raise(error_from_status(result.error), unknown=answer.uncertain)
+                    failure = self._handle_refused_reacquire(tracked, item, error) or failure
         return failure
 
-    def _handle_grant(
+    def _handle_reacquired_lease(
         self, tracked: TrackedLease, item: lease_pb2.AcquireItem, lease: lease_pb2.Lease, incarnation: Incarnation
     ) -> GarbageTruckError | None:
         """Replace the tracked lease with the newly granted one. Return an error if the acquire must be retried."""
@@ -199,7 +204,7 @@ class Recovery:
             tracked.incarnation = incarnation
         return None
 
-    def _handle_refusal(
+    def _handle_refused_reacquire(
         self, tracked: TrackedLease, item: lease_pb2.AcquireItem, error: GarbageTruckError
     ) -> GarbageTruckError | None:
         """Handle a refused acquire: mark the lease as lost, or return the error if the acquire must be retried."""

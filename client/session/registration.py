@@ -31,7 +31,7 @@ from garbagetruck.client.connection import (
     Reply,
     incarnation_from_error,
     incarnation_from_response,
-    item_errors,
+    parse_batch_item_errors,
 )
 from garbagetruck.client.connection.caller import Caller
 from garbagetruck.client.connection.coalescing import ITEM_FIELDS_LEVEL, Acquired
@@ -162,7 +162,7 @@ class Registration:
                     await self._replace_session(error)
                     continue
                 incarnation = incarnation_from_response(answer.message)
-                if self._is_synced(self.session_id, incarnation):
+                if self._cluster_has_all_leases(self.session_id, incarnation):
                     break
                 try:
                     await self._recovery.recover(self._state.tracked.values())
@@ -170,23 +170,25 @@ class Registration:
                     continue  # The new session has expired too. The next renewal handles that.
                 if incarnation.follows(self._last_synced[1]):
                     await self._repeat_releases()
-                await self._note_synced(incarnation)  # The loop renews again, to cover the leases acquired meanwhile.
+                await self._record_leases_recovered(
+                    incarnation
+                )  # The loop renews again, to cover the leases acquired meanwhile.
             self._state.note_renewal(answer.sent_ns, answer.message.remaining_ms)
             self.stream.ensure_open(self.session_id)
-            await self._do_housekeeping(answer.message, exact=self._changes_begun == ended_before)
+            await self._reconcile_leases_and_retry_calls(answer.message, exact=self._changes_begun == ended_before)
 
     async def _repeat_releases(self) -> None:
         """Send the session's recent releases again after a restore, including those that made a resource permanent.
 
         The restored cluster refuses a release if it does not know the lease or has already ended it. That is harmless.
         """
-        self._recovery.leaked.note_restore()
+        self._recovery.leaked.requeue_releases_after_restore()
         for keeps in (True, False):
             lease_ids = [each for each, kept in self._released if kept is keeps]
             for ids in batched(lease_ids, BATCH_ITEMS_MAX):
                 await self._lease_calls.release_many(ids, self.call_timeout_s(), keep_resource=keeps)
 
-    def _is_synced(self, session_id: str, incarnation: Incarnation) -> bool:
+    def _cluster_has_all_leases(self, session_id: str, incarnation: Incarnation) -> bool:
         """Return True if the cluster is known to have all the session's leases under `session_id`.
 
         `incarnation` must match too, because a restore from a backup may have lost leases.
@@ -206,14 +208,14 @@ class Registration:
         # The session ended so long ago that the cluster forgot it. The recovery finds out how its leases ended.
         return incarnation_from_error(error) == self._last_synced[1]
 
-    def _may_replace(self, error: SessionEnded | SessionNotFound) -> bool:
+    def _may_replace_session(self, error: SessionEnded | SessionNotFound) -> bool:
         if self._was_restored(error):
             return True
         return self._state.resumes and not self._state.is_over and self._has_expired(error)
 
     async def _replace_session(self, error: SessionEnded | SessionNotFound) -> None:
         """Open a new session in place of the one that has ended, or raise `error` if it may not be replaced."""
-        if not self._may_replace(error):
+        if not self._may_replace_session(error):
             raise error
         if not self._was_restored(error):
             # The local deadline is marked as passed, because the clock of a paused machine may not have reached it yet.
@@ -231,7 +233,7 @@ class Registration:
         Raises `error` if the session may not be replaced.
         """
         if self.session_id == session_id:
-            if not self._may_replace(error):
+            if not self._may_replace_session(error):
                 raise error
             await self.renew(within_s)
 
@@ -242,7 +244,7 @@ class Registration:
         self._state.tracked[tracked.lease.id] = tracked
         self._reacquired_count += 1
 
-    async def _note_synced(self, incarnation: Incarnation) -> None:
+    async def _record_leases_recovered(self, incarnation: Incarnation) -> None:
         """Record that the cluster has all leases again, log that, and wake the callers of `registered_anew`."""
         former_id, former = self._last_synced
         self._last_synced = (self.session_id, incarnation)
@@ -295,7 +297,9 @@ class Registration:
 
     # -- What a heartbeat does besides renewing ------------------------------------------------------------------------
 
-    async def _do_housekeeping(self, renewal: session_pb2.RenewSessionResponse, *, exact: bool) -> None:
+    async def _reconcile_leases_and_retry_calls(
+        self, renewal: session_pb2.RenewSessionResponse, *, exact: bool
+    ) -> None:
         """After a renewal, detect ended leases, release unused leases, and retry the calls that are queued in `owed`.
 
         Errors and timeouts are ignored, because the next heartbeat tries again.
@@ -372,9 +376,9 @@ class Registration:
         """Release the leases in batches, and stop tracking those that are gone."""
         for batch in batched(unused, BATCH_ITEMS_MAX):
             answer = await self._lease_calls.release_many([each.lease.id for each in batch], within_s)
-            if not self._is_synced(self.session_id, incarnation_from_response(answer.message)):
+            if not self._cluster_has_all_leases(self.session_id, incarnation_from_response(answer.message)):
                 return  # The cluster was restored. The next heartbeat must recover the leases first.
-            refused = item_errors(answer)
+            refused = parse_batch_item_errors(answer)
             for position, tracked in enumerate(batch):
                 if is_release_final(refused.get(position)):
                     self._note_release(tracked)
@@ -406,7 +410,7 @@ class Registration:
                 # cleanup.
                 tracked.asked = replace(tracked.asked, cleanup=None)
             tracked.incarnation = incarnation_from_response(answer.message)
-            is_synced = self._is_synced(session_id, tracked.incarnation)
+            is_synced = self._cluster_has_all_leases(session_id, tracked.incarnation)
             tracked.lease = self._leases.attach(answer, self._state.deadline, renewed=is_synced)
             self._state.tracked[tracked.lease.id] = tracked
             if not is_synced:
@@ -428,7 +432,7 @@ class Registration:
         if not tracked.asked.request_id:
             item.request_id = own_id = self._caller.world.new_request_id()
             item.unique_request_id = True
-        with recovery.leaked.tracking_acquires(own_id):
+        with recovery.leaked.recording_unknown_acquires(own_id):
             answer = await self._lease_calls.acquire(item, timeout)
         if self._state.resumes and (
             recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED
@@ -485,12 +489,16 @@ class Registration:
                     kept_as=tracked.kept_as,
                 )
             except (LeaseEnded, LeaseNotFound) as error:
-                if tracked.lease.id == lease_id and self._may_recover(tracked, error, is_first=is_first):
+                if tracked.lease.id == lease_id and self._may_reacquire_before_release(
+                    tracked, error, is_first=is_first
+                ):
                     await self._recover_before_release(tracked, self._caller.resolve_timeout_s(timeout))
                 if tracked.lease.id == lease_id:
                     raise
 
-    def _may_recover(self, tracked: TrackedLease, error: LeaseEnded | LeaseNotFound, *, is_first: bool) -> bool:
+    def _may_reacquire_before_release(
+        self, tracked: TrackedLease, error: LeaseEnded | LeaseNotFound, *, is_first: bool
+    ) -> bool:
         """Return True if a lease whose release failed with `error` may safely be acquired again."""
         if self._state.is_over or tracked.lease.lost.is_given_back:
             return False
@@ -513,7 +521,7 @@ class Registration:
                     try:
                         await self._recovery.recover([tracked])
                     except SessionEnded as error:
-                        if self._may_replace(error):
+                        if self._may_replace_session(error):
                             raise Unavailable(f"session {self.session_id} has just expired") from error
                         raise
         except Refused as error:

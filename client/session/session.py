@@ -231,7 +231,7 @@ class Session(Openable):
             OutcomeUnknown: The request was sent but not answered in time, so it may have been applied.
         """
         if self._holdings.has_crashed:
-            raise self._holdings.session_lost_error()
+            raise self._holdings.build_session_lost_error()
         tracked = self._state.tracked.get(lease_id_of(lease))
         if tracked is None:
             await self._leases.release(lease_id_of(lease), keep_resource=keep_resource, timeout=timeout)
@@ -294,7 +294,7 @@ class Session(Openable):
     def block(self, asked: LeaseRequest) -> Block:
         """Return a context manager like that of `lease`, for a temporary file or object. For internal use."""
         block = Block(self._caller, self._holdings, asked, keep_resource=False)
-        block.note_admitted()
+        block.skip_fail_fast_check()
         return block
 
     def owe(self, call: Callable[[float], Awaitable[object]]) -> None:
@@ -358,7 +358,7 @@ class Session(Openable):
             # itself.
             error.add_note(f"session {self.id} could not be closed: {failure.message}")
         if error is None and self._state.lost.is_set():
-            raise self._holdings.session_lost_error()
+            raise self._holdings.build_session_lost_error()
 
     @on_client_thread
     async def _open(self) -> None:
@@ -369,7 +369,7 @@ class Session(Openable):
         beating = keep_alive(self._state, self._registration, self._caller.world.random)
         self._heartbeat = asyncio.create_task(beating, name=f"heartbeat of session {self.id}")
         self._heartbeat.add_done_callback(lambda _: closers.discard(self._on_client_closing))
-        self._caller.connection.observer.session_opened(self)
+        self._caller.connection.observer.on_session_opened(self)
 
     @on_client_thread
     async def _close(self) -> None:
@@ -393,7 +393,7 @@ class Session(Openable):
                 tracked.lease.lost.give_back()
         with self._caller.connection.keep_open():
             try:
-                await self._holdings.finish_keeps()
+                await self._holdings.wait_for_keeps_or_raise()
             finally:
                 await self._stop_heartbeat()
             try:
@@ -409,7 +409,7 @@ class Session(Openable):
         """Mark the session as lost and stop its heartbeat, because its client is closing. The session then expires."""
         self._state.mark_lost("its client was closed")
         try:
-            await self._holdings.finish_keeps()
+            await self._holdings.wait_for_keeps_or_raise()
         except OutcomeUnknown as error:
             logger.warning("%s", error.message)
         finally:

@@ -110,7 +110,7 @@ class TrackedLease:
         self.wish = WISHES[event].get(self.wish, self.wish)
 
     @property
-    def is_protected(self) -> bool:
+    def needs_heartbeats_even_if_lost(self) -> bool:
         """True if the lease is active, and either its `with` block is open or its resource is about to be made
         permanent.
 
@@ -119,7 +119,7 @@ class TrackedLease:
         return (self.in_block or self.wish is Wish.KEEP) and self.lease.state is LeaseState.ACTIVE
 
     @property
-    def may_be_cleaned(self) -> bool:
+    def may_have_been_cleaned(self) -> bool:
         """True if the file disappeared while the lease was past its deadline and not yet confirmed by the cluster.
 
         Only the cluster can then tell whether a cleanup or the program removed the file.
@@ -132,9 +132,13 @@ class TrackedLease:
         is_being_released = self.leaving and self.wish is not Wish.KEEP
         if self.wish is Wish.ABANDON or is_being_released:
             return False
-        return self.is_protected or not self.lease.lost.is_set()
+        return self.needs_heartbeats_even_if_lost or not self.lease.lost.is_set()
 
     @property
     def is_dropped(self) -> bool:
         """True if the program considers the lease lost and no longer needs it, but the cluster may still have it."""
-        return self.lease.lost.is_set() and self.lease.state is LeaseState.ACTIVE and not self.is_protected
+        return (
+            self.lease.lost.is_set()
+            and self.lease.state is LeaseState.ACTIVE
+            and not self.needs_heartbeats_even_if_lost
+        )

@@ -311,7 +311,7 @@ class Temporary(ShortTracebacks, ABC):
     @property
     def bucket(self) -> str:
         """The name of the S3 bucket. For a local file or folder, this raises `TypeError`."""
-        return self._bucket_place().root.removeprefix(BUCKET_SCHEME)
+        return self._require_bucket_location().root.removeprefix(BUCKET_SCHEME)
 
     @property
     def key(self) -> str:
@@ -319,7 +319,7 @@ class Temporary(ShortTracebacks, ABC):
 
         For a local file or folder, this raises `TypeError`.
         """
-        return self._bucket_place().path
+        return self._require_bucket_location().path
 
     @property
     def lease(self) -> Lease | None:
@@ -394,7 +394,7 @@ class Temporary(ShortTracebacks, ABC):
             return not own_scratch.is_shared
         return not any(each.method in {"keep", "hand_over"} for each in self._calls)
 
-    def _bucket_place(self) -> Place:
+    def _require_bucket_location(self) -> Place:
         place = self._entered_place()
         if not places.is_in_bucket(place):
             raise TypeError(f"{self} is not in a bucket; use its `path`")
@@ -427,7 +427,9 @@ class Temporary(ShortTracebacks, ABC):
         self._require_open_and_not_renamed("keep")
         with self._calls.add("keep") as call:
             if self._held[-1].scratch:
-                raise scratch.not_allowed_error("keep", "it cannot be kept where it is", "call keep_as for a file")
+                raise scratch.build_fallback_forbids_error(
+                    "keep", "it cannot be kept where it is", "call keep_as for a file"
+                )
             if self._held[-1].is_part and not self._is_kept:
                 remedy = "copy it to a key outside it" if places.is_in_bucket(self._entered_place()) else "use keep_as"
                 raise invalid("keep", f"{self} is a part of a leased folder; keep that, or {remedy}")
@@ -474,7 +476,7 @@ class Temporary(ShortTracebacks, ABC):
             return
         place = self._entered_place()
         if self._block is not None:
-            self._block.note_place(place)
+            self._block.record_file_location(place)
             await self._keep_by_lease(self._block.lease, timeout)
         elif place.root or place.mount:
             await self._leasing.keep_if_possible(place, self._ticket, timeout)
@@ -547,7 +549,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_lease("keep_as")
         if places.is_missing(self._entered_place()):  # a cleanup may have deleted the source
             await self._run(self._confirm_lease(timeout))
-        named = places.respell_root_as_typed(destination, typed)
+        named = places.use_callers_root_spelling(destination, typed)
         if self._entered_place().root and not destination.root:
             # The destination must be on the source's mount. The source's root is visible on that mount, so the mount
             # cannot be hiding a root's marker files.
@@ -596,7 +598,7 @@ class Temporary(ShortTracebacks, ABC):
             file._is_kept_as = True  # noqa: SLF001
             file._ticket = self._ticket  # noqa: SLF001 - the ticket exempts the lease from alarms and quotas
             try:
-                await file._enter(is_async=self._is_awaited())  # noqa: SLF001 - the copy uses this block's mode
+                await file._enter(is_async=self._should_return_coroutines())  # noqa: SLF001 - as in this block
                 break
             except GarbageTruckError as error:
                 if not self._leasing.should_retry(error, timeout):
@@ -641,14 +643,16 @@ class Temporary(ShortTracebacks, ABC):
         self._require_open_and_not_renamed("hand_over")
         with self._calls.add("hand_over") as call:
             if self._held[-1].scratch:
-                raise scratch.not_allowed_error("hand_over", "it cannot be passed on", "copy it into another temp_file")
+                raise scratch.build_fallback_forbids_error(
+                    "hand_over", "it cannot be passed on", "copy it into another temp_file"
+                )
             ttl_ms = to_milliseconds(ttl, "ttl")
         return cast("str", self._run_or_return_coroutine(call, partial(self._hand_over, ttl_ms, timeout)))
 
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
         lease = None if self._block is None or self._is_kept else self._block.lease
         generation = lease.generation if lease else 0
-        asked = self._leasing.ticket_request(self._entered_place(), self._ticket, generation, ttl_ms)
+        asked = self._leasing.build_hand_over_fields(self._entered_place(), self._ticket, generation, ttl_ms)
         try:
             ticket = await self._run(self._make_ticket(lease, asked, timeout))
             is_local = not places.is_in_bucket(self._entered_place())
@@ -669,7 +673,7 @@ class Temporary(ShortTracebacks, ABC):
         found = []
         for count, each in enumerate(results.scan_open_descriptors(self.path), 1):
             found.append(each)
-            if count % DESCRIPTORS_PER_YIELD == 0 and self._is_awaited():
+            if count % DESCRIPTORS_PER_YIELD == 0 and self._should_return_coroutines():
                 await asyncio.sleep(0)
         return dict(filter(None, found))
 
@@ -709,7 +713,7 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _end_ticket_after_checks(self) -> None:
         """Carry out `end_ticket`: finish a pending `keep`, raise if another call is unfinished, and end the ticket."""
-        if self._is_awaited():
+        if self._should_return_coroutines():
             await asyncio.sleep(0)  # this lets other calls in the same `asyncio.gather` start first
             await self._calls.wait_for("keep")
         if not self._is_open:  # the block was left meanwhile, and its exit has dealt with the ticket
@@ -717,7 +721,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_lease("end_ticket")
         if problem := self._describe_missing_await():
             raise RuntimeError(problem)
-        if method := self._calls.find_unfinished():
+        if method := self._calls.find_call_blocking_ticket_end():
             raise RuntimeError(
                 f"the ticket stays open, because {method}() is under way or has failed; wait for it first"
             )
@@ -812,7 +816,7 @@ class Temporary(ShortTracebacks, ABC):
             return ""
         return f"{method}() was not awaited, so nothing protects {self}; write `await` before it"
 
-    def _is_awaited(self) -> bool:
+    def _should_return_coroutines(self) -> bool:
         """Return True if methods should return coroutines: under `async with`, on a thread that has an event loop."""
         return self._is_async and has_running_loop()
 
@@ -826,14 +830,14 @@ class Temporary(ShortTracebacks, ABC):
                 call.stage = Stage.DONE
                 return result
 
-        return run() if self._is_awaited() else _run_without_loop(run())
+        return run() if self._should_return_coroutines() else _run_without_loop(run())
 
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the client's background thread. Await its result, or block for it under a plain `with`."""
         connection = self._leasing.caller.connection
         if self._brief_wait:
             work = self._brief_wait.run(work)
-        return await connection.run(work) if self._is_awaited() else connection.run_blocking(work)
+        return await connection.run(work) if self._should_return_coroutines() else connection.run_blocking(work)
 
     async def _rebase_on_outermost_root(self, place: Place) -> Place:
         return await places.rebase_on_outermost_root(place, lambda each: self._run(self._leasing.find_owner(each, "")))
@@ -842,7 +846,7 @@ class Temporary(ShortTracebacks, ABC):
         self, work: Callable[..., T], *arguments: object, pool: ThreadPoolExecutor | None = None
     ) -> T:
         """Call a slow file system function. Under `async with`, use a thread, so that the event loop keeps running."""
-        if not self._is_awaited():
+        if not self._should_return_coroutines():
             return work(*arguments)
         return await asyncio.get_running_loop().run_in_executor(pool, work, *arguments)
 
@@ -885,7 +889,7 @@ class Temporary(ShortTracebacks, ABC):
             self._abandon(self._held, error)
             self._held.clear()
             self._leasing.blocks.discard(self)
-            for each in self._leave_scratches():
+            for each in self._stop_using_fallback_files():
                 each.end()
             raise
 
@@ -899,7 +903,7 @@ class Temporary(ShortTracebacks, ABC):
     async def _try_lease_quickly(self, lease: Callable[[], Awaitable[None]], *, falls_back: bool) -> bool:
         """Call `lease` with a time limit of about a second, and return False if the cluster did not respond in time."""
         held_before = len(self._held)
-        self._brief_wait = self._leasing.caller.connection.create_brief_wait(falls_back=falls_back)
+        self._brief_wait = self._leasing.caller.connection.create_fallback_time_limit(falls_back=falls_back)
         try:
             await lease()
         except NoAnswerInTime as error:
@@ -909,10 +913,10 @@ class Temporary(ShortTracebacks, ABC):
         finally:
             self._brief_wait = None
         if self._block:
-            self._block.note_scratch()
+            self._block.mark_as_fallback_block()
         return True
 
-    def _lies_in_open_block(self, location: str) -> bool:
+    def _is_leased_by_open_block(self, location: str) -> bool:
         """Return True if another open block of this client holds a lease on `location`, or on a folder above it."""
         for other in self._leasing.blocks.copy():
             is_leased = other._is_open and other._block and not other._is_kept  # noqa: SLF001
@@ -940,16 +944,16 @@ class Temporary(ShortTracebacks, ABC):
             await self._end_leases(error)
             return
         used = self._scratches
-        unused = self._leave_scratches()
+        unused = self._stop_using_fallback_files()
         try:
             await self._end_leases(error)
             if error is None and not (self._calls.renamed_to or is_forked()):
                 for each in used:
                     each.require_lease()
         finally:
-            await scratch.end_all(unused, on_thread=self._is_awaited())
+            await scratch.delete_or_release_all(unused, on_thread=self._should_return_coroutines())
 
-    def _leave_scratches(self) -> list[Scratch]:
+    def _stop_using_fallback_files(self) -> list[Scratch]:
         """Stop counting this block as a user of files and folders with `fallback=True`. Return those with no users
         left.
         """
@@ -966,7 +970,7 @@ class Temporary(ShortTracebacks, ABC):
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
             if was_open:
-                await _release_all(
+                await _release_leases_in_reverse(
                     self._lease_context_managers(), error
                 )  # the client is closed, so this only reports the loss
             return
@@ -974,7 +978,7 @@ class Temporary(ShortTracebacks, ABC):
         # The disk is never accessed on the client's thread, where a hanging disk would stop the heartbeats.
         may_check_disk = not thing.is_part and may_block_this_thread()
         if may_check_disk and thing.block and places.is_local_path_absent(thing.place):
-            thing.block.note_moved_away(kept_as=self._is_kept_as)
+            thing.block.record_file_moved_or_removed(kept_as=self._is_kept_as)
         # The final steps are chosen now, because a call such as `keep` in another task can progress during the exit.
         ending = self._plan_final_steps(error) if self._calls or self._takes_over else None
         leave = partial(self._leave, ending)
@@ -999,7 +1003,7 @@ class Temporary(ShortTracebacks, ABC):
         ends_by_take_over = completed_take_over and not find(Stage.FAILED)
         should_end_ticket = ends_by_take_over or bool(error is None and find(Stage.OPEN, "end_ticket"))
         keeps = find(Stage.OPEN, "keep")
-        ends_ticket = should_end_ticket and not self._calls.find_unfinished()
+        ends_ticket = should_end_ticket and not self._calls.find_call_blocking_ticket_end()
 
         async def run_final_steps() -> None:
             if keeps:
@@ -1029,7 +1033,7 @@ class Temporary(ShortTracebacks, ABC):
                 await ending()
         finally:
             try:
-                await _release_all(self._lease_context_managers(), error)
+                await _release_leases_in_reverse(self._lease_context_managers(), error)
             except LeaseLost:
                 if not self._calls.renamed_to:
                     raise
@@ -1044,13 +1048,13 @@ def _unlock(held: list[Held], error: BaseException | None) -> None:
             each.lock.release(is_exit=isinstance(error, SystemExit))
 
 
-async def _release_all(blocks: list[Block], error: BaseException | None) -> None:
+async def _release_leases_in_reverse(blocks: list[Block], error: BaseException | None) -> None:
     """Release the leases in reverse order, and continue even if a release raises."""
     if blocks:
         try:
             await blocks[-1].__aexit__(None, error, None)
         finally:
-            await _release_all(blocks[:-1], error)
+            await _release_leases_in_reverse(blocks[:-1], error)
 
 
 class New(Temporary):
@@ -1073,12 +1077,12 @@ class New(Temporary):
     ) -> None:
         super().__init__(borrow, terms)
         _check_mode(mode)
-        _check_flag("fallback", fallback)
+        _require_bool_argument("fallback", fallback)
         self._fallback = fallback
         if folder is None:
             folder = os.environ.get("GARBAGETRUCK_DIR") or None
         self._folder = folder
-        self._affixes = (_check_affix("prefix", prefix), _check_affix("suffix", suffix))
+        self._affixes = (_validate_prefix_or_suffix("prefix", prefix), _validate_prefix_or_suffix("suffix", suffix))
         self._mode = mode
         self._is_folder = is_folder
 
@@ -1086,17 +1090,17 @@ class New(Temporary):
     async def _begin(self) -> None:
         location = "" if self._folder is None else places.resolve_location(self._folder, "dir")
         if self._fallback:
-            await self._begin_scratch(location)
+            await self._create_with_fallback(location)
             return
         if not self._is_kept_as:  # the copy for `keep_as` saves finished work, so it ignores `fail_fast`
             self._leasing.caller.connection.outage.raise_if_down()
         await self._create_in_root(location)
 
-    async def _begin_scratch(self, location: str) -> None:
+    async def _create_with_fallback(self, location: str) -> None:
         """Create the file or folder in a root if the cluster responds quickly, and else in the system's temporary
         folder.
         """
-        scratch.check_folder(location)
+        scratch.reject_bucket_location(location)
         if await self._try_lease_quickly(partial(self._create_in_root, location), falls_back=True):
             held = self._held[-1]
             assert held.block is not None
@@ -1109,8 +1113,8 @@ class New(Temporary):
         self._held[-1].scratch = made
 
     @override
-    def _leave_scratches(self) -> list[Scratch]:
-        unused = super()._leave_scratches()
+    def _stop_using_fallback_files(self) -> list[Scratch]:
+        unused = super()._stop_using_fallback_files()
         if not self._lease_context_managers():
             return unused
         if not unused:  # a `use` block in another task or thread is still open, and will release the lease
@@ -1164,7 +1168,7 @@ class New(Temporary):
         ):
             raise invalid("dir", problem)
         if self._fallback:
-            scratch.check_folder(found.place.root)
+            scratch.reject_bucket_location(found.place.root)
         name = self._random_name() + ("/" if found.name_parameter == "prefix" else "")
         parameters = dict(found.cleanup.parameters)
         place = Place()
@@ -1214,15 +1218,15 @@ class Existing(Temporary):
         file or folder instead.
         """
         connection = self._leasing.caller.connection
-        around = scratch.find(location, asked)
+        around = scratch.find_containing_scratch(location, asked)
         if around is not None and around.join(connection):
-            await self._use_scratch(around, asked, is_part=location != around.path)
+            await self._protect_path_in_fallback_block(around, asked, is_part=location != around.path)
         else:
             connection.outage.raise_if_down()
             await self._lease_owning_resource(asked)
         self._held[-1].scratch = around
 
-    async def _use_scratch(self, joined: Scratch, asked: Place, *, is_part: bool) -> None:
+    async def _protect_path_in_fallback_block(self, joined: Scratch, asked: Place, *, is_part: bool) -> None:
         """Protect a location in a `fallback=True` block's file or folder, with a lease only if one is granted quickly.
 
         The lease is optional, because this process does not release that file or folder until this block has ended.
@@ -1258,14 +1262,14 @@ class Existing(Temporary):
             is_untracked = not (found.resource or found.is_kept)
             if is_untracked and (problem := places.describe_cluster_mismatch(found.place, found.header.cluster_id)):
                 raise invalid("path", problem)
-            if is_untracked and not found.doubt and self._lies_in_open_block(location):
+            if is_untracked and not found.doubt and self._is_leased_by_open_block(location):
                 raise LeaseLost(f"the lease on {location} is lost, so a cleanup may have deleted a part of it")
             retried_errors = (ResourceNotFound, ResourceBeingCleaned) if retries_left else ()
             with suppress(*retried_errors):
                 if found.resource:
                     fields = {"generation": found.generation, "ticket": self._ticket}
                     # Using a file in the program's own open folder does not count as sharing that folder.
-                    is_own = found.is_part and self._lies_in_open_block(location)
+                    is_own = found.is_part and self._is_leased_by_open_block(location)
                     await self._acquire(held, found.resource, existing=True, drawn=is_own, **fields)
                 if found.ticket_was_used:
                     logger.warning("the ticket of %s %s", location, USED_BEFORE)
@@ -1294,7 +1298,7 @@ def is_ticket(text: str) -> bool:
     return bool(TICKET.fullmatch(text.strip()))
 
 
-def _check_affix(field: str, text: object) -> str:
+def _validate_prefix_or_suffix(field: str, text: object) -> str:
     """Return the `prefix` or `suffix` argument as a string. Raise `InvalidArgument` if it cannot be part of a name."""
     if text is None:  # `tempfile` accepts None, too
         return ""
@@ -1303,7 +1307,7 @@ def _check_affix(field: str, text: object) -> str:
     return text
 
 
-def _check_flag(field: str, flag: object) -> None:
+def _require_bool_argument(field: str, flag: object) -> None:
     if not isinstance(flag, bool):
         raise invalid(field, f"is {flag!r}; write True or False")
 

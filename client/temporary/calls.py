@@ -82,7 +82,7 @@ class Calls(list[Call]):
         """The path to which `keep_as` has renamed the file or folder, or None."""
         return next((each.renamed_to for each in self if each.renamed_to), None)
 
-    def find_unfinished(self) -> str:
+    def find_call_blocking_ticket_end(self) -> str:
         """Return the method name of a call, such as `keep_as`, that must finish before the block's ticket may end, or
         "".
 

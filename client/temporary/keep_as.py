@@ -63,11 +63,11 @@ class KeepAs:
         root = self.destination.root
         # Only a file can be copied to another mount, and only if a root on that mount can hold the temporary copy.
         if not is_same_mount and (is_folder or not (root and _is_on_mount_of(root, destination))):
-            raise results.other_mount_error(source, destination)
+            raise results.build_other_mount_error(source, destination)
         results.check_destination(destination, is_folder=is_folder)
         is_alone = await self.is_alone() and not source.is_symlink()
         if is_folder and not is_alone:
-            raise _shared_folder_error(source)
+            raise _build_shared_folder_error(source)
         for file in (await self.open_files()).values():
             raise invalid("keep_as", f"{file} is still open for writing; close it first")
         if is_folder and (problem := await self.link_problem()):
@@ -80,7 +80,7 @@ class KeepAs:
         if is_alone and await self.is_alone():  # syncing can be slow, so another user may have appeared
             return await self._rename(source, self.note_rename)
         if is_folder:
-            raise _shared_folder_error(source)
+            raise _build_shared_folder_error(source)
         return await self._copy(source, None)
 
     async def _record_and_verify_keep(self) -> None:
@@ -99,7 +99,7 @@ class KeepAs:
         self.require_lease()
         folders = results.rename(result, places.path_of(self.destination), is_in_root=bool(self.destination.root))
         note()
-        await self.on_disk(results.sync, *folders)
+        await self.on_disk(results.fsync_paths, *folders)
 
     async def _copy(self, source: Path, far_root: str | None) -> None:
         """Copy the source into a `temp_file` on the destination's mount, and rename that copy to the destination.
@@ -127,7 +127,7 @@ class KeepAs:
                     problems.append(str(error))
                     continue
                 if results.is_on_same_mount(copy, destination):
-                    await self.on_disk(results.copy, source, copy.open("r+b"))
+                    await self.on_disk(results.copy_into_open_file, source, copy.open("r+b"))
                     await self.on_disk(results.set_permissions_and_sync, copy, source, destination, self.mode)
                     if far_root:
                         await self._record_and_verify_keep()
@@ -140,6 +140,6 @@ def _is_on_mount_of(folder: str, destination: Path) -> bool:
     return not folder.startswith(BUCKET_SCHEME) and results.is_on_same_mount(Path(folder, "_"), destination)
 
 
-def _shared_folder_error(source: Path) -> InvalidArgument:
+def _build_shared_folder_error(source: Path) -> InvalidArgument:
     problem = f"{source} is a folder that another block has made, or that has a ticket or another holder"
     return invalid("keep_as", f"{problem}; keep() it where it is, or copy it into a temp_dir and keep_as that")

@@ -100,7 +100,7 @@ class Leasing:
         self._call_slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)
         self._answered_s = 0.0
 
-    async def _share_call(self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
+    async def _deduplicate_concurrent_call(self, key: Hashable, call: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run `call`, or wait for the running call that has the same `key`, and return or raise its outcome.
 
         Without this, thousands of blocks that begin together would each queue an identical request.
@@ -162,7 +162,7 @@ class Leasing:
             )
 
         key = (None if place is None else place.SerializeToString(), for_folders)
-        return await self._share_call(key, partial(self._call_with_concurrency_limit, call))
+        return await self._deduplicate_concurrent_call(key, partial(self._call_with_concurrency_limit, call))
 
     def cache_folder(self, key: Hashable, folder: Folder) -> None:
         if len(self.folders) >= CACHED_FOLDERS_MAX:
@@ -268,7 +268,7 @@ class Leasing:
 
     # -- Tickets -------------------------------------------------------------------------------------------------------
 
-    def ticket_request(self, place: Place, ticket: str, generation: int, ttl_ms: int) -> dict[str, Any]:
+    def build_hand_over_fields(self, place: Place, ticket: str, generation: int, ttl_ms: int) -> dict[str, Any]:
         """Return the fields of a `HandOverRequest`, with a new secret. `ticket` is the caller's own ticket, if any."""
         named = {"ticket": ticket} if ticket else {"place": place}
         secret = self.caller.world.new_secret(SECRET_BYTES)
@@ -329,7 +329,7 @@ class Leasing:
     async def _session(self, ttl_s: float, ticket: str) -> Session:
         """Return the session for this TTL, and open it if needed."""
         while ttl_s not in self._sessions:  # opening a session for another TTL may close this one as idle
-            await self._share_call(ttl_s, partial(self._open_session, ttl_s, ticket))
+            await self._deduplicate_concurrent_call(ttl_s, partial(self._open_session, ttl_s, ticket))
         return self._sessions[ttl_s]
 
     async def _open_session(self, ttl_s: float, ticket: str) -> None:

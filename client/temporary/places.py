@@ -146,7 +146,7 @@ def refresh_nfs_cache(place: Place) -> Place:
     return place
 
 
-def respell_root_as_typed(place: Place, typed: Path) -> Place:
+def use_callers_root_spelling(place: Place, typed: Path) -> Place:
     """Return a copy of `place` whose root is written as in `typed`, the path that the program passed.
 
     The cluster then records the kept file under a name that the user recognizes.
@@ -230,12 +230,12 @@ def lock(place: Place, *, is_part: bool = False) -> Lock:
     if place.root and not is_in_bucket(place):
         taken.take()
         if taken.refusal:
-            _warn_once_of_no_lock(taken.refusal)
+            _warn_once_that_locking_failed(taken.refusal)
     return taken
 
 
 @cache
-def _warn_once_of_no_lock(reason: str) -> None:
+def _warn_once_that_locking_failed(reason: str) -> None:
     lock_logger.warning(
         "this program cannot lock its files: %s. Its leases still protect them, but it can lose them if it is stopped"
         " or cut off for longer than the silence wait; see `garbagetruck docs lifetimes`",
@@ -357,7 +357,7 @@ def describe_cleaner_problem(
     root = Path(place.root)
     wanted = path_of(place)
     present = nearest_existing_path(wanted) if place.path else root
-    if present != root and (problem := _describe_link_or_mount(root, present)):
+    if present != root and (problem := _describe_blocking_link_or_mount(root, present)):
         return f"{problem}; {choices}"
     if place.host:
         worker = Path(root, HANDLER_FILE).stat()
@@ -376,7 +376,7 @@ def describe_cleaner_problem(
     if for_folders:
         remedy = _suggest_worker_command(folder.choices, *access)
         return f"{cleaner} could not delete the private folders of user {owner}; {remedy}"
-    closed = _find_blocking_folder(root, present, uid, gids, is_new=present != wanted)
+    closed = _find_folder_denying_deletion(root, present, uid, gids, is_new=present != wanted)
     if not closed:
         return ""
     return f"{cleaner} could not delete files in {closed}; share its group, with mode 2770; {choices}"
@@ -419,7 +419,7 @@ def _is_safe_as_shared_root(root: str) -> bool:
     return not os.path.lexists(root)
 
 
-def _describe_link_or_mount(root: Path, folder: Path) -> str:
+def _describe_blocking_link_or_mount(root: Path, folder: Path) -> str:
     """Return an error message if a symbolic link or a mount point lies between `root` and `folder`, and else "".
 
     The node or worker that deletes files in the root would not pass through it.
@@ -437,7 +437,7 @@ def _describe_link_or_mount(root: Path, folder: Path) -> str:
     return ""
 
 
-def _find_blocking_folder(root: Path, last: Path, uid: int, gids: Collection[int], *, is_new: bool) -> str:
+def _find_folder_denying_deletion(root: Path, last: Path, uid: int, gids: Collection[int], *, is_new: bool) -> str:
     """Return the folder whose permissions keep user `uid` from deleting files in `last`, or "" if there is none.
 
     With `is_new`, the files will be in a new subfolder of `last`, which gets the same group and mode.
@@ -479,16 +479,16 @@ def create_with_parents(path: Path, make: Callable[[], object], *, like_root: bo
             return
         with suppress(FileNotFoundError):
             if like_root:
-                _create_like_parent(path.parent)
+                _create_folder_with_parent_permissions(path.parent)
             else:
                 path.parent.mkdir(parents=True, exist_ok=True)
     make()
 
 
-def _create_like_parent(folder: Path) -> None:
+def _create_folder_with_parent_permissions(folder: Path) -> None:
     """Create a folder with its parent's group and mode, so that the same users can write and delete in it."""
     if not _exists(folder.parent):
-        _create_like_parent(folder.parent)
+        _create_folder_with_parent_permissions(folder.parent)
     parent = folder.parent.stat()
     with suppress(FileExistsError):
         folder.mkdir()

@@ -44,7 +44,7 @@ def check_destination(destination: Path, *, is_folder: bool) -> None:
     with suppress(FileNotFoundError):
         destination.lstat()
         if is_folder:
-            raise _name_taken_error(destination)
+            raise _build_file_exists_error(destination)
         if destination.is_dir():
             raise IsADirectoryError(errno.EISDIR, "it is a folder; give the name of the file, too", str(destination))
 
@@ -55,12 +55,12 @@ def is_on_same_mount(one: Path, other: Path) -> bool:
     )
 
 
-def other_mount_error(source: Path, destination: Path) -> InvalidArgument:
+def build_other_mount_error(source: Path, destination: Path) -> InvalidArgument:
     problem = f"{destination} is on another mount than {source}; only a file is copied, and only into a root"
     return invalid("path", f"{problem}. Use `dir` to create the temporary file or folder in a root on that mount")
 
 
-def _name_taken_error(destination: Path) -> FileExistsError:
+def _build_file_exists_error(destination: Path) -> FileExistsError:
     return FileExistsError(
         errno.EEXIST,
         "a folder cannot replace an existing path; choose another name, or keep its files one by one",
@@ -115,7 +115,7 @@ def find_links_to_temporary(thing: Path, stays: bool) -> dict[Path, Path]:
     return found
 
 
-def copy(source: Path, into: BinaryIO) -> None:
+def copy_into_open_file(source: Path, into: BinaryIO) -> None:
     """Copy `source` into the open file `into`, and close `into`.
 
     The caller opens the file while it holds the lease. So a copy that continues after a cancellation creates no new
@@ -154,7 +154,7 @@ def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode
     if is_folder:
         for each, kind in reversed([*_walk(result)]):
             if stat.S_ISREG(kind) or stat.S_ISDIR(kind):
-                sync(each)
+                fsync_paths(each)
     new_mode = default_mode if mode is None else mode
     if is_folder:
         new_mode |= result_stat.st_mode & stat.S_ISGID
@@ -207,7 +207,7 @@ def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
     present = places.nearest_existing_path(destination.parent)
     mode = result.stat().st_mode
     if stat.S_ISDIR(mode) and os.path.lexists(destination):  # a rename would replace an empty folder
-        raise _name_taken_error(destination)
+        raise _build_file_exists_error(destination)
     is_read_only = stat.S_ISDIR(mode) and not mode & stat.S_IWUSR
     if is_read_only:  # a read-only folder cannot be moved to another parent
         result.chmod(mode | stat.S_IWUSR)
@@ -215,16 +215,16 @@ def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
         places.create_with_parents(destination, lambda: result.replace(destination), like_root=is_in_root)
     except OSError as error:
         if error.errno == errno.EXDEV:
-            raise other_mount_error(result, destination) from error
+            raise build_other_mount_error(result, destination) from error
         if error.errno == errno.ENOTEMPTY:
-            raise _name_taken_error(destination) from error
+            raise _build_file_exists_error(destination) from error
         raise
     if is_read_only:
         destination.chmod(mode)
     return [each for each in destination.parents if each.is_relative_to(present)]
 
 
-def sync(*paths: Path) -> None:
+def fsync_paths(*paths: Path) -> None:
     for each in paths:
         with suppress(PermissionError):  # a file that this user cannot open cannot be synced
             _set_attributes_and_sync(each)

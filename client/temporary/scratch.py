@@ -80,7 +80,7 @@ class Scratch:
         def release() -> None:
             if lock:
                 lock.release(is_exit=False)
-            block.leave_to_heartbeat()
+            block.release_with_next_heartbeat()
 
         made = cls(os.path.realpath(path), is_leased=True)
         made._block = block
@@ -155,14 +155,14 @@ class Scratch:
         return True
 
 
-def find(location: str, place: Place) -> Scratch | None:
+def find_containing_scratch(location: str, place: Place) -> Scratch | None:
     """Return the open file or folder with `fallback=True` that is at the real path `location` or contains it, or None.
 
     The search upwards stops at the location's root, because a root inside such a folder has its own leases. An example
     is a test cluster under `run --fallback`. Raises `InvalidArgument` if the file or folder belongs to another process
     and has no lease.
     """
-    run_folders = _read_run_variable()
+    run_folders = _read_run_folders_from_environment()
     if places.is_in_bucket(place):
         return None
     for each in map(str, (location, *Path(location).parents)):
@@ -182,7 +182,7 @@ def _marker_path(thing: Path) -> Path:
     return thing.with_name(MARKER_PREFIX + "".join(DRAWN_NAME.findall(thing.name)))
 
 
-async def end_all(unused: list[Scratch], *, on_thread: bool) -> None:
+async def delete_or_release_all(unused: list[Scratch], *, on_thread: bool) -> None:
     """Delete these files and folders with `fallback=True`, or release their leases, because they have no users left.
 
     Cancelling the caller does not stop this.
@@ -206,11 +206,11 @@ async def end_all(unused: list[Scratch], *, on_thread: bool) -> None:
 
 def build_fallback_environment(folder: Path, *, is_leased: bool) -> dict[str, str]:
     """Return the environment variables that tell the command of `garbagetruck run --fallback` about its folder."""
-    folders = _read_run_variable() | {os.path.realpath(folder): is_leased}
+    folders = _read_run_folders_from_environment() | {os.path.realpath(folder): is_leased}
     return {RUN_VARIABLE: json.dumps(folders)}
 
 
-def _read_run_variable() -> dict[str, bool]:
+def _read_run_folders_from_environment() -> dict[str, bool]:
     with suppress(KeyError, ValueError, TypeError):
         return dict(json.loads(os.environ[RUN_VARIABLE]))
     return {}
@@ -219,10 +219,10 @@ def _read_run_variable() -> dict[str, bool]:
 # -- Refusals ----------------------------------------------------------------------------------------------------------
 
 
-def check_folder(location: str) -> None:
+def reject_bucket_location(location: str) -> None:
     """Raise `InvalidArgument` if `location` is in a bucket, which `fallback=True` does not allow."""
     if location.startswith(BUCKET_SCHEME):
-        raise not_allowed_error("dir", f"it cannot be in the bucket {location}", "give a folder")
+        raise build_fallback_forbids_error("dir", f"it cannot be in the bucket {location}", "give a folder")
 
 
 def check_keep_as(source: Path, destination: Place) -> None:
@@ -232,11 +232,11 @@ def check_keep_as(source: Path, destination: Place) -> None:
     there.
     """
     if source.is_dir():
-        raise not_allowed_error(
+        raise build_fallback_forbids_error(
             "keep_as", "keep_as cannot keep a folder from it", "keep its files, with `use(work / name)` and keep_as"
         )
     if not destination.root:
-        raise not_allowed_error(
+        raise build_fallback_forbids_error(
             "path", f"it cannot be kept as {destination.path}, outside the roots", "give a path in a root"
         )
 
@@ -247,12 +247,12 @@ def check_destination(destination: Place) -> None:
     Such a folder will be deleted, but the cluster does not know of it and so cannot refuse the destination.
     """
     location = places.format_path_or_url(destination)
-    around = find(location, destination)
+    around = find_containing_scratch(location, destination)
     if around is not None and not around.is_leased:
         raise TargetOverlaps(f"{location} would be deleted with the scratch {around.path}; give a path outside it")
 
 
-def not_allowed_error(field: str, problem: str, remedy: str) -> InvalidArgument:
+def build_fallback_forbids_error(field: str, problem: str, remedy: str) -> InvalidArgument:
     """Return the error for an operation that `fallback=True` forbids, because the operation needs a file with a
     lease.
     """

@@ -41,10 +41,10 @@ from garbagetruck.client.worker.tasks import (
     Function,
     Task,
     Threads,
+    build_failed_answer,
+    build_not_started_answer,
     call_clean_function,
     call_observe_function,
-    failed_answer,
-    not_started_answer,
 )
 from garbagetruck.v1 import worker_pb2
 from garbagetruck.v1.worker_pb2 import TaskAnswer
@@ -119,7 +119,7 @@ async def work(client: Connection, offer: Offer) -> None:
         raise RuntimeError(NOT_CONNECTED)
     stopping = asyncio.Event()
     with _stop_before_client_closes(client, stopping), client.observer.track_worker(offer):
-        async with client.create_sibling() as connection:
+        async with client.create_second_connection() as connection:
             await _Worker(client, connection, offer, stopping).run()
 
 
@@ -283,8 +283,8 @@ class _Worker:
         self._threads = Threads()
         self._begins = _Batcher(self._request_permission_to_begin)
         self._slots = _Slots(offer.concurrency)
-        self._answers = _Batcher(self._send_answers, self._slots.has_waiters)
-        self._root_checks = _Batcher(self._check_root)
+        self._answers = _Batcher(self._send_task_results, self._slots.has_waiters)
+        self._root_checks = _Batcher(self._stop_if_host_id_changed)
         self._held: dict[str, asyncio.Task[None]] = {}
         self._last_deadline_ns = 0
         self._error: BaseException | None = None
@@ -393,8 +393,8 @@ class _Worker:
             elif message.kind == worker_pb2.TASK_KIND_CLEAN:
                 await self._clean(message)
             else:
-                await self._report_answer(
-                    message, failed_answer("the worker does not know this kind of task; upgrade it")
+                await self._send_task_result(
+                    message, build_failed_answer("the worker does not know this kind of task; upgrade it")
                 )
         finally:
             del self._held[message.id]
@@ -405,18 +405,20 @@ class _Worker:
         task = self._build_task(message, None, deadline_ns)
         if self._offer.observe is None:
             observed = TaskAnswer(outcome=worker_pb2.TASK_OUTCOME_OBSERVED, identity=NOT_OBSERVED)
-            answer = observed if await self._may_start() else not_started_answer()
-            await self._report_answer(message, answer)
+            answer = observed if await self._may_start() else build_not_started_answer()
+            await self._send_task_result(message, answer)
         else:
             async with asyncio.TaskGroup() as group:
-                observation = group.create_task(self._run_in_slot(call_observe_function, self._offer.observe, task))
+                observation = group.create_task(
+                    self._run_within_concurrency_limit(call_observe_function, self._offer.observe, task)
+                )
                 await asyncio.wait([observation], timeout=task.remaining)
                 if observation.done():
-                    await self._report_answer(message, observation.result())
+                    await self._send_task_result(message, observation.result())
                 else:
-                    await self._fail_slow_observe(message, observation)
+                    await self._report_observe_timeout(message, observation)
 
-    async def _fail_slow_observe(self, message: worker_pb2.Task, observation: Awaitable[object]) -> None:
+    async def _report_observe_timeout(self, message: worker_pb2.Task, observation: Awaitable[object]) -> None:
         """Report a timed-out call of the program's `observe` function as failed, and wait for that call to end.
 
         Until then the call still counts against `concurrency`. The worker therefore reports a placeholder task to the
@@ -425,11 +427,11 @@ class _Worker:
         placeholder = worker_pb2.Task(id=secrets.token_hex(16))
         self._held[placeholder.id] = self._held[message.id]
         try:
-            await self._report_answer(
-                message, failed_answer(f"observe took longer than {message.timeout_ms / 1_000:g} s")
+            await self._send_task_result(
+                message, build_failed_answer(f"observe took longer than {message.timeout_ms / 1_000:g} s")
             )
             await observation
-            await self._report_answer(placeholder, not_started_answer())
+            await self._send_task_result(placeholder, build_not_started_answer())
         finally:
             del self._held[placeholder.id]
 
@@ -439,14 +441,14 @@ class _Worker:
         if deadline_ns == 0:
             return  # The leader refused the task, and expects no answer.
         if deadline_ns is None:
-            await self._report_answer(message, not_started_answer())
+            await self._send_task_result(message, build_not_started_answer())
             return
         identity = None if self._offer.observe is None else message.identity
         task = self._build_task(message, identity, deadline_ns)
-        answer = await self._run_in_slot(call_clean_function, self._offer.function, task)
-        await self._report_answer(message, answer)
+        answer = await self._run_within_concurrency_limit(call_clean_function, self._offer.function, task)
+        await self._send_task_result(message, answer)
 
-    async def _run_in_slot(
+    async def _run_within_concurrency_limit(
         self, call: Callable[[Function, Threads, Task], Awaitable[TaskAnswer]], function: Function, task: Task
     ) -> TaskAnswer:
         """Wait until fewer than `concurrency` functions are running, and then run `function` through `call`.
@@ -455,14 +457,14 @@ class _Worker:
         stopping.
         """
         if not await self._slots.acquire(min(WAIT_S_MAX, task.remaining * WAIT_SHARE_MAX)):
-            return not_started_answer()
+            return build_not_started_answer()
         now_ns = self._connection.world.boottime_ns
         taken_ns = now_ns()
         try:
             if await self._may_start():
                 answer = await call(function, self._threads, task)
             else:
-                answer = not_started_answer()
+                answer = build_not_started_answer()
         finally:
             self._slots.release()
         answer.duration_us = (now_ns() - taken_ns) // NS_PER_US + 1
@@ -474,7 +476,7 @@ class _Worker:
             await self._root_checks.send(None)
         return not self._stopping.is_set()
 
-    async def _check_root(self, waiting: list[None]) -> list[None]:
+    async def _stop_if_host_id_changed(self, waiting: list[None]) -> list[None]:
         """Stop the worker if its root folder no longer has the same host id. One check serves all waiting tasks.
 
         In a root that was unmounted or wiped, every target would wrongly be reported as already gone.
@@ -507,7 +509,7 @@ class _Worker:
             orphaned_for_ms=message.orphaned_for_ms,
         )
 
-    async def _report_answer(self, message: worker_pb2.Task, answer: TaskAnswer) -> None:
+    async def _send_task_result(self, message: worker_pb2.Task, answer: TaskAnswer) -> None:
         """Send a task's result to the leader, and retry until it is delivered or the worker is stopping."""
         answer.task_id = message.id
         backoff = CallBackoff(self._connection.world.random)
@@ -533,7 +535,7 @@ class _Worker:
         granted = answer.message.remaining_ms
         return [answer.sent_ns + each * NS_PER_MS if each > 0 else 0 for each in granted]
 
-    async def _send_answers(self, answers: list[TaskAnswer]) -> list[bool]:
+    async def _send_task_results(self, answers: list[TaskAnswer]) -> list[bool]:
         """Send a batch of task results to the leader. Return a flag for each result, which is False if it must be sent
         again.
         """

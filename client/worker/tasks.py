@@ -246,11 +246,11 @@ Function = Callable[[Task], object]
 """A worker's function, which takes a `Task`. It may be synchronous or asynchronous."""
 
 
-def failed_answer(why: str) -> TaskAnswer:
+def build_failed_answer(why: str) -> TaskAnswer:
     return _build_answer(worker_pb2.TASK_OUTCOME_FAILED, why)
 
 
-def not_started_answer() -> TaskAnswer:
+def build_not_started_answer() -> TaskAnswer:
     return _build_answer(worker_pb2.TASK_OUTCOME_NOT_STARTED)
 
 
@@ -347,7 +347,7 @@ async def _call_and_build_answer(
     try:
         return build_answer(task, await _call_function(function, threads, task))
     except _TooLate:
-        return not_started_answer()
+        return build_not_started_answer()
     except (Exception, SystemExit, BaseExceptionGroup, asyncio.CancelledError) as error:
         current = asyncio.current_task()
         if current is not None and current.cancelling():
@@ -363,7 +363,7 @@ def build_exception_answer(task: Task, error: BaseException) -> TaskAnswer:
         text = str(error)
     error_type = type(error).__name__
     reason = f"{error_type}: {text}" if text else error_type
-    return _add_removed_bytes(task, failed_answer(reason))
+    return _add_removed_bytes(task, build_failed_answer(reason))
 
 
 async def _call_function(function: Function, threads: Threads, task: Task) -> object:
@@ -456,9 +456,9 @@ def _decide_clean_outcome(task: Task, result: object) -> TaskAnswer:
     if task.answer is not None:
         return task.answer
     if not task.may_proceed():  # The function may have returned early because its time ran out.
-        return failed_answer("the function returned after its deadline")
+        return build_failed_answer("the function returned after its deadline")
     if problem := _describe_returned_failure(result):
-        return failed_answer(problem)
+        return build_failed_answer(problem)
     found_nothing = isinstance(result, int) and result == 0
     outcome = worker_pb2.TASK_OUTCOME_ALREADY_GONE if found_nothing else worker_pb2.TASK_OUTCOME_DONE
     return TaskAnswer(outcome=outcome)
