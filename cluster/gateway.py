@@ -60,7 +60,10 @@ class Header(msgspec.Struct, frozen=True):
     clock_ms: int
     age_ms: int
     incarnation: int
-    """The cluster's incarnation number, which a restore raises. It is 0 until this node has applied the first entry."""
+    """A number that rises each time the cluster is restored.
+
+    It is 0 until this node has applied its first log entry.
+    """
 
 
 class Gateway(Protocol):
@@ -69,8 +72,9 @@ class Gateway(Protocol):
     def header(self) -> Header: ...
 
     def entered_ms(self) -> int:
-        """Return the cluster time for the `entered_ms` field of a new operation. It is never ahead of the leader's
-        clock.
+        """Return the current cluster time, with which a new operation is stamped (its `entered_ms` field).
+
+        The result is never ahead of the leader's clock.
         """
         ...
 
@@ -324,8 +328,9 @@ class HistorySource(Protocol):
     """
 
     async def coverage(self, wanted: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
-        """Return a response without rows, which gives the history's start and end, and its gaps in the requested
-        period.
+        """Return which period the history covers: its start, its end, and its gaps within the requested period.
+
+        The result is a `ListHistoryResponse` without rows.
         """
         ...
 

@@ -9,7 +9,8 @@ Invariants:
 - Only a few resources of each namespace are read.
 - Each suggested command is complete and quoted for a shell, and the commands work in the listed order.
 
-Must not know: the wire format, HTML, how the reader connects to the cluster.
+This module does not deal with the gRPC messages or the HTML that carry the notices, or with how their reader connects
+to the cluster.
 """
 
 import shlex
@@ -69,14 +70,14 @@ SCALED_IN = "other holders still renew, as after a scale-in, so only the missing
 DEAD_LETTERS_READ_MAX = 8
 SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
-"""How full the memory of keeps must be before `status` checks how far back it reaches."""
+"""How full the table of kept targets must be before `status` checks whether it remembers them for long enough."""
 KEEPS_REACH_MS_MIN = 2 * DAY_MS
-"""The shortest period that the memory of keeps should cover when it is full. Below this, `status` warns."""
+"""How long a full table of kept targets should at least remember each target. Below this, `status` warns."""
 FREE_SHARE_MIN = 0.1
 PURGED_INODES_SHARE_MIN = 0.025
-"""The share of free inodes below which a store whose trash is purged automatically counts as full.
+"""The share of free inodes below which a store counts as full, if its trash is purged automatically.
 
-It is half of the share that purging keeps free.
+This is half of the share that the purging tries to keep free.
 """
 # The alerts in deploy/prometheus use the same values as the next four thresholds.
 BACKLOG_MS_MAX = 5 * MINUTE_MS
@@ -84,14 +85,17 @@ BACKLOG_MS_MAX = 5 * MINUTE_MS
 OVERDUE_MS_MAX = HOUR_MS
 """How long a due cleanup may be blocked before it causes a warning."""
 SILENT_MS_MAX = 5 * MINUTE_MS
-"""How long a suspected network failure may keep holders silent before its notice becomes critical."""
+"""How long holders may stay silent in a suspected network failure before the notice about them becomes critical."""
 CLOCK_SPEED_MIN = 0.9
 """The speed of cluster time, relative to real time, below which `status` warns."""
 OVERDUE_ROWS_MAX = 250
 SILENCES_SHOWN_MAX = 5
-"""The most silent machines in one namespace that each get a notice. Others are shown once those have ended."""
+"""The most machines with silent holders that get their own notice in one namespace.
+
+Further machines are shown once the earlier notices have gone.
+"""
 SESSIONS_NAMED_MAX = 200
-"""The most silent sessions of one machine that a notice lists. Others are shown once those have ended."""
+"""The most silent sessions of one machine that a notice lists. Further sessions are shown once those have ended."""
 
 
 class Severity(StrEnum):
@@ -136,7 +140,10 @@ class Notice:
 
 
 class Overdue(NamedTuple):
-    """How late a namespace's oldest due cleanup is for one reason. It mirrors `OverdueCleanup` in cluster.proto."""
+    """How long a namespace's oldest due cleanup has waited for a given reason, such as a pause or a brake.
+
+    It mirrors `OverdueCleanup` in cluster.proto.
+    """
 
     namespace: str
     reason: Wait
@@ -197,31 +204,31 @@ def held_back_notices(
     the handlers that discard the cleanups of absent hosts. `may_name` returns whether the reader may see the names of
     the resources in a namespace.
     """
-    yield from _pause_notices(machine, clock_ms)
-    yield from _in_doubt_notices(machine, may_name)
-    yield from _silent_holder_notices(machine, clock_ms)
-    yield from _locked_orphan_notices(machine, clock_ms, may_name)
-    yield from _brake_notices(machine, clock_ms)
-    yield from _open_breaker_notices(machine, clock_ms)
+    yield from _build_pause_notices(machine, clock_ms)
+    yield from _build_lost_keep_notices(machine, may_name)
+    yield from _build_silent_holder_notices(machine, clock_ms)
+    yield from _build_locked_orphan_notices(machine, clock_ms, may_name)
+    yield from _build_brake_notices(machine, clock_ms)
+    yield from _build_open_breaker_notices(machine, clock_ms)
     for handler, number in unknown_handlers.items():
         text = f"the leader has no handler {handler}, needed by {counted(number, 'cleanup')}"
         yield Notice(
             Wait.UNKNOWN_HANDLER,
             f"{text}; configure it on every node",
-            _list_cleanups_command(handler),
+            _format_list_cleanups_command(handler),
             handler=handler,
         )
     for handler, reason, advice in disabled_handlers:
         text = f"the handler {handler} is disabled: {reason}; it is tried again automatically"
         go_on = f"garbagetruck {advice}" if advice else ""
-        yield Notice(Wait.HANDLER_DISABLED, text, _list_cleanups_command(handler), go_on, handler=handler)
+        yield Notice(Wait.HANDLER_DISABLED, text, _format_list_cleanups_command(handler), go_on, handler=handler)
     if machine.reused_roots():
         yield Notice(
             Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; all other cleanups wait for an operator", f"{LIST} -A"
         )
     for handler, number in absent_workers:
-        yield _no_worker_notice(handler, number, discards=handler in discarding)
-    yield from _unfinished_cleanup_notices(machine)
+        yield _build_missing_worker_notice(handler, number, discards=handler in discarding)
+    yield from _build_unfinished_cleanup_notices(machine)
 
 
 def nothing_found_notices(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
@@ -244,9 +251,9 @@ def nothing_found_notices(machine: Queries, *, with_names: bool) -> Iterator[Not
 
 
 def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
-    """Yield (warning, command to run) if the cluster does not remember keeps, or does not remember them long enough.
+    """Yield (warning, command to run) if the cluster does not remember kept targets, or forgets them too soon.
 
-    A budget that was explicitly set to 0 is the operator's choice, and causes no warning.
+    There is no warning if the operator has explicitly set the memory budget for those records to 0.
     """
     facts = machine.keep_statistics()
     if not facts.budget_is_set and machine.level_to_adopt is None:
@@ -307,8 +314,8 @@ def critical_warnings(statuses: Collection[NodeStatus], leader_id: str) -> Itera
 def digest_mismatch_warnings(noted: DigestNote | None, statuses: Mapping[str, NodeStatus]) -> dict[str, str]:
     """Return warnings about nodes whose state digests differ (I3), each mapped to its suggested command or "".
 
-    A mismatch that is not in the log yet also counts: the node that detected it starts no cleanup, although cleanups
-    are not paused.
+    This includes a mismatch that a node has detected, but that is not in the log yet. That node already starts no
+    cleanups, although the cluster has not paused them.
     """
     if noted is None:
         waits = "detected that the nodes' states differ, and starts no cleanup until that is resolved"
@@ -373,7 +380,7 @@ def clock_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
             )
 
 
-def _pause_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _build_pause_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if machine.cleanups_paused:
         reason = sentences.format_pause_reason(machine.cleanups_pause_reason)
         text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
@@ -406,19 +413,19 @@ def _restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     for_all_ms = machine.quarantine_left_ms
     if for_all_ms and for_all_ms > min(waits_ms.values(), default=for_all_ms):
         for_all_ms = None  # an operator has ended the wait of one namespace, so no wait applies to all
-    if for_all_ms:  # the shared wait is 0 if there were only timers, as each namespace waits separately for those
+    if for_all_ms:  # this is 0 if the backup had only timer leases, for which each namespace has its own wait
         text = f"the cluster was restored, so cleanups{exception} wait for holders whose leases are not in the backup"
         yield make_notice(for_all_ms, text, f"{LIST} -A")
     in_doubt = machine.count_in_doubt()
     for name, left_ms in waits_ms.items():
         if left_ms > (for_all_ms or 0):
             text = f"cleanups in namespace {name}{exception} wait for tickets and timers that the restore may have lost"
-            go_on = "" if name in in_doubt else _end_wait_command(f"-n {name}")
+            go_on = "" if name in in_doubt else _format_end_wait_command(f"-n {name}")
             yield make_notice(left_ms, text, f"garbagetruck cleanup preview -n {name}", go_on, name)
 
 
-def _in_doubt_notices(machine: Queries, may_name: Callable[[str], bool]) -> Iterator[Notice]:
-    """Yield a notice for each namespace with resources "in doubt", whose keep a restore may have lost.
+def _build_lost_keep_notices(machine: Queries, may_name: Callable[[str], bool]) -> Iterator[Notice]:
+    """Yield a notice for each namespace with resources "in doubt": a restore may have lost a request to keep them.
 
     A reader who can see all namespaces first gets one notice with commands that cover them all.
     """
@@ -426,17 +433,17 @@ def _in_doubt_notices(machine: Queries, may_name: Callable[[str], bool]) -> Iter
     if len(counts) > 1 and may_name(""):
         text = f"{len(counts)} namespaces have {counted(sum(counts.values()), 'thing')} in doubt"
         is_wait_over = all(machine.wait_left_ms(each.name) is None for each in machine.namespaces())
-        yield _in_doubt_notice("", text, is_wait_over=is_wait_over)
+        yield _build_lost_keep_notice("", text, is_wait_over=is_wait_over)
     for name, number in counts.items():
         text = f"namespace {name} has {counted(number, 'thing')} in doubt"
-        yield _in_doubt_notice(name, text, is_wait_over=machine.wait_left_ms(name) is None)
+        yield _build_lost_keep_notice(name, text, is_wait_over=machine.wait_left_ms(name) is None)
 
 
-def _in_doubt_notice(name: str, text: str, *, is_wait_over: bool) -> Notice:
-    """Build the notice about resources whose keep a restore may have lost. An empty `name` means all namespaces.
+def _build_lost_keep_notice(name: str, text: str, *, is_wait_over: bool) -> Notice:
+    """Build the notice about resources for which a restore may have lost a request to keep them.
 
-    The `--end-wait` command is suggested only once the timed wait is over. Earlier, it would also delete the files of
-    lost tickets.
+    An empty `name` means all namespaces. The `--end-wait` command is suggested only once the timed wait after the
+    restore is over. Before then, the command would also delete files whose ticket leases the restore has lost.
     """
     scope = f"-n {name}" if name else "-A"
     text += (
@@ -446,22 +453,22 @@ def _in_doubt_notice(name: str, text: str, *, is_wait_over: bool) -> Notice:
     go_on = ""
     if is_wait_over:
         text += f"; {END_WAIT_RISK}"
-        go_on = _end_wait_command(scope)
+        go_on = _format_end_wait_command(scope)
     look = f"garbagetruck resource list {scope} --state in_doubt"
-    return Notice(Wait.RESTORED, text, look, go_on, name, keep_all=_keep_all_command(name))
+    return Notice(Wait.RESTORED, text, look, go_on, name, keep_all=_format_keep_all_command(name))
 
 
-def _end_wait_command(scope: str) -> str:
+def _format_end_wait_command(scope: str) -> str:
     return f"{RESUME} {scope} --end-wait --reason 'not needed'"
 
 
-def _keep_all_command(name: str) -> str:
-    """Return a shell pipeline that keeps all resources in doubt after a restore.
+def _format_keep_all_command(name: str) -> str:
+    """Return a shell pipeline that keeps every resource for which a restore may have lost a request to keep it.
 
     An empty `name` means all namespaces.
     """
     if not name:
-        return f"garbagetruck namespace list -o name | while read -r ns; do {_keep_all_command('$ns')}; done"
+        return f"garbagetruck namespace list -o name | while read -r ns; do {_format_keep_all_command('$ns')}; done"
     return (
         f"garbagetruck resource list -n {name} --state in_doubt -o name"
         f" | xargs -rd '\\n' garbagetruck {LEASE_TO_KEEP} -n {name} --"
@@ -469,11 +476,11 @@ def _keep_all_command(name: str) -> str:
     )
 
 
-def _silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _build_silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     """Yield notices about silent holders, which have stopped renewing but are not known to have exited.
 
-    Only a suspected network failure needs an operator. It is reported here, because the brake for it engages only when
-    the silent holders' leases expire.
+    Silent holders need an operator only if they suggest a network failure. These notices report such a failure early,
+    because the brake engages only when the holders' leases expire.
     """
     silences = _group_by_namespace(machine.silent_sessions())
     idle = _group_by_namespace(machine.silent_idle_holders())
@@ -487,7 +494,7 @@ def _silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         elif len(machines) > SILENCES_SHOWN_MAX:
             yield _summarise_silent_holders(machine, silences[name], [], clock_ms)
         for sessions in machines[:SILENCES_SHOWN_MAX]:
-            yield _silent_machine_notice(sessions[:SESSIONS_NAMED_MAX], clock_ms, look)
+            yield _build_silent_machine_notice(sessions[:SESSIONS_NAMED_MAX], clock_ms, look)
 
 
 def _group_by_namespace(silent: Iterable[SilentT]) -> defaultdict[str, list[SilentT]]:
@@ -523,7 +530,7 @@ def _summarise_silent_holders(
     return Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=severity)
 
 
-def _silent_machine_notice(sessions: list[Silence], clock_ms: int, look: str) -> Notice:
+def _build_silent_machine_notice(sessions: list[Silence], clock_ms: int, look: str) -> Notice:
     """Build the notice for the silent sessions of one machine, with the command that closes them."""
     name = sessions[0].namespace
     holders = sorted({each.holder for each in sessions})
@@ -542,7 +549,7 @@ def _silent_machine_notice(sessions: list[Silence], clock_ms: int, look: str) ->
     return Notice(Wait.SILENT, text, look, go_on, name, ends_ms=ends_ms, severity=Severity.INFO)
 
 
-def _locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> Iterator[Notice]:
+def _build_locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> Iterator[Notice]:
     """Yield a notice for each namespace with orphans whose files are still locked long after their last lease ended."""
     for name, group in groupby(
         sorted(machine.long_locked_orphans(), key=attrgetter("namespace")), attrgetter("namespace")
@@ -563,7 +570,7 @@ def _locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Callable[[
         yield Notice(Wait.NOT_YET, text, f"{LIST} -n {name} --outcome not_yet", go_on, name)
 
 
-def _brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _build_brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     """Yield a notice for each brake that is engaged, or that was released but still delays cleanups."""
     cut_off = machine.count_cut_off_holders()
 
@@ -575,14 +582,14 @@ def _brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
     fleet = machine.fleet_brake
     if fleet is not None and fleet.engaged:
-        yield _fleet_brake_notice(machine, fleet, clock_ms, brake_severity(FLEET))
+        yield _build_cluster_brake_notice(machine, fleet, clock_ms, brake_severity(FLEET))
     elif fleet is not None and fleet.cleanups_not_before_ms > clock_ms:
         ends_ms = fleet.cleanups_not_before_ms
         text = f"the brake of the whole fleet {BRAKE_RELEASED}{_format_end_time(ends_ms, clock_ms)}"
         yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", ends_ms=ends_ms, severity=Severity.INFO)
     for each in machine.namespaces():
         if each.brake_engaged:
-            yield _namespace_brake_notice(machine, each, clock_ms, brake_severity(each.name))
+            yield _build_namespace_brake_notice(machine, each, clock_ms, brake_severity(each.name))
         elif each.cleanups_not_before_ms > clock_ms:
             ends_ms = each.cleanups_not_before_ms
             text = f"the brake of namespace {each.name} {BRAKE_RELEASED}{_format_end_time(ends_ms, clock_ms)}"
@@ -590,7 +597,7 @@ def _brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
             yield Notice(Wait.BRAKE, text, look, namespace=each.name, ends_ms=ends_ms, severity=Severity.INFO)
 
 
-def _fleet_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
+def _build_cluster_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
     ends_ms = machine.fleet_brake_ends_ms
     text = f"the brake of the whole fleet is engaged: {fleet.reason}{machine.count_missing_holders().reason_suffix}"
     if scaled_in := machine.scaled_in_namespaces(FLEET):
@@ -602,7 +609,7 @@ def _fleet_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, seve
     return Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=severity)
 
 
-def _namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: int, severity: Severity) -> Notice:
+def _build_namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: int, severity: Severity) -> Notice:
     name = namespace.name
     ends_ms = machine.brake_ends_ms(namespace)
     reason = sentences.format_brake_reason(namespace.brake_reason)
@@ -616,7 +623,7 @@ def _namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: in
     return Notice(Wait.BRAKE, text, f"{LIST} -n {name}", go_on, name, ends_ms=ends_ms, severity=severity)
 
 
-def _no_worker_notice(handler: str, number: int, *, discards: bool) -> Notice:
+def _build_missing_worker_notice(handler: str, number: int, *, discards: bool) -> Notice:
     text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
     if discards:
         text += ", or are discarded once their host has been absent for the handler's absent_max"
@@ -624,20 +631,20 @@ def _no_worker_notice(handler: str, number: int, *, discards: bool) -> Notice:
     return Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler, severity=severity)
 
 
-def _open_breaker_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _build_open_breaker_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     for each in machine.breakers():
         text = f"the breaker of handler {each.handler} is open: {each.reason}; it closes when a trial cleanup succeeds"
         if each.trial_ms > clock_ms:
             text += f", and the next one is in {format_remaining(each.trial_ms - clock_ms)}"
         go_on = f"garbagetruck cleanup close-breaker {shlex.quote(each.handler)}"
-        yield Notice(Wait.BREAKER, text, _list_cleanups_command(each.handler), go_on, handler=each.handler)
+        yield Notice(Wait.BREAKER, text, _format_list_cleanups_command(each.handler), go_on, handler=each.handler)
 
 
-def _unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
+def _build_unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
     """Yield notices about single cleanups that cannot finish, such as dead letters and postponed cleanups."""
     for name in (each.name for each in machine.namespaces()):
         usage = machine.usage(name)
-        yield from _refused_holder_notices(machine, name, usage)
+        yield from _build_refused_holder_notices(machine, name, usage)
         if number := usage.contains_kept:
             text = (
                 f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; the "
@@ -645,7 +652,7 @@ def _unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
             )
             yield Notice(Wait.CONTAINS_KEPT, text, f"garbagetruck cleanup preview -n {name}", namespace=name)
         if usage.dead_letters:
-            yield _dead_letter_notice(machine, name, usage.dead_letters)
+            yield _build_dead_letter_notice(machine, name, usage.dead_letters)
     summary = machine.summary()
     if summary.postponed:
         text = f'handlers say "not yet" to {counted(summary.postponed, "cleanup")}'
@@ -655,10 +662,10 @@ def _unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
         yield Notice(Wait.NOT_YET, f"{text}; they are asked again automatically", look, severity=Severity.INFO)
 
 
-def _refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Notice]:
+def _build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Notice]:
     """Yield notices about resources that the cluster put on hold because access control refused a holder or a keep."""
 
-    def resource_command(verb: str, hold_id: str) -> str:
+    def format_resource_command(verb: str, hold_id: str) -> str:
         return f"garbagetruck resource {verb} -n {name} --hold {hold_id}"
 
     if number := usage.refused_leases:
@@ -669,8 +676,8 @@ def _refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) 
         if machine.was_restored_recently:
             text += "; if the restore lost a holder's ticket, it gets no lease back, so wait until it has finished"
         text += f"; {UNHOLD_RISK}"
-        look = resource_command("list", REFUSED_HOLD)
-        go_on = resource_command("unhold", REFUSED_HOLD)
+        look = format_resource_command("list", REFUSED_HOLD)
+        go_on = format_resource_command("unhold", REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
     if number := usage.refused_keeps:
         text = (
@@ -678,11 +685,11 @@ def _refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) 
             f"was refused; keep each with `garbagetruck lease exec NAME -n {name} --ttl 30s --existing "
             "--keep-resource -- true`, which removes the hold"
         )
-        look = resource_command("list", KEEP_REFUSED_HOLD)
+        look = format_resource_command("list", KEEP_REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, namespace=name, severity=Severity.CRITICAL)
 
 
-def _dead_letter_notice(machine: Queries, name: str, number: int) -> Notice:
+def _build_dead_letter_notice(machine: Queries, name: str, number: int) -> Notice:
     advice = "fix the errors, then retry"
     flag = "--all"
     oldest = machine.cleanups(name, (ResourceState.DEAD_LETTER,), 0, DEAD_LETTERS_READ_MAX).items
@@ -695,7 +702,7 @@ def _dead_letter_notice(machine: Queries, name: str, number: int) -> Notice:
     return Notice(Wait.DEAD_LETTER, text, f"{LIST} -n {name} --state dead_letter", go_on, name)
 
 
-def _list_cleanups_command(handler: str) -> str:
+def _format_list_cleanups_command(handler: str) -> str:
     return f"{LIST} -A --handler {shlex.quote(handler)}"
 
 

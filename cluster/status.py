@@ -94,7 +94,10 @@ class NodeStatus:
     archive_waits: str = ""
     """A sentence that explains why archiving the log is stalled. Only the leader sets it."""
     cleanups_held: bool = False
-    """True if the node detected a mismatch of state digests, and so starts no cleanup even if none is paused."""
+    """True if the node detected a mismatch of state digests.
+
+    It then starts no cleanups, even if they are not paused.
+    """
     leader_id: str | None = None
     """The id of the leader, which may be this node. Empty if no leader is known; None if the node did not report it."""
     voters_apart: tuple[str, ...] = ()

@@ -13,7 +13,7 @@ Invariants:
 - The targets in a store keep their first spelling, even if the store is moved or renamed. So a move never loses a
   keep, and never lets two resources own the same thing.
 
-Must not know: kinds of handlers, how nodes query each other.
+This module does not deal with specific kinds of handlers, or with how nodes query each other.
 """
 
 from collections import Counter
@@ -49,13 +49,14 @@ class Comparison:
     new: Stores = ()
     """The stores that the cluster has not recorded yet."""
     is_refused: bool = False
-    """True if the handler was never used, and duplicates another handler's recorded store.
+    """True if the handler was never used, and points at a store that is recorded for another handler.
 
-    No lease may then name it.
+    Requests for leases whose cleanup uses this handler are then refused.
     """
     unidentified: Stores = ()
-    """The new stores that have no id yet, and so could be a recorded store that has disappeared from the
-    configuration.
+    """The unrecorded stores whose id is not known yet.
+
+    Each could be a recorded store that has moved or been renamed.
     """
 
     @cached_property
@@ -82,8 +83,9 @@ class Comparison:
         )
 
     def needs_id(self, target: str) -> bool:
-        """Return True if the target is in a store whose id must be known before the target can be converted for
-        storing.
+        """Return True if the target is in a store whose id is not known yet.
+
+        Such a target cannot be converted to the form in which the cluster records it.
         """
         return any(target.startswith(f"{each.prefix}/") for each in self.unidentified)
 
@@ -115,7 +117,7 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
     is_used_but_unrecorded = row is not None and not row.stores
     for configured in sights[handler]:
         known = recorded.get(configured.name)
-        if known is not None and _link_was_swapped(known, configured):
+        if known is not None and _was_symlink_repointed(known, configured):
             known = None
         owner, twin = _find_same_recorded_store(configured, sights, records)
         is_second_name = known is None and twin is not None and twin.prefix != configured.prefix
@@ -134,27 +136,28 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
     vanished = (
         each
         for _, each in _recorded_stores_with_prefix(records)
-        if each.id and each.place not in _configured_places(sights)
+        if each.id and each.place not in _configured_store_locations(sights)
     )
-    vanished_schemes = {_scheme(each) for each in vanished}
-    unidentified = tuple(each for each in new if not each.id and _scheme(each) in vanished_schemes)
+    vanished_schemes = {_get_target_scheme(each) for each in vanished}
+    unidentified = tuple(each for each in new if not each.id and _get_target_scheme(each) in vanished_schemes)
     is_refused = bool(problems) and row is None
     return Comparison(tuple(stores), "; ".join(problems[:1]), tuple(new), is_refused, unidentified)
 
 
 def get_accepted_stores(comparison: Comparison, row: HandlerStores | None) -> Stores:
-    """Return the handler's stores on this node, but the recorded version of each while a change has not been
-    accepted.
+    """Return the handler's stores on this node, ignoring changes that no operator has accepted yet.
+
+    While there is such a change, each store is replaced by the version that the cluster has recorded.
     """
     recorded = {each.name: each for each in row.stores} if row and comparison.problem else {}
     return tuple(recorded.get(each.name, each) for each in comparison.stores)
 
 
-def _scheme(store: StoreRecord) -> str:
+def _get_target_scheme(store: StoreRecord) -> str:
     return store.prefix.partition(":")[0]
 
 
-def _configured_places(sights: Sights) -> set[str]:
+def _configured_store_locations(sights: Sights) -> set[str]:
     """Return the locations of all stores on this node that have a target prefix."""
     return {each.place for stores in sights.values() for each in stores if each.prefix}
 
@@ -180,7 +183,7 @@ def describe_store_change(known: StoreRecord, seen: StoreRecord) -> str:
     return ""
 
 
-def _link_was_swapped(known: StoreRecord, seen: StoreRecord) -> bool:
+def _was_symlink_repointed(known: StoreRecord, seen: StoreRecord) -> bool:
     """Return True if the same path now leads to a different store, as when a symbolic link is repointed.
 
     The new store has a different target prefix, so no earlier cleanup can run in it.
@@ -195,10 +198,11 @@ def _ids_differ(one: StoreRecord, other: StoreRecord) -> bool:
 def _find_same_recorded_store(seen: StoreRecord, sights: Sights, records: Records) -> tuple[str, StoreRecord | None]:
     """Find a recorded store that is the same physical store as `seen`. Return (its handler, the store), or ("", None).
 
-    A store with the same target prefix is preferred. A copy of a store has the id of its original, so an equal id
-    counts only if the original is not in the node's configuration any more.
+    A recorded store with the same target prefix is preferred. Otherwise an equal store id counts, but only if the
+    recorded store has left the node's configuration. The reason is that a copy of a store has the same id as the
+    original.
     """
-    places = _configured_places(sights)
+    places = _configured_store_locations(sights)
 
     def is_same_store(recorded: StoreRecord) -> bool:
         if not seen.prefix or _ids_differ(recorded, seen):
@@ -211,14 +215,15 @@ def _find_same_recorded_store(seen: StoreRecord, sights: Sights, records: Record
 
 
 def _choose_stored_prefix(seen: StoreRecord, known: StoreRecord | None, twin: StoreRecord | None) -> str:
-    """Return the prefix under which the cluster stores the targets of the store `seen`.
+    """Return the prefix with which the cluster records the targets of the store `seen`.
 
-    `known` is the handler's recorded store of that name, and `twin` is a recorded store that is physically the same. A
-    store that adopts its twin's prefix also adopts the twin's stored prefix. Otherwise it keeps the one that it has.
+    `known` is the handler's recorded store of the same name. `twin` is a recorded store that is physically the same as
+    `seen`. The recorded prefix of `twin` is used if there is no `known`, or if `seen` has taken over the target prefix
+    of `twin`. Otherwise the recorded prefix of `known` stays in use.
     """
     shares_targets = twin is not None and twin.prefix == seen.prefix and (known is None or known.prefix != seen.prefix)
     earlier = twin if shares_targets or known is None else known
-    if earlier is not None and _scheme(earlier) == _scheme(seen):
+    if earlier is not None and _get_target_scheme(earlier) == _get_target_scheme(seen):
         return earlier.spelling
     return seen.prefix
 
@@ -246,13 +251,13 @@ def list_handlers_to_record(sights: Sights, records: Records) -> list[str]:
 
 
 def find_voter_disagreement(handler: str, own: Stores, voters: Mapping[str, Sights]) -> str | None:
-    """Check a handler's unrecorded stores on this node against what the other voters report.
+    """Check a handler's unrecorded stores on this node against the stores that the other voting nodes report.
 
-    Return "" if the node may clean in them, the reason if it may not, and None if more responses are needed. `voters`
-    contains the voters that have responded.
+    Return "" if this node may clean in the stores, the reason if it may not, and None if more responses are needed.
+    `voters` contains the nodes that have responded.
 
-    If every voter has different options, which is possible for a plug-in, and no ids distinguish their stores, no node
-    can be shown to be wrong, so each may clean.
+    A plug-in may have different options on every node. If no store ids distinguish the nodes' stores either, no node
+    can be shown to be wrong, so every node may clean.
     """
     seen = {voter: sights[handler] for voter, sights in voters.items() if handler in sights}
     counts = Counter(seen.values())
@@ -285,8 +290,10 @@ def get_unanimous_stores(handler: str, voters: Collection[Sights]) -> Stores:
 def build_updated_record(handler: str, records: Records, stores: Stores, *, only: bool = False) -> HandlerStores:
     """Return the handler's updated record, in which `stores` replace the recorded stores that have the same names.
 
-    With `only`, they replace all recorded stores. If a store that had moved is displaced by a repointed symbolic link,
-    it stays recorded under another name, so that it gets its stored prefix back if the link is rolled back.
+    If `only` is True, `stores` replace all recorded stores.
+
+    Special case: a store had moved, and a symbolic link to it now points at another store. The old store then stays
+    recorded under another name, so that its targets keep their recorded prefix if the link is changed back.
     """
     row = records.get(handler, HandlerStores(handler))
     before = () if only else row.stores

@@ -11,7 +11,10 @@ from collections.abc import Callable
 from itertools import chain, islice
 
 TURN_NS = 5_000_000
-"""The time budget of one loop iteration. No further slice of bulk work starts this long after the first one."""
+"""The time budget for bulk work (such as listings) in one iteration of the event loop.
+
+Once this much time has passed since the first piece of such work began, further pieces wait for a later iteration.
+"""
 REST_STEP_S = 0.001
 QUIET_STEPS = 3
 REST_STEPS_MAX = 30
@@ -76,7 +79,10 @@ class TurnBudget:
                 del self._waiters[line]
 
     def _try_start_slice(self) -> bool:
-        """Return True if this turn has time left for another slice. The first slice of a turn starts the clock."""
+        """Return True if this iteration of the event loop has time left for another slice of bulk work.
+
+        The time is measured from the start of the iteration's first slice.
+        """
         now_ns = self._monotonic_ns()
         if self._began_ns is None:
             self._began_ns = now_ns
@@ -101,7 +107,9 @@ class TurnBudget:
             self._start_next_turn()
 
     def _start_next_turn(self) -> None:
-        """Reset the budget, wake some waiters, and rotate the queues."""
+        """Reset the time budget for a new iteration of the event loop, wake some waiting tasks, and rotate their
+        queues.
+        """
         self._began_ns = None
         self._is_turn_end_scheduled = False
         while self._resting:

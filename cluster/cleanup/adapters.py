@@ -9,7 +9,7 @@ Invariants:
 - The executor treats this node as leader only while a majority has recently confirmed it. A leader that was paused for
   an hour starts no deletion when it resumes.
 
-Must not know: what a handler does.
+This module does not deal with how a handler deletes its targets.
 """
 
 import asyncio
@@ -187,7 +187,10 @@ def build_node_registry(
 def check_handlers(
     handlers: Mapping[str, HandlerSettings], *, data_dir: Path | None = None, cluster_id: str = "", look: bool = True
 ) -> tuple[Problem, ...]:
-    """Return all problems in the handlers' options and, with `look`, in their environment. This changes nothing."""
+    """Return all problems in the handlers' options. This changes nothing.
+
+    If `look` is True, also check the handlers' environment.
+    """
     faults: list[HandlerSettingsError] = []
     markers = Markers(data_dir, cluster_id=cluster_id)
     registry = build_registry(handlers.values(), run_blocking=run_directly, markers=markers, faults=faults)
@@ -198,8 +201,9 @@ def check_handlers(
 
 
 def configured_stores(handlers: Mapping[str, HandlerSettings]) -> Sights:
-    """Return the stores of the valid handlers, with the target prefixes that a new cluster would record. Does blocking
-    I/O.
+    """Return the stores of the correctly configured handlers, as a newly created cluster would record them.
+
+    This does blocking I/O.
     """
 
     def resolve_symlinks(store: StoreRecord) -> StoreRecord:
@@ -223,9 +227,9 @@ def to_config_problem(error: HandlerSettingsError) -> Problem:
 
 PROPOSAL_TIMEOUT_S = 5.0
 PROVED_WITHIN_MS = 1_000
-"""How recently a majority must have confirmed this leader for it to delete anything.
+"""How recently a majority must have confirmed this node's leadership for the node to delete anything.
 
-It is about one election timeout, because no other node can become leader sooner.
+The value is about one election timeout, because no other node can become leader sooner.
 """
 
 
@@ -245,9 +249,10 @@ class NodeLedger(Ledger, ApplyListener):
         proved_within_ms: int = PROVED_WITHIN_MS,
         held: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`held` returns True while this node must start no cleanup, regardless of the replicated state.
+        """Create the ledger.
 
-        It must be thread-safe.
+        `held` is a thread-safe callback. It returns True while this node must start no cleanup, regardless of the
+        replicated state.
         """
         self._held = held
         self._machine = machine

@@ -20,7 +20,7 @@ Invariants:
 - A handler's result is valid only for the stores that it had when the attempt began (I16). Once the stores have changed
   or the handler is disabled, nothing is claimed or started, and a failure does not count towards the circuit breaker.
 
-Must not know: the other attempts of its batch, the event loop.
+This module does not deal with the event loop, or with the other attempts that run in the same batch.
 """
 
 import asyncio
@@ -123,8 +123,9 @@ class Next(enum.Enum):
     FREE = "free"
     """The executor releases the resource. The state machine decides when its cleanup is due again."""
     REST = "rest"
-    """The executor skips the resource for a while: its claim failed or its worker is gone, so a retry now would fail
-    too.
+    """The executor skips the resource for a while, because an immediate retry would fail too.
+
+    This happens if the claim failed, or if the worker has disconnected.
     """
 
 
@@ -190,7 +191,10 @@ class Attempt:
         self._stores_seen = context.registry.get_usable_stores(self._spec.handler)
         self._is_kept = False
         self._observation: str | CleanupResult = ABSENT
-        """The result of observing: the target's identity, or a failure that is reported without cleaning."""
+        """The result of the handler's `observe`: a string that identifies the target's version, or a failure.
+
+        A failure is reported without calling `clean`.
+        """
         self._size_bytes: int | None = None
         self._is_cached = False
         """True if other hosts may still reach the deleted target through a cache. See `CachedIdentity`."""
@@ -214,32 +218,38 @@ class Attempt:
     # -- before the claim -------------------------------------------------------------------------------------
 
     def needs_observing(self) -> bool:
-        """Return True if the handler must observe the target. Otherwise set `operation` to what is proposed instead."""
+        """Return True if the handler's `observe` must be called for the target.
+
+        Otherwise set `self.operation` to the operation that the pipeline should propose without that call.
+        """
         self._is_kept = self._context.ledger.is_kept(self._spec.target)
         if self._is_kept and self._registered.may_keep(self.parameters) is False:
             self.operation = build_keep_operation(self._resource)
         elif self.timeout_ms > SHORT_ATTEMPT_MS_MAX and not self._context.ledger.features().long_claims:
-            self._postpone(NotYet(BEFORE_LONG_CLAIMS))
+            self._postpone_cleanup(NotYet(BEFORE_LONG_CLAIMS))
         elif (failure := self._verify_target()) is not None:
-            self._choose_operation(failure)
+            self._choose_claim_skip_or_postpone(failure)
         else:
             return True
         return False
 
     def handle_observation(self, identity: object, error: BaseException | None) -> bool:
-        """Set `operation` from the result of the handler's `observe`. Return False if there is nothing to propose."""
+        """Choose the next operation to propose (`self.operation`) from the result of the handler's `observe`.
+
+        Return False if there is nothing to propose.
+        """
         ledger = self._context.ledger
         match error:
             case None if type(identity) is BatchedIdentity:
-                self._plan_batches(identity)
+                self._prepare_batched_claim(identity)
             case None if isinstance(identity, str) and _is_valid_identity(identity):
                 if isinstance(identity, (SizedIdentity, CachedIdentity)):
                     self._is_cached = type(identity) is CachedIdentity
                     self._size_bytes = valid_size_or_none(identity.size_bytes) if ledger.features().sizes else None
                     identity = str(identity)
-                self._choose_operation(identity)
+                self._choose_claim_skip_or_postpone(identity)
             case None:
-                self._choose_operation(
+                self._choose_claim_skip_or_postpone(
                     CleanupResult.failed("not observed: the handler returned no valid identity for the target")
                 )
             case NotStarted():
@@ -251,31 +261,37 @@ class Attempt:
                 self.operation = build_keep_operation(self._resource, error)
             case Keep() | NotYet():
                 not_yet = error if isinstance(error, NotYet) else NotYet(describe_unsupported_keep(error))
-                self._postpone(not_yet)
+                self._postpone_cleanup(not_yet)
                 return ledger.features().cleanup_outcomes
             case ObservationError(retryable=retryable, of_target=of_target):
-                self._choose_operation(
+                self._choose_claim_skip_or_postpone(
                     CleanupResult.failed(f"not observed: {error}", retryable=retryable, of_target=of_target)
                 )
             case _:
-                self._choose_operation(CleanupResult.failed(f"not observed: {error!r}"))
+                self._choose_claim_skip_or_postpone(CleanupResult.failed(f"not observed: {error!r}"))
         return True
 
-    def _plan_batches(self, identity: BatchedIdentity) -> None:
-        """Reserve row batches for the claim, or postpone the cleanup if the cluster does not support batches yet."""
+    def _prepare_batched_claim(self, identity: BatchedIdentity) -> None:
+        """Prepare the claim for a cleanup that deletes database rows in batches, and reserve batches for it.
+
+        Postpone the cleanup instead if the cluster's version does not support such batches yet.
+        """
         ledger = self._context.ledger
         if not ledger.features().row_batches:
-            self._postpone(NotYet(BEFORE_BATCHES))
+            self._postpone_cleanup(NotYet(BEFORE_BATCHES))
             return
         has_rate = self._registered.settings.rate is not None
         reserved = count_batches_to_reserve(
             identity.batches_max, ledger.batch_progress(self._resource), has_rate=has_rate
         )
         self._tally = Tally(reserved, self._must_stop_batches)
-        self._choose_operation(str(identity))
+        self._choose_claim_skip_or_postpone(str(identity))
 
-    def _choose_operation(self, found: str | CleanupResult) -> None:
-        """Set `operation` to a claim, a keep or a postponement. `found` is the target's identity, or a failure."""
+    def _choose_claim_skip_or_postpone(self, found: str | CleanupResult) -> None:
+        """Decide whether to claim, skip or postpone the cleanup, and store the operation for that in `self.operation`.
+
+        `found` is the result of the handler's `observe`: the target's identity, or a failure.
+        """
         if not self._is_kept:
             if self._may_be_recreated(found):
                 found = CleanupResult.failed(MAY_BE_IN_USE, retryable=False, of_target=True)
@@ -289,9 +305,9 @@ class Attempt:
                 "its target is kept, and its handler failed to check whether the resource's other targets should be "
                 f"kept too: {found.error}"
             )
-            self._postpone(NotYet(because))
+            self._postpone_cleanup(NotYet(because))
         elif was_target_found(found) and self._has_steps_left_to_delete():
-            self._postpone(NotYet(STILL_UNDECIDED))
+            self._postpone_cleanup(NotYet(STILL_UNDECIDED))
         else:
             self.operation = build_keep_operation(self._resource)
 
@@ -304,8 +320,8 @@ class Attempt:
         return resource.interrupted is not None or (was_target_found(first) and found != first)
 
     def _is_check_only_step(self) -> bool:
-        """Return True if a restore repeats this step only to check its target, so that the step is skipped
-        afterwards.
+        """Return True if this cleanup step runs again after a restore only to observe its target, and must delete
+        nothing.
         """
         is_repeated = self._resource.restored and self._resource.interrupted is not None
         return is_repeated and self._registered.may_keep(self.parameters) is False
@@ -315,7 +331,10 @@ class Attempt:
         return not all(self._context.ledger.is_kept(each.target) for each in self._resource.cleanups_left)
 
     def _verify_target(self) -> CleanupResult | None:
-        """Return None if this node's handler derives exactly the committed target, and otherwise a failure."""
+        """Check that this node's handler derives the same target that the cluster has recorded for the cleanup.
+
+        Return None if it does, and otherwise a failed result.
+        """
         try:
             target = self._context.registry.canonical_target(self._spec.handler, self.parameters)
         except InvalidParametersError as error:
@@ -332,9 +351,10 @@ class Attempt:
         )
         return CleanupResult.failed(refusal, retryable=False)
 
-    def _postpone(self, answer: NotYet) -> None:
-        """Set `operation` to a postponement. It makes no claim, so the resource can be leased, and no attempt is used
-        up.
+    def _postpone_cleanup(self, answer: NotYet) -> None:
+        """Set `self.operation` to an operation that postpones the cleanup.
+
+        A postponement makes no claim, so the resource can still be leased, and no attempt is used up.
         """
         is_locked = isinstance(answer, Locked) and self._context.ledger.features().witnesses
         is_timed = isinstance(answer, TimedWait) and self._context.ledger.features().timed_waits
@@ -393,17 +413,19 @@ class Attempt:
         return self._claim
 
     def needs_cleaning(self, *, is_in_time: bool) -> bool:
-        """Return True if the handler should now clean. Otherwise set `operation` to the report for the unused claim.
+        """Return True if the handler's `clean` should be called now that the claim is granted.
 
-        A claim stays unused if observing failed, if its time or the leadership has run out, or if the handler has
-        changed.
+        Otherwise set `self.operation` to a report that ends the claim. That happens if `observe` failed, the claim's
+        time has run out, this node has lost the leadership, or the handler has changed.
         """
         if not isinstance(self._observation, str):
-            self._set_report(build_report(self._key, self._granted_claim.token, self._observation, untouched=True))
+            self._log_and_store_report(
+                build_report(self._key, self._granted_claim.token, self._observation, untouched=True)
+            )
         elif not is_in_time:
-            self._set_report(build_not_attempted_report(self._key, self._granted_claim.token, NOT_USED))
+            self._log_and_store_report(build_not_attempted_report(self._key, self._granted_claim.token, NOT_USED))
         elif not self.is_handler_unchanged():
-            self._set_report(build_not_attempted_report(self._key, self._granted_claim.token, STORES_CHANGED))
+            self._log_and_store_report(build_not_attempted_report(self._key, self._granted_claim.token, STORES_CHANGED))
         else:
             self._may_delete = True
         return self._may_delete
@@ -418,8 +440,8 @@ class Attempt:
     ) -> CleanupCall:
         """Build the argument for the handler's `clean`.
 
-        `nearest_kept` takes a target, and returns it if it is kept, else the nearest kept target that contains it, else
-        "".
+        `nearest_kept` is a function that takes a target. It returns the target itself if that is kept, or else the
+        closest kept folder above it, or else "".
         """
         resource = self._resource
         claim = self._granted_claim
@@ -441,7 +463,7 @@ class Attempt:
             identity=self._observation,
             attempt=claim.attempt,
             remaining_s=remaining_s,
-            still_leading=self._still_leading,
+            still_leading=self._may_still_delete,
             first_identity=resource.first_identity,
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
             erase=resource.grace_ended,
@@ -449,9 +471,11 @@ class Attempt:
             founded_ms=founded_ms,
         )
 
-    def _still_leading(self) -> bool:
-        """Return True if the handler may still delete: its call is open, this node leads, and its stores are
-        unchanged.
+    def _may_still_delete(self) -> bool:
+        """Return True if the handler may still delete.
+
+        That requires that its `clean` call has not ended, that this node is the leader, and that the handler's stores
+        are unchanged.
         """
         return self._may_delete and self._context.leads() and self.is_handler_unchanged()
 
@@ -459,14 +483,14 @@ class Attempt:
         return not self._context.ledger.may_delete_another_batch(self._key, self._granted_claim.token)
 
     def handle_clean_result(self, result: object, error: BaseException | None) -> None:
-        """Set `operation` to the report for what the handler's `clean` returned or raised."""
+        """Build the report for what the handler's `clean` returned or raised, and store it in `self.operation`."""
         self._may_delete = False
         key = self._key
         token = self._granted_claim.token
         if isinstance(error, WrongStore):
             self._context.registry.poll_now(self._spec.handler)
         if error is None and is_valid_result(result):
-            report = self._add_size_and_embargo(build_report(key, token, result), result)
+            report = self._add_size_and_embargo_to_report(build_report(key, token, result), result)
         elif isinstance(error, NotStarted | WrongStore):
             report = build_not_attempted_report(key, token, str(error))
         elif not isinstance(error, Keep):
@@ -480,11 +504,11 @@ class Attempt:
             report = build_report(key, token, waits)
         if self._tally is not None:
             report = add_batch_counts(report, self._tally)
-        self._set_report(report)
+        self._log_and_store_report(report)
 
-    def _add_size_and_embargo(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
-        """Add the deleted bytes to the report, and whether it ends the embargo, if the cluster supports these
-        fields.
+    def _add_size_and_embargo_to_report(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
+        """Add two fields to the report if the cluster supports them: the deleted bytes, and whether the embargo can
+        end.
         """
         if not self._context.ledger.features().sizes:
             return report
@@ -508,8 +532,11 @@ class Attempt:
 
     # -- the report -------------------------------------------------------------------------------------------
 
-    def _set_report(self, report: ReportCleanup) -> None:
-        """Log a finished cleanup, and set `operation` to the report in a form that every member can read."""
+    def _log_and_store_report(self, report: ReportCleanup) -> None:
+        """Write a log line if the cleanup has finished, and store the report in `self.operation`.
+
+        The report is first converted to a form that every member of the cluster can read.
+        """
         if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
             if outcome is ALREADY_GONE and isinstance(self._observation, str):
                 outcome = self._resource.next_outcome_if_gone(self._observation)
@@ -520,7 +547,7 @@ class Attempt:
             # A failure on a single host, or in a store that has changed, does not show that the handler is broken.
             if self._spec.host or not self.is_handler_unchanged():
                 report = exempt_from_breaker(report)
-            report = self._limit_attempts(report)
+            report = self._give_up_if_out_of_attempts(report)
         if self._context.is_over():  # the leadership has ended, but the handler ignored its cancellation
             return
         self._report = report
@@ -531,7 +558,7 @@ class Attempt:
             report = strip_trash_expiry(report)
         self.operation = report
 
-    def _limit_attempts(self, report: ReportCleanup) -> ReportCleanup:
+    def _give_up_if_out_of_attempts(self, report: ReportCleanup) -> ReportCleanup:
         """Make a failure permanent if the handler's `attempts_max` is reached.
 
         A trial attempt under an open circuit breaker is exempt, because it only tests the handler.
@@ -575,8 +602,10 @@ class Attempt:
         return Next.FREE
 
     def end(self) -> None:
-        """Finish the attempt. If it had a claim, record it in the metrics and, unless it was cancelled, for the
-        breaker.
+        """Finish the attempt.
+
+        If the attempt had a claim, count it in the metrics. Unless it was cancelled, also count it for the handler's
+        circuit breaker.
         """
         self._may_delete = False
         if self._claim is None:

@@ -1,6 +1,6 @@
 """Counts each handler's failures, and decides when its circuit breaker should open.
 
-Must not know: what an open breaker does, which the replicated state machine decides.
+This module does not deal with the effects of an open breaker. The replicated state machine decides those.
 """
 
 from collections import defaultdict, deque
@@ -77,7 +77,7 @@ class FailureWatch:
         return f"{failures} of {attempts} attempts within {settings.window_ms} ms failed"
 
     def reset_counts(self, handler: str | None = None) -> None:
-        """Reset the counts of one handler, or of all."""
+        """Reset the counts of attempts and failures of one handler, or of all handlers if `handler` is None."""
         if handler is None:
             self._windows.clear()
         else:

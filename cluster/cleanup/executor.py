@@ -14,7 +14,7 @@ Invariants (I1, I4, I8):
 - A cleanup whose handler is unknown or disabled on this node is never claimed. An unknown handler is logged once.
 - No claim is proposed and no deletion begins after `stopped_leading`.
 
-Must not know: what an attempt does, how claims are replicated.
+This module does not deal with the steps inside an attempt, or with how claims are replicated.
 """
 
 import asyncio
@@ -51,7 +51,11 @@ from garbagetruck.cluster.machine.queries import round_robin
 
 BUSY_POLL_S = 0.002
 QUICK_S = 1.0
-"""The time within which a `file` or `s3` handler must finish a batch, from start to report, to get extra attempts."""
+"""The time in which a `file` or `s3` handler must finish a batch of cleanups, including their reports, to count as
+fast.
+
+A fast handler may run more concurrent attempts than its normal limit.
+"""
 
 _log = structlog.get_logger(__name__)
 
@@ -127,7 +131,9 @@ class CleanupExecutor:
         self._changed: set[str] = set()
         """The handlers for which an attempt has started or ended in this iteration of the event loop."""
         self._paces: dict[str, Pace] = {}
-        """The measured speed of each handler that batches its calls, and so may run more attempts than it has slots."""
+        """The measured speed of each handler that deletes in batches. A fast one may exceed its normal concurrency
+        limit.
+        """
         self.roster = Roster(registry, self._wake_dispatch_loop)
         self.absences = AbsenceWatch(ledger, registry, self.roster)
         self._dispatcher = Dispatcher(
@@ -179,15 +185,15 @@ class CleanupExecutor:
         leadership.pipeline = Pipeline(
             leadership.context,
             random=self._random,
-            spawn=partial(self._spawn, leadership.batches),
+            spawn=partial(self._spawn_task, leadership.batches),
             on_end=partial(self._on_attempt_ended, leadership),
         )
         self._watch.reset_counts()
-        _ = self._spawn(leadership.loops, self._run_dispatch_loop(leadership))
-        _ = self._spawn(leadership.loops, self._wake_on_new_work(leadership))
-        _ = self._spawn(leadership.loops, self._run_periodic_checks(leadership))
+        _ = self._spawn_task(leadership.loops, self._run_dispatch_loop(leadership))
+        _ = self._spawn_task(leadership.loops, self._wake_on_new_work(leadership))
+        _ = self._spawn_task(leadership.loops, self._run_periodic_checks(leadership))
         self.absences.started_leading()
-        _ = self._spawn(leadership.loops, self.absences.run())
+        _ = self._spawn_task(leadership.loops, self.absences.run())
         self.roster.open(f"{epoch:x}-{self._monotonic_ns():x}")
 
     def stopped_leading(self, epoch: int) -> None:
@@ -230,7 +236,7 @@ class CleanupExecutor:
     async def run_until_idle(self) -> None:
         """Start every cleanup that can start now, and return when no attempt is running or waiting before a retry."""
         while (leadership := self._leadership) is not None:
-            self._dispatcher.check_for_overdue()
+            self._dispatcher.check_for_overdue_cleanups()
             self._start_due_attempts(leadership)
             if not self._busy and not leadership.opening:
                 await self.absences.scan_resources(pause_s=0)
@@ -252,7 +258,7 @@ class CleanupExecutor:
     # -- dispatch ---------------------------------------------------------------------------------------------
 
     def _update_handler_limits(self) -> None:
-        """Update the slots, rate limits and paces from the registry's current handlers."""
+        """Update the concurrency limits, rate limits and speed trackers to match the registry's current handlers."""
         found = {name: each for name in self._registry.names if (each := self._registry.find(name)) is not None}
         self._slots.set_handlers(
             {
@@ -271,14 +277,14 @@ class CleanupExecutor:
         self._wake_dispatch_loop()
 
     async def _run_periodic_checks(self, leadership: _Leadership) -> None:
-        """Periodically speed up the backlog of handlers that are low on disk space, and check for missing workers."""
+        """Periodically lift the throttling of handlers that are low on disk space, and check for missing workers."""
         while True:
             await asyncio.sleep(PATROL_EVERY_S)
             for handler, backlog in leadership.backlogs.items():
                 found = self._registry.find(handler)
                 if found and found.built_in and any(map(is_below_floor, found.handler.list_space())):
                     backlog.suspend_throttling(2 * PATROL_EVERY_S, self._monotonic_ns() / NS_PER_S)
-            if self._dispatcher.check_for_overdue():
+            if self._dispatcher.check_for_overdue_cleanups():
                 self._wake_dispatch_loop()
 
     async def _wake_on_new_work(self, leadership: _Leadership) -> None:
@@ -319,8 +325,8 @@ class CleanupExecutor:
                 asyncio.get_running_loop().call_later(STEP_S_MAX + BUSY_POLL_S, self._wake_dispatch_loop)
 
     def _throttle_backlogs(self, leadership: _Leadership, waiting: Mapping[str, int]) -> dict[str, int]:
-        """Set the limit on attempts for each handler that has a backlog. Return how many attempts each of them is
-        running.
+        """Limit the running attempts of each handler that has a backlog. Return the current number for each such
+        handler.
         """
         known = leadership.backlogs
         leadership.backlogs = {}
@@ -346,16 +352,16 @@ class CleanupExecutor:
         batch_max = self._settings.file_attempts_max
         ahead = Counter({handler: pace.extra_attempts(batch_max, now_s) for handler, pace in self._paces.items()})
 
-        def iter_startable(handler: str) -> Iterator[Resource]:
+        def iter_startable_resources(handler: str) -> Iterator[Resource]:
             has_room = partial(self._slots.has_room, handler, ahead[handler])
             return self._pick_resources(handler, self._ledger.waiting(handler), has_room)
 
-        # Even a handler with extra attempts needs a free slot to start more. This lets the parts of a batch that was
-        # split start together again.
+        # A handler starts attempts only while it has a free slot, even if it may run extra attempts beyond its slots.
+        # New attempts therefore start together, and a batch that was split up does not stay fragmented.
         handlers = (
             each for each in self._registry.names if self._slots.has_slot(each) and self._may_start_attempt(each)
         )
-        for resource in round_robin(map(iter_startable, self._turns.sort_handlers(handlers))):
+        for resource in round_robin(map(iter_startable_resources, self._turns.sort_handlers(handlers))):
             assert resource.cleanup is not None, "a resource that is due must have a cleanup"
             handler = resource.cleanup.handler
             registered = self._registry.find(handler)
@@ -404,8 +410,9 @@ class CleanupExecutor:
     def _start_attempt(
         self, leadership: _Leadership, resource: Resource, registered: Registered, release: Callable[[], None]
     ) -> None:
-        """Start an attempt for which the caller has reserved a slot or a worker. `release` frees that when the attempt
-        ends.
+        """Start a cleanup attempt, for which the caller has reserved a concurrency slot or a worker.
+
+        `release` is called to free the slot or worker when the attempt ends.
         """
         handler = registered.settings.name
         key = (resource.namespace, resource.name)
@@ -429,7 +436,7 @@ class CleanupExecutor:
     def _update_metric_and_breaker(self, handler: str) -> None:
         self._changed.remove(handler)
         self._meter.slots_in_use(handler, self._running[handler])
-        self._check_breaker(handler)
+        self._open_breaker_if_failing(handler)
 
     # -- ends -------------------------------------------------------------------------------------------------
 
@@ -450,8 +457,8 @@ class CleanupExecutor:
             self._busy.discard(key)
         self._wake_dispatch_loop()
 
-    def _check_breaker(self, handler: str) -> None:
-        """Propose to open the handler's breaker if it fails too often."""
+    def _open_breaker_if_failing(self, handler: str) -> None:
+        """Propose to open the handler's circuit breaker if too many of the handler's attempts fail."""
         if self._ledger.has_breaker(handler):
             self._watch.reset_counts(
                 handler
@@ -462,13 +469,13 @@ class CleanupExecutor:
         if leadership is None or why is None or handler in leadership.opening:
             return
         leadership.opening.add(handler)
-        _ = self._spawn(leadership.loops, self._open_breaker(leadership, handler, why))
+        _ = self._spawn_task(leadership.loops, self._open_breaker(leadership, handler, why))
 
-    def _spawn(self, tasks: set[asyncio.Task[None]], work: Coroutine[None, None, None]) -> asyncio.Task[None]:
+    def _spawn_task(self, tasks: set[asyncio.Task[None]], work: Coroutine[None, None, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(work)
         tasks.add(task)
         task.add_done_callback(tasks.discard)
-        task.add_done_callback(self._fail_on_bug)
+        task.add_done_callback(self._stop_node_if_task_failed)
         return task
 
     async def _open_breaker(self, leadership: _Leadership, handler: str, why: str) -> None:
@@ -494,7 +501,7 @@ class CleanupExecutor:
         if self._leadership is not None:
             self._leadership.wake.set()
 
-    def _fail_on_bug(self, task: asyncio.Task[None]) -> None:
+    def _stop_node_if_task_failed(self, task: asyncio.Task[None]) -> None:
         """If a background task raised an exception, which is a bug, cancel all cleanups and stop the node."""
         if not task.cancelled() and (error := task.exception()) is not None:
             if self._leadership is not None:

@@ -32,7 +32,7 @@ class HandlerList:
 
     def list_statuses(self) -> tuple[HandlerFacts, ...]:
         """Return the status of each handler that is registered or has waiting cleanups, sorted by name."""
-        return tuple(map(self._handler_status, sorted({*self.registry.names, *self.ledger.waiting_counts()})))
+        return tuple(map(self._build_handler_status, sorted({*self.registry.names, *self.ledger.waiting_counts()})))
 
     def list_discarding_handlers(self) -> tuple[str, ...]:
         """Return the sorted names of the handlers whose cleanups are discarded automatically if no worker connects."""
@@ -48,7 +48,7 @@ class HandlerList:
             return cleanup_pb2.ListHandlersResponse(handlers=handlers)
         return cleanup_pb2.ListHandlersResponse(handlers=map(self._handler_to_proto, self.list_statuses()))
 
-    def _handler_status(self, name: str) -> HandlerFacts:
+    def _build_handler_status(self, name: str) -> HandlerFacts:
         registered = self.registry.find(name)
         waiting = self.ledger.waiting_counts().get(name, 0)
         kind = "" if registered is None else registered.settings.kind

@@ -3,7 +3,7 @@
 The node implements it with its commit queue and state machine; tests use a bare state machine or a fake. The queue
 batches claims and reports. Everything runs on the node's main loop, except `is_leading`.
 
-Must not know: how proposals are replicated, what a handler is.
+This module does not deal with handlers, or with how proposals are replicated.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -70,7 +70,8 @@ class Ledger(Protocol):
     def has_breaker(self, handler: str) -> bool:
         """Return True if the handler's circuit breaker is open.
 
-        `waiting` then offers candidates for one trial attempt.
+        The method `waiting` then returns only candidates for a single trial attempt, which tests whether the handler
+        works again.
         """
 
     def features(self) -> Features:
@@ -97,18 +98,18 @@ class Ledger(Protocol):
         """
 
     def orphaned_for_ms(self, resource: Resource) -> int:
-        """Return the time since the last lease ended, if the handler must check for writes since then, and otherwise 0.
+        """Return the time since the resource's last lease ended, so that the handler can check for writes since then.
 
-        See `machine/witnesses.py`.
+        Return 0 if that check is not needed. See `machine/witnesses.py`.
         """
 
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
         """Return how many batches of rows the resource's cleanup has used so far. See `machine/row_batches.py`."""
 
     def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
-        """Return True if the claim `token` may delete another batch of rows.
+        """Return True if the cleanup that was claimed with `token` may delete another batch of database rows.
 
-        It may not once a pause, a hold or an operator's decision has intervened.
+        A pause of cleanups, a hold or an operator's decision on the cleanup makes the result False.
         """
 
     def resources(self, after: int, limit: int) -> Page[Resource]:

@@ -1,6 +1,6 @@
 """The interface through which the cleanup executor records its metrics.
 
-Must not know: Prometheus.
+This module does not deal with Prometheus, which exports the metrics.
 """
 
 import enum
@@ -46,7 +46,7 @@ class CleanupMeter(Protocol):
     def cleanup_completed(self, handler: str, lateness_s: float) -> None:
         """Count a completed cleanup.
 
-        `lateness_s` is the cluster time from when its last attempt was due to its report.
+        `lateness_s` is the time, in cluster time, from when the last attempt became due until its result was reported.
         """
         del handler, lateness_s
 

@@ -15,7 +15,8 @@ Invariants:
   (`CleanupCall.may_proceed`). A report deletes nothing, so a leader that briefly cannot confirm its leadership still
   proposes it.
 
-Must not know: what a result or an outcome means (attempt.py), which resource comes next, how many attempts run.
+This module does not deal with interpreting results (`attempt.py`), or with choosing which attempts run and how many
+(`executor.py`).
 """
 
 import asyncio
@@ -87,7 +88,9 @@ class Pipeline:
         await self._call_handler(to_call, call_handler, self._context.settings.observe_timeout_ms / 1_000, on_observed)
 
     async def _claim(self, batch: Batch) -> None:
-        """Propose each attempt's claim, postponement or keep, and clean under the claims that are granted."""
+        """Propose each attempt's next operation: a claim, a postponement or a keep. Run the cleanups whose claims
+        succeed.
+        """
         leads = self._context.leads()
         for attempt in batch:
             if not (leads and attempt.is_handler_unchanged()):
@@ -197,9 +200,9 @@ class Pipeline:
             on_result(attempt, None, TIMED_OUT)
 
     def _find_nearest_kept_target(self, target: str) -> str:
-        """Return the target if it is kept, else the nearest kept target that contains it, else ""."""
+        """Return the target itself if it is kept, or else the closest kept folder above it, or else ""."""
         if self._context.ledger.has_lost_keeps():
-            return target  # an earlier cluster's keeps are lost, so any folder may have been kept
+            return target  # an earlier cluster may have kept any folder, and its records are lost
         return next(filter(self._context.ledger.is_kept, (target, *parent_paths(target))), "")
 
     def _remaining_s(self, until_ns: int) -> float:

@@ -11,7 +11,8 @@ Invariants:
 - The format of every target is validated, even if a plug-in derived it.
 - No handler keeps the node from serving, or another handler from starting. Disabling one stops only its own cleanups.
 
-Must not know: claims, slots, how stores are compared, the state machine beyond its records.
+This module does not deal with claiming or scheduling cleanups, or with how stores are compared. It uses only the record
+types of the state machine.
 """
 
 import asyncio
@@ -138,7 +139,10 @@ class Registered:
             return ()
 
     def embargo_ms(self, parameters: Mapping[str, str], identity: str = "") -> int:
-        """Return how long after its claim an attempt could still delete a re-created target, or 0 if it never could."""
+        """Return how long the target's name must stay unused after a claim, or 0 if no such embargo is needed.
+
+        During that time, a delayed delete request could still remove a new target of the same name.
+        """
         if self.settings.embargo_ms is not None:
             return self.settings.embargo_ms
         try:
@@ -202,9 +206,8 @@ class HandlerRegistry:
         self.on_enabled: Callable[[], None] = lambda: None
         """A callback that runs when a handler becomes ready, and after every change of the handlers."""
         self.on_seen: Callable[[], None] = lambda: None
-        """A callback that runs when the handlers' stores may have changed.
-
-        It responds by calling `set_store_comparisons`.
+        """A callback that runs when the handlers' stores may have changed. The callback must call
+        `set_store_comparisons`.
         """
         self.digest = hash_handler_configuration((each.settings, self.get_stores(each)) for each in handlers)
         """A hash of the handlers' names and stores. It is equal on nodes of one version that have the same
@@ -239,7 +242,8 @@ class HandlerRegistry:
     def may_start_cleanup(self, name: str) -> bool:
         """Return True if a cleanup of this handler may start now.
 
-        A handler with new stores must wait until other voters report the same stores.
+        If the cluster has not recorded the handler's stores yet, the handler must wait until other voting nodes report
+        the same stores.
         """
         if name in self._disabled or name in self._undecided:
             return False
@@ -265,7 +269,7 @@ class HandlerRegistry:
             raise UnknownHandlerError(name, self.names)
         comparison = self._comparisons.get(name, _NOT_COMPARED)
         if comparison.is_refused:
-            raise InvalidParametersError("", comparison.problem, _duplicate_handler_advice(registered.settings))
+            raise InvalidParametersError("", comparison.problem, _format_duplicate_handler_advice(registered.settings))
         if name in self._recorded:
             self._check_stores_are_current(registered)
         elif name in self._unreachable and not self._has_started(registered):
@@ -285,7 +289,8 @@ class HandlerRegistry:
     def _check_stores_are_current(self, registered: Registered) -> None:
         """Raise `HandlerDisabledError` if the handler's stores have changed since the last poll, or are not known yet.
 
-        Targets cannot be converted to their stored form then. A built-in handler's stores are known before it starts.
+        Without current stores, a target cannot be converted to the form in which the cluster records it. A built-in
+        handler's stores are known even before it starts.
         """
         name = registered.settings.name
         polled = self._polled_stores.get(id(registered.handler))
@@ -308,13 +313,15 @@ class HandlerRegistry:
         return next((each for each in found if each != text), text)
 
     def to_current_target(self, name: str, target: str) -> str:
-        """Convert a stored target to the form that the handler derives now. The two differ after a store has moved."""
+        """Rewrite a target that the cluster has recorded to the current location of its store, which may have moved."""
         return self._comparisons.get(name, _NOT_COMPARED).to_handler_target(target)
 
     def get_current_target(self, cleanup: CleanupSpec) -> str:
-        """Return the cleanup's target in the form that the handler derives now, which differs after a store has moved.
+        """Return the cleanup's target with the current location of its store, which may have moved since it was
+        recorded.
 
-        If two stores share the stored prefix, the cleanup's parameters decide which store is meant.
+        If the recorded target could belong to either of two stores, the cleanup's parameters decide which store is
+        meant.
         """
         comparison = self._comparisons.get(cleanup.handler, _NOT_COMPARED)
         if comparison.is_ambiguous(cleanup.target):
@@ -333,29 +340,32 @@ class HandlerRegistry:
         return CleanupSpec(name, tuple(sorted(parameters.items())), target)
 
     def may_keep(self, name: str, parameters: Mapping[str, str]) -> bool:
-        """Return True if this cleanup may keep its whole resource. Return False if the handler is unknown or fails."""
+        """Return True if the handler may decide to keep the whole resource instead of running this cleanup.
+
+        Return False if the handler is unknown or raises an error.
+        """
         registered = self._handlers.get(name)
         return registered is not None and registered.may_keep(parameters) is True
 
     async def start(self) -> None:
         """Start all handlers in order. Return when each is ready or disabled, or after `START_WAIT_S`."""
         for name in self._handlers:
-            self._start_in_background(name)
+            self._start_handler_in_background(name)
         if self._start_tasks:
             await asyncio.wait(self._start_tasks.values(), timeout=START_WAIT_S)
 
-    def _start_in_background(self, name: str, backoff: Backoff | None = None) -> None:
+    def _start_handler_in_background(self, name: str, backoff: Backoff | None = None) -> None:
         if backoff is None:
             self._record_reachability(name, NOT_STARTED)
-        self._start_tasks[name] = self._spawn(self._start_or_retry(self._handlers[name], backoff))
+        self._start_tasks[name] = self._spawn_task(self._start_handler_or_retry(self._handlers[name], backoff))
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def _spawn_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(work)
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
         return task
 
-    async def _start_or_retry(self, registered: Registered, backoff: Backoff | None) -> None:
+    async def _start_handler_or_retry(self, registered: Registered, backoff: Backoff | None) -> None:
         """Start the handler, and then poll its stores in the background. If it fails, disable it and schedule a retry.
 
         `backoff` is None on the first try.
@@ -363,15 +373,15 @@ class HandlerRegistry:
         name = registered.settings.name
         if backoff is not None:
             await asyncio.sleep(backoff.next_s())
-        reason = await self._start_and_check(registered)
+        reason = await self._start_and_probe_handler(registered)
         self._record_reachability(name, reason)
         if reason:
-            self._start_in_background(name, backoff or Backoff(RETRY_S_MIN, RETRY_S_MAX))
+            self._start_handler_in_background(name, backoff or Backoff(RETRY_S_MIN, RETRY_S_MAX))
         else:
             del self._start_tasks[name]
-            self._poll_tasks[name] = self._spawn(self._poll_stores_forever(registered))
+            self._poll_tasks[name] = self._spawn_task(self._poll_stores_forever(registered))
 
-    async def _start_and_check(self, registered: Registered) -> str:
+    async def _start_and_probe_handler(self, registered: Registered) -> str:
         """Start the handler if needed, probe it, and poll its stores once. Return the reason for a failure, or ""."""
 
         async def start_and_probe() -> None:
@@ -425,9 +435,11 @@ class HandlerRegistry:
         return polled.stores if polled else build_store_records(registered.settings, registered.list_stores(), {})
 
     def add_placeholder_stores(self, sights: Sights) -> Sights:
-        """Return `stores_by_handler` with a placeholder store for each handler whose stores have no target prefix.
+        """Return the stores by handler, adding a placeholder for each handler whose stores define no prefix for its
+        targets.
 
-        The placeholder's `spelling` is the start of all the handler's targets, so that grants can refer to them.
+        Access grants refer to targets by prefix. The placeholder's `spelling` supplies a prefix that all targets of the
+        handler share.
         """
 
         def placeholder_stores(name: str) -> Stores:
@@ -470,14 +482,14 @@ class HandlerRegistry:
         self._comparisons = comparisons
         self._undecided = undecided
         self._recorded = recorded
-        self._update_disabled()
+        self._update_disabled_handlers()
 
     def set_root_problems(self, problems: Mapping[str, str]) -> None:
         """Store the problems of root folders, by handler name, and disable the handlers that have one."""
         if problems != self._root_problems:
             self._root_problems = problems
             self.on_seen()
-            self._update_disabled()
+            self._update_disabled_handlers()
 
     async def _poll_stores_forever(self, registered: Registered) -> None:
         """Poll the handler's stores until cancelled, and record each change of them or of their reachability."""
@@ -529,9 +541,9 @@ class HandlerRegistry:
         if unreachable:
             self._unreachable[name] = unreachable
         self.on_seen()
-        self._update_disabled()
+        self._update_disabled_handlers()
 
-    def _update_disabled(self) -> None:
+    def _update_disabled_handlers(self) -> None:
         """Recompute which handlers are disabled, and log each change."""
         differing = {name: each.problem for name, each in self._comparisons.items() if each.problem}
         before = self._disabled
@@ -563,13 +575,13 @@ class HandlerRegistry:
         renewed = self._find_handlers_to_recreate(wanted, renew)
         successors = [each for name, each in renewed.items() if name in self._handlers]
         try:
-            reasons = {each.settings.name: await self._start_and_check(each) for each in successors}
+            reasons = {each.settings.name: await self._start_and_probe_handler(each) for each in successors}
             for each in successors:
-                self._check_successor(each, reasons[each.settings.name])
+                self._reject_worse_replacement(each, reasons[each.settings.name])
             await check()
         except BaseException:
             for each in successors:
-                _ = self._spawn(self._stop_handler(each))
+                _ = self._spawn_task(self._stop_handler(each))
             raise
         self._swap_handlers(wanted, renewed, serving={name for name, reason in reasons.items() if not reason})
 
@@ -588,8 +600,11 @@ class HandlerRegistry:
             if each.settings.name not in same or (has_file_change and each.settings.kind == "file")
         }
 
-    def _check_successor(self, new: Registered, reason: str) -> None:
-        """Raise `HandlerSettingsError` if the new instance failed with `reason`, and the old one works better."""
+    def _reject_worse_replacement(self, new: Registered, reason: str) -> None:
+        """Raise `HandlerSettingsError` if a handler's new instance works worse than the instance that it would replace.
+
+        `reason` is why the new instance failed to start or to reach its stores, or "" if it did not fail.
+        """
         name = new.settings.name
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
         if reason and (name not in self._unreachable or stops_deriving):
@@ -615,15 +630,15 @@ class HandlerRegistry:
                 task = self._start_tasks.pop(name, None) or self._poll_tasks.pop(name, None)
                 if task is not None:
                     task.cancel()
-                _ = self._spawn(self._retire_handler(old, renewed.get(name), task))
+                _ = self._spawn_task(self._retire_handler(old, renewed.get(name), task))
         self._unreachable |= {name: NOT_STARTED for name in renewed if name not in serving}
         for name, each in renewed.items():
             if name in serving:
-                self._poll_tasks[name] = self._spawn(self._poll_stores_forever(each))
+                self._poll_tasks[name] = self._spawn_task(self._poll_stores_forever(each))
             else:
-                self._start_in_background(name)
+                self._start_handler_in_background(name)
         self.on_seen()
-        self._update_disabled()
+        self._update_disabled_handlers()
         _log.info(
             "handlers_taken",
             added=[name for name in self._handlers if name not in before],
@@ -644,7 +659,7 @@ class HandlerRegistry:
         await self._stop_handler(old)
 
 
-def _duplicate_handler_advice(settings: HandlerSettings) -> str:
+def _format_duplicate_handler_advice(settings: HandlerSettings) -> str:
     """Return the advice for a handler that is configured for a store that another handler already uses."""
     instead = SHARE_THE_NAME if settings.kind == "sql" else "use that handler"
     risk = "a second handler for one store could delete what was kept through the first"
@@ -688,7 +703,7 @@ def build_registry(
     built_in: dict[str, HandlerFactory] = {
         "file": file_handlers(run_blocking, markers),
         "grpc": grpc_handlers(run_blocking),
-        "http": _lazy_http_factory(run_blocking),
+        "http": _make_lazy_http_factory(run_blocking),
         "kubernetes": kubernetes_handlers(run_blocking),
         "s3": s3_handler,
         "sql": sql_handlers(run_blocking),
@@ -716,7 +731,7 @@ def build_registry(
     return HandlerRegistry(made)
 
 
-def _lazy_http_factory(run_blocking: RunBlocking) -> HandlerFactory:
+def _make_lazy_http_factory(run_blocking: RunBlocking) -> HandlerFactory:
     """Return a factory for `http` handlers that imports aiohttp on first use, so that other nodes start faster."""
 
     @cache

@@ -10,7 +10,8 @@ Invariants:
   resources are checked after a linearizable read, right before the handlers are swapped. A concurrent acquire may be
   missed. It counts as made after the change, since no client can know which came first.
 
-Must not know: how stores are compared (`store_comparison`), how handlers start and stop (`cleanup.registry`).
+This module does not deal with comparing stores (`store_comparison`), or with starting and stopping handlers
+(`cleanup.registry`).
 """
 
 import asyncio
@@ -120,12 +121,14 @@ class HandlerReloader:
         """Apply the changes in the files, or report why that failed. Return False if the reload should be retried."""
         errors: list[Exception | None] = []
         if self._at_start.files:
-            errors.append(await self._try_apply(self._read_configuration, read_versions, found))
+            errors.append(await self._try_apply_handler_settings(self._read_configuration, read_versions, found))
         is_configuration_applied = errors == [None]
         if not is_configuration_applied:
             names = self._registry.names
             errors += [
-                await self._try_apply(partial(self._read_secrets, each), read_versions, found, only=each)
+                await self._try_apply_handler_settings(
+                    partial(self._read_secrets, each), read_versions, found, only=each
+                )
                 for each in names
             ]
         failed = [each for each in errors if each is not None]
@@ -133,17 +136,17 @@ class HandlerReloader:
             self._report_reload_result(failed[0] if failed else None)
         return all(isinstance(each, InUseError) for each in failed)
 
-    async def _try_apply(
+    async def _try_apply_handler_settings(
         self,
         read: Callable[[], Mapping[str, HandlerSettings]],
         read_versions: Callable[[], object],
         found: object,
         only: str = "",
     ) -> Exception | None:
-        """Switch to the handler settings that `read` returns. Return the error, or None on success.
+        """Switch to the handler settings that the function `read` returns. Return the error, or None on success.
 
-        Handlers whose watched files have changed are recreated too; `only` restricts that to one handler. The change is
-        abandoned if `read_versions` does not return the file versions `found` any more.
+        Handlers whose watched files have changed are recreated too; `only` restricts that to one handler. The switch is
+        abandoned if a file changes meanwhile, so that `read_versions()` differs from `found`.
         """
         registry = self._registry
         try:
@@ -159,7 +162,9 @@ class HandlerReloader:
             versions = await self._run_blocking(partial(_read_watched_file_versions, wanted.handlers))
             if await self._run_blocking(read_versions) != found:
                 return _ChangedMeanwhile()
-            await registry.replace_handlers(wanted, partial(self._check_resources, wanted), renew=renew)
+            await registry.replace_handlers(
+                wanted, partial(self._require_existing_cleanups_unaffected, wanted), renew=renew
+            )
         except Exception as error:  # noqa: BLE001 - all nodes read the same file, so a bad one must not crash them
             return error
         if only:
@@ -205,7 +210,7 @@ class HandlerReloader:
             )
         self._keys_needing_restart = keys
 
-    async def _check_resources(self, wanted: HandlerRegistry) -> None:
+    async def _require_existing_cleanups_unaffected(self, wanted: HandlerRegistry) -> None:
         """Raise `InUseError` if switching to `wanted` would break or redirect the cleanup of an existing resource.
 
         Nothing is awaited after the last page of resources, so the caller can swap the handlers before the state
@@ -261,13 +266,17 @@ def _warning_reason_for_error(error: Exception) -> WarningReason:
 
 
 _Change = tuple[Registered, Registered | None, str]
-"""(old handler, its replacement or None if it was removed, how their stores differ or "")."""
+"""A change of one handler, as (old handler, new handler, description of how their stores differ).
+
+The new handler is None if the handler was removed. The description is "" if the stores are the same.
+"""
 
 
 def _find_risky_changes(registry: HandlerRegistry, wanted: HandlerRegistry) -> Iterator[tuple[str, _Change]]:
     """Yield (name, change) for each handler whose removal or change could break existing cleanups.
 
-    A change to a recorded store is omitted, because the comparison of stores then disables the handler.
+    A change to a store that the cluster has recorded is omitted. It is safe, because the node detects the mismatch and
+    disables the handler.
     """
     for old in registry.handlers:
         name = old.settings.name

@@ -4,7 +4,7 @@ A `CleanupResult` becomes a `ReportCleanup`, a `NotYet` becomes a `PostponeClean
 becomes a `KeepCleanup`. The log lines, the metrics and the circuit breaker read the report, so they agree with the
 replicated state.
 
-Must not know: how an attempt runs, how an operation is proposed.
+This module does not deal with running attempts, or with proposing the operations to the log.
 """
 
 import math
@@ -92,23 +92,24 @@ def exempt_from_breaker(report: ReportCleanup) -> ReportCleanup:
 
 
 def downgrade_to_basic_report(report: ReportCleanup) -> ReportCleanup:
-    """Downgrade a report to the closest basic one, for a cluster in which some member cannot read detailed reports
-    yet.
-    """
+    """Convert a report to the closest one in the older, less detailed format, which every node can read."""
     result = _BEFORE_OUTCOMES.get(report.result, report.result)
     return ReportCleanup(report.namespace, report.resource, report.token, result, report.error, detailed=False)
 
 
 def strip_trash_expiry(report: ReportCleanup) -> ReportCleanup:
-    """Remove the trash expiry from a report, for a cluster in which some member cannot read that field yet.
+    """Remove the time until which the target stays in the trash from a report, because an older node cannot read it.
 
-    The expiry then appears only in the leader's log line.
+    That time then appears only in the leader's log line.
     """
     return replace(report, trash_until_ms=0)
 
 
 def build_postponement(resource: Resource, answer: NotYet) -> PostponeCleanup:
-    """Build the operation that postpones the resource's cleanup, at the revision that the handler observed."""
+    """Build the operation that postpones the resource's cleanup.
+
+    The operation carries the resource's revision from the time when the handler observed the target.
+    """
     because = _sanitize_text(str(answer))
     again_in_ms = _to_milliseconds(answer.again_in_s)
     return PostponeCleanup(
@@ -117,7 +118,11 @@ def build_postponement(resource: Resource, answer: NotYet) -> PostponeCleanup:
 
 
 def build_keep_operation(resource: Resource, answer: Keep | None = None) -> KeepCleanup:
-    """Build the operation that keeps the whole resource if `answer` is given, and otherwise skips its current step."""
+    """Build the operation that ends a cleanup without deleting.
+
+    If `answer`, the handler's `Keep` exception, is given, the whole resource is kept. Otherwise only the current
+    cleanup step is skipped.
+    """
     because = "" if answer is None else _sanitize_text(str(answer))
     return KeepCleanup(
         resource.namespace, resource.name, resource.generation, resource.revision, answer is not None, because

@@ -20,7 +20,7 @@ Invariants:
   (`machine/reused_roots.py`). The log records that before any cleanup starts. The root stays reused until an operator
   removes the file.
 
-Must not know: how the file is read and written (`handlers/file/progress.py`).
+This module does not deal with reading and writing the progress file: see `handlers/file/progress.py`.
 """
 
 import asyncio
@@ -48,14 +48,15 @@ from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Lead
 
 LOOK_EVERY_S = 0.5
 STOPPED_AFTER_S = LOOK_S_MAX
-"""How long one check of a root allows cleanups in it.
+"""How long cleanups may start in a root folder after a successful check of its progress file.
 
-A leader that has not updated the progress file for this long therefore starts no more cleanups.
+A leader that has not updated the file for this long therefore starts no more cleanups.
 """
 RIVAL_STOPPED_AFTER_S = 60.0
-"""How long another incarnation of the cluster must leave a root untouched before it counts as stopped.
+"""How long a rival cluster must leave a root's progress file unchanged before that cluster counts as stopped.
 
-After a shorter pause, it may only be restarting.
+A rival is another incarnation of this cluster, such as the original that still runs after a restore. After a shorter
+pause, it may only be restarting.
 """
 
 PROBLEMS = {
@@ -92,7 +93,7 @@ class _Root:
     is_written: bool = True
     """False if the latest write of the progress file failed."""
     is_checked: bool = False
-    """True if this leader has checked the root, in this term and since the path last got this root id."""
+    """True if this node has checked the root since it became leader, and since the root's id last changed."""
     lacks_file: bool = False
     """True if the latest check succeeded and found no progress file. It is reset together with `is_checked`."""
     found: Progress | None = None
@@ -129,19 +130,21 @@ class RootWatch:
         self._present_ids: dict[str, str] = {}
         """The id that was last read from each root folder, by path.
 
-        A root that shows no id is assigned the id of a root in conflict, if the handler's record suggests it is that
-        root.
+        If a folder shows no id, but the handler's recorded stores suggest that it is a root with a known conflict, that
+        root's id is used.
         """
         self._unlogged: dict[str, RootConflict | None] = {}
-        """The conflicts that are not in the log, for example because the cluster is below feature level 11.
+        """The root conflicts (signs of lost writes) that this node has found, but that are not recorded in the Raft
+        log.
 
-        They are keyed by `_Root.key`, because a root's path can change.
+        For example, a cluster below feature level 11 cannot record them. They are keyed by `_Root.key`, because a
+        root's path can change.
         """
         self._first_index = 0
         """The applied index at which this node became leader. No earlier leader of this log has applied that entry."""
         self._are_roots_checked = False
         self._warned_of: list[str] = []
-        """The progress files of the reused roots for which this node has already logged a warning."""
+        """The paths of the progress files for which this node has already warned that an earlier cluster wrote them."""
         self._wake = asyncio.Event()
 
     def started_leading(self, epoch: int) -> None:
@@ -187,8 +190,8 @@ class RootWatch:
                     if self.leadership.leading and (root.check_task is None or root.check_task.done()):
                         root.check_task = checks.create_task(self._check_root(root))
                         root.check_began_s = self._now_s()
-                self._warn_of_reuse()
-                await self._forget_dropped_roots([each for _, each in roots])
+                self._warn_about_reused_roots()
+                await self._forget_unconfigured_roots([each for _, each in roots])
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(LOOK_EVERY_S):
                         await self._wake.wait()
@@ -218,8 +221,9 @@ class RootWatch:
         return self._roots[key]
 
     def _problems_by_handler(self, roots: list[tuple[str, _Root]]) -> dict[str, str]:
-        """Return the reason for disabling each affected handler. A conflict that proves lost writes affects all
-        handlers.
+        """Return, by handler name, the problem with a root folder for which the handler must be disabled.
+
+        If a root proves that the cluster has lost writes, all handlers are disabled.
         """
         problems = {name: text for name, each in roots if (text := self._describe_problem(each))}
         for _, root in roots:
@@ -262,7 +266,7 @@ class RootWatch:
         was_clear = root.clear_until_s > self._now_s()
         root.clear_until_s = root.check_began_s + STOPPED_AFTER_S if is_clear else 0
         root.failure = failure if self.leadership.leading else ""
-        if self._still_leads(first_index) and not root.is_checked:
+        if self._is_leader_in_same_term(first_index) and not root.is_checked:
             root.is_checked = True
             self._wake.set()
         if is_clear and not was_clear:
@@ -278,7 +282,7 @@ class RootWatch:
         self._present_ids[root.file.root] = await self.run_blocking(root.file.read_current_root_id)
         before = root.found
         found = await self.run_blocking(root.file.read)
-        if not self._still_leads(first_index):
+        if not self._is_leader_in_same_term(first_index):
             return False
         if found != before:
             root.found = found
@@ -305,9 +309,9 @@ class RootWatch:
         )
         if not (may_take_over or is_ours):
             return False
-        if self._still_leads(first_index):
+        if self._is_leader_in_same_term(first_index):
             await self._write_progress(root, is_reused=is_reused)
-        return self._still_leads(first_index)
+        return self._is_leader_in_same_term(first_index)
 
     async def _write_progress(self, root: _Root, *, is_reused: bool) -> None:
         """Write this leader's progress to the root. A failure stops no cleanup, because a full disk must still be
@@ -338,23 +342,23 @@ class RootWatch:
     def _determine_conflict(
         self, root: _Root, found: Progress, before: Progress | None, quiet_s: float
     ) -> RootConflict | None:
-        """Return the root's conflict, or None, given its progress file now (`found`) and at the previous check
-        (`before`).
+        """Return the conflict (sign of lost writes or of a rival cluster) that the root has now, or None.
 
-        `quiet_s` is how long the file has been unchanged.
+        `found` is the root's progress file now, and `before` is the file at the previous check. `quiet_s` is how long
+        the file has been unchanged.
         """
-        if self._has_only_earlier_progress(root):
+        if self._was_only_used_by_earlier_cluster(root):
             return None  # this also clears a conflict that was declared before the log had the founding time
         if known := self._get_known_conflict(root.key):
-            # Taking a root over from another incarnation is safe only while the restore still holds back everything
-            # that the other incarnation may have leased or kept.
+            # After a restore, the original cluster may have gone on leasing or keeping things in this root. Taking the
+            # root over is safe only while the restored cluster still blocks the cleanups of all those things.
             is_harmless = self.machine.are_all_namespaces_in_doubt and not self.machine.cleanups_paused
             if not (known.kind is Conflict.CONTESTED and quiet_s >= RIVAL_STOPPED_AFTER_S and is_harmless):
                 return known
-        kind = self._kind_of_conflict(found, before)
+        kind = self._classify_conflict(found, before)
         return None if kind is None else RootConflict(root.key, kind, found.incarnation)
 
-    def _kind_of_conflict(self, found: Progress, before: Progress | None) -> Conflict | None:
+    def _classify_conflict(self, found: Progress, before: Progress | None) -> Conflict | None:
         """Return the kind of conflict that the progress file shows, or None. `before` is its content at the previous
         check.
         """
@@ -363,11 +367,11 @@ class RootWatch:
         if self._is_from_later_cluster(found):
             return Conflict.AHEAD
         if self._is_from_this_incarnation(found):
-            return None if self._is_in_log(found) else Conflict.AHEAD
+            return None if self._is_progress_in_log(found) else Conflict.AHEAD
         is_rival_writing = before is not None and before != found and not self._is_from_this_incarnation(before)
         return Conflict.CONTESTED if is_rival_writing else None
 
-    def _is_in_log(self, found: Progress) -> bool:
+    def _is_progress_in_log(self, found: Progress) -> bool:
         """Return True if this cluster's log contains the position that the progress file records.
 
         The index alone is not enough, because the log may have grown past it while the root was not mounted.
@@ -378,14 +382,16 @@ class RootWatch:
         return is_same_founding and found.index <= index_max and len(times_ms) <= 1
 
     def _is_from_this_incarnation(self, found: Progress) -> bool:
-        """Return True if this incarnation of the cluster wrote the progress file.
+        """Return True if the progress file was written by this cluster in its current life, that is, since its latest
+        restore.
 
-        An empty id matches any id, because the first incarnation gets an id only if it has a backup storage.
+        An empty incarnation id matches any id, because a cluster that was never restored gets an id only if it has a
+        backup storage.
         """
         ids = {found.incarnation_id, self.machine.incarnation_id} - {""}
         return found.incarnation == self.machine.incarnation and len(ids) <= 1
 
-    def _still_leads(self, first_index: int) -> bool:
+    def _is_leader_in_same_term(self, first_index: int) -> bool:
         return self.leadership.leading and first_index == self._first_index
 
     def _now_s(self) -> float:
@@ -396,19 +402,20 @@ class RootWatch:
     def _is_from_earlier_cluster(self, found: Progress) -> bool:
         """Return True if an earlier cluster with the same id wrote the progress file.
 
-        The time alone is not enough, because this cluster's first writes also predate its recorded founding.
+        It is not enough that the file is older than this cluster's recorded founding time, because this cluster's own
+        first writes are too.
         """
-        is_from_this_log = self._is_from_this_incarnation(found) and self._is_in_log(found)
+        is_from_this_log = self._is_from_this_incarnation(found) and self._is_progress_in_log(found)
         return found.predates(self.machine.founded_unix_ms) and not is_from_this_log
 
     def _is_from_later_cluster(self, found: Progress) -> bool:
         """Return True if the progress file comes from a cluster that was founded while this one was down.
 
-        Only a restore after that founding overrules such a file.
+        Such a file is disregarded only if this cluster was restored after the other one was founded.
         """
         return found.founded_ms != self.machine.founded_unix_ms and self.machine.was_running_before(found.founded_ms)
 
-    def _has_only_earlier_progress(self, root: _Root) -> bool:
+    def _was_only_used_by_earlier_cluster(self, root: _Root) -> bool:
         """Return True if the root and all its copies have either no progress file, or one from an earlier cluster."""
         copies = {root, *(each for _, each in self._list_configured_roots() if each.key == root.key)}
         return all(each.lacks_file or (each.found and self._is_from_earlier_cluster(each.found)) for each in copies)
@@ -427,11 +434,12 @@ class RootWatch:
             await self.queue.submit((NoteReusedRoot(file, is_reused),), timeout_s=PROPOSAL_TIMEOUT_S)
         return is_reused
 
-    async def _forget_dropped_roots(self, roots: list[_Root]) -> None:
-        """Clear the "reused" mark of roots that were removed from the configuration, since deleting a file cannot clear
-        it.
+    async def _forget_unconfigured_roots(self, roots: list[_Root]) -> None:
+        """For each root that has left the configuration, clear the record that an earlier cluster has used it.
 
-        All configured roots must have been read first, because an unread root may be the reused root under a new path.
+        An operator normally clears that record by deleting the root's progress file, which does not work for such a
+        root. All configured roots must have been read first, because an unread root may be the same root under a new
+        path.
         """
         dropped = set(self.machine.reused_roots()) - {str(each.file.path) for each in roots}
         are_all_read = all(each.file.root_id and each.clear_until_s > self._now_s() for each in roots)
@@ -440,7 +448,7 @@ class RootWatch:
             with contextlib.suppress(OperatingError):  # the next round tries again
                 await self.queue.submit(endings, timeout_s=PROPOSAL_TIMEOUT_S)
 
-    def _warn_of_reuse(self) -> None:
+    def _warn_about_reused_roots(self) -> None:
         files = self.machine.reused_roots()
         for file in files:
             if file not in self._warned_of:

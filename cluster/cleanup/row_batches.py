@@ -14,7 +14,7 @@ from garbagetruck.cluster.machine.model import BatchCounts, BatchProgress, Batch
 from garbagetruck.cluster.machine.operations import ReportCleanup
 
 RESERVED_SHARE = 20
-"""A claim reserves a step's `batches_max` divided by this number, and at least one batch."""
+"""The divisor for the number of row batches that one claim reserves: `batches_max` / this value, but at least 1."""
 BEFORE_BATCHES = "a step with batches_max needs version 0.7 on every member; finish the upgrade"
 
 _TRIED_AGAIN = (ReportResult.FAILED, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED)
@@ -23,9 +23,9 @@ _TRIED_AGAIN = (ReportResult.FAILED, ReportResult.ACCEPTED, ReportResult.NOT_ATT
 def count_batches_to_reserve(
     batches_max: BatchCounts, progress: BatchProgress | None, *, has_rate: bool
 ) -> BatchCounts:
-    """Return how many batches the next claim reserves for each step.
+    """Return how many batches of row deletions the next claim reserves for each step of the SQL cleanup.
 
-    If the handler has a `rate`, a claim reserves one batch, so that the rate also limits the batches.
+    If the handler has a rate limit, each claim reserves only one batch, so that the limit applies to batches too.
     """
     used_so_far = chain(progress.used if progress else (), repeat(0))
     reserved = []
@@ -37,10 +37,10 @@ def count_batches_to_reserve(
 
 
 def add_batch_counts(report: ReportCleanup, tally: Tally) -> ReportCleanup:
-    """Add the counts of an attempt's batches and rows to its report.
+    """Add the numbers of committed batches and deleted rows to an attempt's report.
 
-    An attempt that committed a batch is not reported as a retryable failure. If the problem persists, the next attempt
-    reports it.
+    An attempt that committed a batch has made progress, so it is not reported as a retryable failure. If the problem
+    persists, the next attempt reports it.
     """
     batches = _build_batch_report(tally)
     if batches.batches and report.result in _TRIED_AGAIN:

@@ -4,7 +4,7 @@
 Together these classes keep the backlog or the slow cleanups of one namespace or handler from delaying other cleanups or
 clients' calls. Everything runs on the executor's loop.
 
-Must not know: what an attempt does.
+This module does not deal with the steps inside an attempt.
 """
 
 import heapq
@@ -20,7 +20,7 @@ from garbagetruck.cluster.handlers.settings import SLOTS_MAX, Rate
 T = TypeVar("T")
 
 REMEMBERED_MIN = 64
-"""The slack in the table of turns: idle namespaces are pruned once it exceeds twice the active ones by this many."""
+"""The slack before `Turns` forgets idle namespaces: it may track twice the active namespaces, plus this many."""
 
 
 class Turns:
@@ -82,7 +82,7 @@ class Turns:
         return self._running.get(key, 0), self._namespaces.get(key, 0)
 
     def _prune_idle_namespaces(self, handler: str, waiting: Mapping[str, object]) -> None:
-        """Drop the idle namespaces from the table of turns, if the table has grown too large."""
+        """Forget the namespaces that have no running or waiting cleanups, if too many namespaces are being tracked."""
         if len(self._namespaces) <= 2 * (len(waiting) + len(self._running)) + REMEMBERED_MIN:
             return
         self._namespaces = {
@@ -93,18 +93,18 @@ class Turns:
 
 
 RESERVED_SHARE = 4
-"""The slots that are reserved for idle handlers are limited to the total divided by this number."""
+"""The divisor that limits the attempt slots reserved for idle handlers: at most a quarter of all slots."""
 
 
 class Slots:
-    """Limits the number of running attempts, in total and for each handler.
+    """Limits the number of running attempts, in total and for each handler. Each attempt normally occupies one slot.
 
     `handlers_max` holds each handler's limit, or None for an equal share (at least 1). If the limits add up to more
     than `slots_max`, one slot is reserved for each idle handler, up to a quarter of all slots.
 
-    A fast handler may run `ahead` extra attempts, which its `Pace` determines. Extra attempts occupy no slot, so they
-    take nothing from other handlers. The handler's limit plus the extra attempts of all handlers stay within
-    `attempts_max`.
+    A fast handler may also run extra attempts beyond its limit. Its `Pace` determines how many, and the methods take
+    that number as `ahead`. Extra attempts occupy no slot, so they take nothing from other handlers. The handler's limit
+    plus the extra attempts of all handlers stay within `attempts_max`.
     """
 
     def __init__(self, slots_max: int, handlers_max: Mapping[str, int | None], attempts_max: int = 0) -> None:
@@ -130,7 +130,7 @@ class Slots:
         return self.free > reserved
 
     def has_room(self, handler: str, ahead: int = 0) -> bool:
-        """Return True if the handler may start another attempt, either in a slot or as one of `ahead` extra
+        """Return True if the handler may start another attempt, given that it may exceed its slots by `ahead`
         attempts.
         """
         if self._extra[handler] < ahead and self._handlers_max[handler] + self._extra.total() < self._attempts_max:
@@ -138,8 +138,9 @@ class Slots:
         return self.has_slot(handler)
 
     def take(self, handler: str, ahead: int = 0) -> bool:
-        """Reserve a slot or an extra attempt for the handler. Return False, and change nothing, if neither is
-        available.
+        """Reserve capacity for one attempt of the handler, which may exceed its slots by `ahead` attempts.
+
+        Return False, and change nothing, if there is no capacity.
         """
         if self.has_slot(handler):
             self.free -= 1
@@ -151,7 +152,7 @@ class Slots:
         return True
 
     def release(self, handler: str) -> None:
-        """Release one slot or extra attempt that `take` reserved for the handler."""
+        """Release the capacity for one attempt that `take` reserved for the handler."""
         if self._extra[handler]:
             self._extra[handler] -= 1
             return
@@ -165,7 +166,7 @@ class Slots:
 AHEAD_S = 0.2
 AHEAD_MAX = 500
 VALID_S = 1.0
-"""How long a measured pace stays valid. It is reset if no cleanup finishes for this long."""
+"""How long a handler's or worker's measured speed stays valid. It is reset if no cleanup finishes for this long."""
 MEAN_OF = 64
 """The number of cleanups over which the mean duration is smoothed, so that a single pause does not distort it."""
 
@@ -186,13 +187,18 @@ class Pace:
     _valid_until_s: float = 0.0
 
     def extra_attempts(self, concurrency: int, now_s: float) -> int:
-        """Return how many extra attempts are allowed now, given that `concurrency` cleanups run in parallel."""
+        """Return how many attempts may run beyond the normal limit now, given that `concurrency` cleanups run in
+        parallel.
+        """
         if now_s >= self._valid_until_s:
             return 0
         return min(self._earned, concurrency * int(self.within_s / self._mean_s))
 
     def record_success(self, busy_s: float, now_s: float) -> None:
-        """Record a cleanup that took `busy_s`. A worker that reports no duration gets no extra attempts."""
+        """Record a successful cleanup that took `busy_s`.
+
+        A worker that reports no duration is never allowed attempts beyond its normal limit.
+        """
         if busy_s <= 0:
             return
         self._earned = min(self._earned + 1, AHEAD_MAX) if now_s < self._valid_until_s else 1
@@ -200,26 +206,28 @@ class Pace:
         self._valid_until_s = now_s + VALID_S
 
     def record_failure(self) -> None:
-        """Halve the extra attempts after a failure.
+        """Halve the number of attempts that are allowed beyond the normal limit, because an attempt has failed.
 
-        Otherwise fast failures would use up the attempts of many cleanups before the circuit breaker opens.
+        Otherwise a handler that fails quickly would use up the retries of many cleanups before its circuit breaker
+        opens.
         """
         self._earned //= 2
 
     def record_not_started(self) -> None:
-        """Reset the extra attempts to zero, because a worker did not start a task in time."""
+        """Stop allowing attempts beyond the normal limit, because a worker did not start a task in time."""
         self._earned = 0
 
 
 SMALL_STEP = 64
-"""How many cleanups of a backlog start together while clients are writing.
+"""How many cleanups of a backlog start together as one group while clients are writing.
 
-A client's call waits for about half of them. Each step costs two log entries, so smaller steps would delete far less.
+A client's call has to wait for about half a group. Each group costs two log entries, so smaller groups would lower the
+deletion rate a lot.
 """
 STEP_S_MAX = 0.1
-"""How long running attempts hold up the next step of a backlog.
+"""How long a throttled backlog waits for its running attempts before it starts the next group of cleanups.
 
-Attempts that take longer are waiting for their store and delay no client, so the next step starts alongside them.
+Attempts that take longer are waiting for their store and delay no client, so the next group starts alongside them.
 """
 HURRY_FACTOR = 4
 STILL_S = 5.0
@@ -275,7 +283,7 @@ class Backlog:
         return SMALL_STEP - fresh + newly_due
 
     def record_step(self, left: int, now_s: float) -> None:
-        """Record that a step has started, and that `left` cleanups are still waiting."""
+        """Record that a group of the backlog's cleanups has started, and that `left` cleanups are still waiting."""
         self._left = left
         self._cleaned_since_s = min(self._cleaned_since_s, now_s)
 
@@ -300,14 +308,14 @@ class Rates:
 
     def allows_attempt(self, handler: str) -> bool:
         """Return True if the handler's rate limit allows an attempt now."""
-        return handler not in self._rates or self._wait_ns(handler, self._monotonic_ns()) <= 0
+        return handler not in self._rates or self._ns_until_next_token(handler, self._monotonic_ns()) <= 0
 
     def consume_token(self, handler: str) -> None:
         """Consume a token for an attempt that `allows_attempt` has allowed."""
         rate = self._rates.get(handler)
         if rate is not None:
             now_ns = self._monotonic_ns()
-            assert self._wait_ns(handler, now_ns) <= 0, "the rate limit must allow the attempt"
+            assert self._ns_until_next_token(handler, now_ns) <= 0, "the rate limit must allow the attempt"
             self._full_ns[handler] = max(self._full_ns.get(handler, now_ns), now_ns) + rate.interval_ns
 
     def seconds_until_next_token(self) -> float | None:
@@ -315,10 +323,10 @@ class Rates:
         throttled.
         """
         now_ns = self._monotonic_ns()
-        waits = [wait_ns for name in self._rates if (wait_ns := self._wait_ns(name, now_ns)) > 0]
+        waits = [wait_ns for name in self._rates if (wait_ns := self._ns_until_next_token(name, now_ns)) > 0]
         return min(waits) / NS_PER_S if waits else None
 
-    def _wait_ns(self, handler: str, now_ns: int) -> int:
+    def _ns_until_next_token(self, handler: str, now_ns: int) -> int:
         rate = self._rates[handler]
         full_ns = self._full_ns.get(handler, now_ns)
         return full_ns - now_ns - (rate.burst - 1) * rate.interval_ns

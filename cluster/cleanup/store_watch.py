@@ -6,7 +6,7 @@ Invariants:
   code sees a stale result.
 - The other voters are queried only while a handler that is in use has a store that is not recorded.
 
-Must not know: how stores are compared (`store_comparison`) or polled (`registry`).
+This module does not deal with the rules for comparing stores (`store_comparison`), or with polling them (`registry`).
 """
 
 import asyncio
@@ -59,7 +59,11 @@ class StoreWatch(ApplyListener):
         queue: CommitQueue,
         on_spelled: Callable[[Sights], None],
     ) -> None:
-        """`on_spelled` is called after each comparison, with the stores whose targets grants can refer to."""
+        """Create the watch.
+
+        `on_spelled` is called after each comparison with this node's stores, so that access grants can refer to their
+        targets.
+        """
         self._on_spelled = on_spelled
         self._registry = registry
         self._machine = machine

@@ -142,7 +142,7 @@ class OnOwnLoop(_Wrapper):
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
-        # The default method is not forwarded, so that a busy plug-in cannot time out on it and be disabled.
+        # Skip the plug-in's loop unless the plug-in overrides this method: a timeout there would disable it.
         if type(self._inner).identify_stores is Handler.identify_stores:
             return {}
         return await self._call_on_plug_in_loop(self._inner.identify_stores)

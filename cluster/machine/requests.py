@@ -63,16 +63,22 @@ PROTECTION_REMOVING_OPERATIONS = (
     SetNamespace,
     SetFleetBrake,
 )
-"""The operations that can remove a protection, and so must not be applied after a long delay.
+"""The operations that can remove a protection against deletion, and so must not be applied after a long delay.
 
-They allow a cleanup to run, or abandon it. `SetNamespace` and `SetFleetBrake` can disable a brake. An operator whose
-request timed out may since have paused cleanups, placed a hold or leased the name.
+These operations allow a cleanup to run, abandon a cleanup, or disable a brake (`SetNamespace`, `SetFleetBrake`). A late
+one is dangerous: an operator whose request timed out may since have paused cleanups, placed a hold or leased the name.
 """
 PROTECTION_REMOVAL_AGE_MS_MAX = 5_000
-"""The maximum delay of an operation that removes a protection. It equals the clients' default timeout."""
+"""The longest delay after which an operation that removes a protection against deletion is still applied.
+
+The value equals the clients' default timeout.
+"""
 
 LEASE, SESSION, OUTCOME = "lease:", "session:", "outcome:"
-"""The prefixes of `RequestRecord.subject`, which show whether it has a lease id, a session id or an encoded outcome."""
+"""The prefixes of a stored request result (`RequestRecord.subject`).
+
+The prefix shows whether the rest of the string is a lease id, a session id or an encoded outcome.
+"""
 
 
 def apply_once(state: State, operation: Repeatable, apply: Callable[[State, Any], Outcome]) -> Outcome:
@@ -104,14 +110,14 @@ def apply_once(state: State, operation: Repeatable, apply: Callable[[State, Any]
     if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.may_bypass_limits(state, operation):
         first = None
     if first is not None:
-        return first if isinstance(first, Refused) else _repeat_first_outcome(state, operation, first)
+        return first if isinstance(first, Refused) else _build_outcome_for_retry(state, operation, first)
     outcome = apply(state, operation)
     if type(outcome) is not Refused:
         store_result(state, key, payload, kind + (created_id or _encode(outcome).hex()))
     return outcome
 
 
-def _repeat_first_outcome(state: State, operation: Repeatable, first: RequestRecord) -> Outcome:
+def _build_outcome_for_retry(state: State, operation: Repeatable, first: RequestRecord) -> Outcome:
     """Return the outcome for a retried request, based on the stored record of its first attempt."""
     stored_result = first.subject.partition(":")[2]
     match operation:
@@ -124,9 +130,10 @@ def _repeat_first_outcome(state: State, operation: Repeatable, first: RequestRec
 
 
 def payload_hash(operation: Repeatable) -> int:
-    """Return a hash of the request that ignores the fields that may differ between its retries.
+    """Return a hash of the request, by which a retry is recognised. Fields that may differ between retries are ignored.
 
-    `caller` is ignored because not every node sends it. `renewed` is ignored unless `existing` or `later` is also set.
+    The field `caller` is ignored because not every node sends it. The field `renewed` is ignored unless the field
+    `existing` or `later` is also set.
     """
     if isinstance(operation, AcquireLease):
         renewed = operation.renewed and (operation.existing or bool(operation.later))
@@ -147,8 +154,8 @@ def payload_hash(operation: Repeatable) -> int:
 def check_operation_age(state: State, operation: ClientOperation) -> Refused | None:
     """Return a refusal if the operation was delayed for too long, or else None.
 
-    The limit is the time for which outcomes are stored. For an operation that removes a protection, the limit is at
-    most the clients' default timeout.
+    The longest allowed delay is the time for which the request table stores outcomes. For an operation that removes a
+    protection against deletion, it is at most the clients' default timeout.
     """
     age_ms = state.clock_ms - operation.entered_ms
     age_ms_max = state.bounds.request_age_ms_max
@@ -165,8 +172,9 @@ def check_operation_age(state: State, operation: ClientOperation) -> Refused | N
 
 
 def _removes_protection(operation: ClientOperation) -> bool:
-    """Return True if the operation can remove a protection against deletion. A retry in the short format does not
-    count.
+    """Return True if the operation can remove a protection against deletion.
+
+    Return False for an operator's retry of a cleanup that was logged in the short format.
     """
     is_short_retry = (
         isinstance(operation, SettleCleanup) and operation.short and operation.verdict is OperatorVerdict.RETRY

@@ -79,7 +79,8 @@ def advice_to_raise_limit(state: State) -> str:
 def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
     """Return a refusal if the resource cannot be leased now, or else None.
 
-    `is_back` is True if the holder is taking back a resource after its lease expired. Quotas do not apply in that case.
+    `is_back` is True for a comeback: the holder leases the resource again after its lease expired. Quotas do not apply
+    to a comeback.
     """
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
@@ -102,8 +103,9 @@ def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Re
 
 
 def _check_requested_cleanups(state: State, operation: AcquireLease, resource: Resource) -> Refused | None:
-    """Return a refusal if an acquire's cleanups conflict with the existing resource or with another owner, or else
-    None.
+    """Check the cleanups in a request to lease an existing resource. Return a refusal, or None if they are acceptable.
+
+    The cleanups must conflict neither with the resource's current cleanups, nor with the targets of another resource.
     """
     requested = _requested_cleanups(operation)
     present = resource.cleanups
@@ -205,7 +207,7 @@ def check_target_available(state: State, target: str) -> Refused | None:
         )
     overlap = state.targets.overlap(target)
     if overlap is not None:
-        return _overlap_refusal(state, target, overlap)
+        return _build_overlap_refusal(state, target, overlap)
     return _check_target_embargo(state, target) if state.embargoes.rows else None
 
 
@@ -223,7 +225,7 @@ def find_overlapping_owners(state: State, target: str) -> list[Resource]:
     return [each for each in found if any(cleanup.target.startswith(folder) for cleanup in each.cleanups)]
 
 
-def _overlap_refusal(state: State, target: str, overlap: Overlap) -> Refused:
+def _build_overlap_refusal(state: State, target: str, overlap: Overlap) -> Refused:
     metadata = [("target", target)]
     if overlap.owner is None:
         what = f"it contains {counted(overlap.within, 'target')} of other resources"
@@ -271,7 +273,7 @@ def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resourc
         drawn_in = state.incarnation if operation.is_drawn and not operation.lost_generation else 0
         attached = transitions.create(state, lease, _requested_cleanups(operation), grace_ms, drawn_in)
     else:
-        attached = _attach_to_existing(state, operation, witnesses.with_wait_for_writer(state, resource), lease)
+        attached = _attach_to_existing(state, operation, witnesses.carry_over_wait_for_writes(state, resource), lease)
     if operation.lost_generation:
         attached = doubts.mark_if_recreated(state, attached, operation.lost_generation)
     if state.doubts.rows:
@@ -297,7 +299,7 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
     if key in state.kept.rows and (
         operation.unkeep or not all(keeps.is_kept(state, each.target) for each in requested)
     ):
-        state.kept.pop(key)  # The table of keeps still protects any targets that stay kept.
+        state.kept.pop(key)  # Targets that stay permanent are still protected by their own keep records.
         keeps.record_reader(state, key)
     elif resource.cleanup is not None:
         requested = ()
@@ -307,7 +309,7 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
         for table in state.answers, state.blocked:
             table.discard(key)
         if resource.claims:
-            state.embargoes.discard(key)  # The resource is intact, so no delayed delete request can arrive.
+            state.embargoes.discard(key)  # No embargo is needed: nothing was deleted, and no delete is in flight.
         state.emit_to_chronicle(
             EventType.RESOURCE_ADOPTED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token
         )
@@ -324,7 +326,7 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     if keep and resource.holds and state.features.lockouts:
         resource = lockouts.remove_keep_refused_hold(state, resource, lease.holder)
     if end.expired:
-        resource = scale_ins.with_expired_holder(state, resource, lease)
+        resource = scale_ins.copy_with_expired_holder_recorded(state, resource, lease)
     is_last = resource.leases == (lease.id,)
     ends = _merge_lease_end(state, resource, end)
     if keep:
@@ -384,7 +386,7 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
         EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.describe_orphaned(orphan.due_ms)
     )
     if orphan.due_ms <= state.clock_ms and state.will_be_cleaned(orphan):
-        # If this were left to the sweep, the sweep would appear to have a backlog after every release.
+        # Do this now. If it were left to the timer sweep, the sweep would report a backlog after every release.
         make_orphan_due(state, orphan)
 
 
@@ -413,15 +415,16 @@ def forget(
 ) -> None:
     """Remove a resource from the state without running its remaining cleanups.
 
-    If some of its cleanups ended as kept, `outcomes` has the outcome of every cleanup. `trash` has the times until
-    which each cleanup's target stays in the trash, and defaults to `resource.trash`.
+    Pass `outcomes`, with one outcome for each cleanup, if some cleanups were skipped because their targets are kept.
+    `trash` gives, for each cleanup, the time until which its target stays in the trash. It defaults to
+    `resource.trash`.
     """
     embargo_for_late_attempts(state, resource)
     transitions.remove(state, "forget", resource)
     if resource.steps is not None:
         kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]
         why = sentences.append_uncleaned_targets(why, (each.target for each in kept or resource.cleanups_left))
-    if resource.cleanup is None:  # This removal is routine, so it is not added to the resource's chronicle.
+    if resource.cleanup is None:  # This removal is routine, so it is left out of the resource's event history.
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
         until_ms = max(trash or resource.trash, default=0)
@@ -453,9 +456,9 @@ def record_abandoned_cleanups(state: State, resource: Resource, why: Why, *, hol
 
 
 def finished_step_outcomes(resource: Resource) -> Outcomes:
-    """Return the outcome of each finished cleanup step.
+    """Return the outcome of each finished step of the resource's cleanup.
 
-    A step that finished at a feature level that did not record outcomes is `UNREPORTED`.
+    The outcome is `UNREPORTED` if the step finished before the cluster's version supported recording outcomes.
     """
     done = len(resource.cleanups) - len(resource.cleanups_left)
     return (CleanupOutcome.UNREPORTED,) * (done - len(resource.outcomes)) + resource.outcomes
@@ -499,10 +502,10 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
 
 
 def _can_hold_stop_cleanup(state: State, resource: Resource) -> bool:
-    """Return True if a hold would stop the resource's running cleanup before its next batch of rows.
+    """Return True if a hold would stop the resource's running SQL cleanup before it deletes its next batch of rows.
 
-    Return False if an operator's decision on the cleanup is pending, because that decision would end the cleanup
-    despite the hold.
+    Return False if an operator has already decided to end the cleanup, because that decision takes effect despite a
+    hold.
     """
     return row_batches.is_deleting_in_batches(state, resource) and resource.key not in state.pending_verdicts
 
@@ -562,7 +565,7 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
     state.emit_to_chronicle(
         EventType.HOLD_REMOVED, resource, sentences.from_operation(operation.hold_id), holder=operation.actor
     )
-    _forget_if_unheld(state, changed)
+    _forget_orphan_without_holds(state, changed)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -574,7 +577,7 @@ def remove_expired_holds(state: State, resource: Resource) -> None:
     for hold_id in over:
         state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.describe_hold_ended(hold_id))
     if changed.state not in (ORPHANED, DUE) or not state.will_be_cleaned(changed):
-        _forget_if_unheld(state, changed)
+        _forget_orphan_without_holds(state, changed)
         return
     due_ms = grace_ends_ms(state, changed, changed.held_until_ms)
     if due_ms > max(changed.due_ms, state.clock_ms):
@@ -584,8 +587,8 @@ def remove_expired_holds(state: State, resource: Resource) -> None:
             _recompute_due_time(state, changed)
 
 
-def _forget_if_unheld(state: State, resource: Resource) -> None:
-    """Remove an orphan that has no holds left and will never be cleaned. Such an orphan exists only for its holds."""
+def _forget_orphan_without_holds(state: State, resource: Resource) -> None:
+    """Remove an orphan that will never be cleaned, once its last hold is gone. Only its holds kept it in the state."""
     if not resource.holds and resource.state is ORPHANED and not state.will_be_cleaned(resource):
         kept = state.kept.get(resource.key)
         kept_by = None if kept is None else kept.holder
@@ -603,8 +606,9 @@ def not_found_refusal(namespace: str, resource: str) -> Refused:
 
 
 def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int:
-    """Return when a grace of `grace_ms` that begins at `since_ms` ends, allowing for the deadlines of revoked
-    leases.
+    """Return the time at which a grace of `grace_ms` ends if it begins at `since_ms`.
+
+    The result is later if a revoked lease still protects the resource until the lease's original deadline.
     """
     due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms  # `State.time_after_ms` explains the extra millisecond.
     # A revoked lease protects the resource until its original deadline, because its holder may still rely on it.
@@ -620,9 +624,9 @@ def grace_ends_ms(state: State, resource: Resource, since_ms: int) -> int:
 
 
 def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
-    """Apply an operator's `cleanup now`: end the resource's grace, or its wait for a retry.
+    """Apply an operator's `cleanup now`, which ends the resource's grace or its wait for a retry.
 
-    A dead letter remains a dead letter.
+    The command does not restart a dead letter.
     """
     if resource.leases:
         why = f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}, so it is still in use"
@@ -700,9 +704,9 @@ def _recompute_due_time(state: State, orphan: Resource) -> None:
 # - A name under embargo counts towards its namespace's `resources_max`, which limits the size of the embargo table.
 
 CONTAINS_EMBARGO_RETRY_MS = 10_000
-"""The retry delay for a caller whose target contains a target that is under embargo.
+"""The retry delay for a caller that wants to lease a folder in which some target is under embargo.
 
-The delay is fixed because the target may contain many embargoed targets, whose latest end is not known.
+The delay is fixed because the folder may contain many such targets, and the latest end of their embargoes is not known.
 """
 
 
@@ -721,7 +725,7 @@ def extend_embargo(state: State, resource: Resource, until_ms: int, token: int =
 
 
 def lift_embargo(state: State, resource: Resource, token: int) -> None:
-    """Undo the extension of the resource's embargo that the claim with this token made."""
+    """Undo the `extend_embargo` call that was made for the cleanup claim with this fencing token."""
     embargo = state.embargoes.get(resource.key)
     if embargo is not None and embargo.token == token:
         state.embargoes.pop(resource.key)
@@ -735,7 +739,7 @@ def _check_name_embargo(state: State, namespace: str, name: str) -> Refused | No
     if embargo is None:
         return None
     why = f"a delayed attempt to clean an earlier resource {name!r} may still arrive, and could delete the new one"
-    return _embargo_refusal(state, why, "resource", embargo.until_ms)
+    return _build_embargo_refusal(state, why, "resource", embargo.until_ms)
 
 
 def _check_target_embargo(state: State, target: str) -> Refused | None:
@@ -748,10 +752,10 @@ def _check_target_embargo(state: State, target: str) -> Refused | None:
             return None
         until_ms = state.clock_ms + CONTAINS_EMBARGO_RETRY_MS if overlap.owner is None else overlap.owner
     why = f"a delayed attempt to clean what was at {target!r} may still arrive, and could delete new data there"
-    return _embargo_refusal(state, why, "cleanup", until_ms)
+    return _build_embargo_refusal(state, why, "cleanup", until_ms)
 
 
-def _embargo_refusal(state: State, why: str, field: str, until_ms: int) -> Refused:
+def _build_embargo_refusal(state: State, why: str, field: str, until_ms: int) -> Refused:
     left_ms = max(1, until_ms - state.clock_ms)
     return Refused(
         Reason.RESOURCE_BEING_CLEANED,
@@ -772,7 +776,10 @@ def _embargo_refusal(state: State, why: str, field: str, until_ms: int) -> Refus
 
 
 def record_late_attempt(state: State, resource: Resource, claim: Claim, *, until_ms: int = 0) -> None:
-    """Record that an attempt may still delete the target until its claim's deadline, or `until_ms` if that is later."""
+    """Record that a cleanup attempt, such as one that timed out, may still delete the resource's target.
+
+    The risk lasts until the deadline of the attempt's claim, or until `until_ms` if that is later.
+    """
     key: ResourceKey = resource.key
     until_ms = max(claim.deadline_ms + 1, until_ms)
     if state.features.late_attempts and until_ms > late_attempts_end_ms(state, resource):
@@ -780,14 +787,15 @@ def record_late_attempt(state: State, resource: Resource, claim: Claim, *, until
 
 
 def late_attempts_end_ms(state: State, resource: Resource) -> int:
-    """Return the time from which no earlier cleanup attempt can still take effect, or 0 if that time has been
-    reached.
-    """
+    """Return the time until which an earlier cleanup attempt may still delete the target, or 0 if none can any more."""
     late = state.late_attempts.get(resource.key)
     return late.until_ms if late is not None and late.until_ms > state.clock_ms else 0
 
 
 def embargo_for_late_attempts(state: State, resource: Resource) -> None:
-    """Put a resource that is removed without a cleanup under embargo while an earlier attempt may still delete it."""
+    """Block the reuse of a resource's name and targets for as long as an earlier cleanup attempt may still take effect.
+
+    This is for a resource that is removed without being cleaned.
+    """
     if until_ms := late_attempts_end_ms(state, resource):
         extend_embargo(state, resource, until_ms)

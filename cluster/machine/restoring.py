@@ -52,9 +52,10 @@ D = TypeVar("D", Lease, Session)
 
 
 def begin_incarnation(state: State, succession: Succession) -> None:
-    """Turn a recovered state into the first state of the next incarnation, in place.
+    """Modify a state that was recovered from a backup, so that the restored cluster can start from it.
 
-    The new incarnation's number must be higher than the state's, and at most `INCARNATION_MAX`.
+    Each restore begins a new, numbered life of the cluster, called an incarnation. The number in `succession` must be
+    higher than the state's, and at most `INCARNATION_MAX`.
     """
     incarnation = succession.incarnation
     incarnation_id = succession.incarnation_id
@@ -63,7 +64,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     state.raise_feature_level((Features.incarnation_ids if incarnation_id else Features.restores).level)
     for feature in Features.namespace_waits, Features.doubts:
         if min(each.feature_level for each in succession.members) >= feature.level:
-            migrations.migrate(state, feature.level)  # The first leader would adopt this level immediately anyway.
+            migrations.migrate(state, feature.level)  # The first leader would enable this feature level anyway.
     if state.features.target_keeps:
         last_token = (state.incarnation << TOKEN_COUNTER_BITS) + state.token_counter
         state.restores.put(incarnation, Restore(incarnation, state.clock_ms, last_token))
@@ -106,8 +107,8 @@ def _list_claimed_resources(state: State) -> list[Resource]:
 def _restart_all_ttls(state: State) -> None:
     """Give every session, and every lease without a session, its full TTL again.
 
-    The existing timers fire early, and are then rescheduled for the new deadlines. Only overdue sessions need new
-    timers.
+    The existing expiry timers are left in place: they fire early, and are then rescheduled for the new deadlines. Only
+    sessions whose heartbeats were overdue need new timers.
     """
     overdue.cap_deadlines_at_ttl(state, state.overdue)
     _restart_ttls(state.sessions, list(state.sessions), state.clock_ms)
@@ -115,7 +116,10 @@ def _restart_all_ttls(state: State) -> None:
 
 
 def _restart_ttls(table: DeadlineTable[str, D], ids: Sequence[str], clock_ms: int) -> None:
-    """Restart the TTLs of the given leases or sessions, in batches so that the table is never in memory twice."""
+    """Restart the TTLs of the given leases or sessions.
+
+    They are updated in batches, to avoid copying the whole table.
+    """
     for batch in batched(ids, TTL_RESTART_BATCH_SIZE):
         rows = [table[each] for each in batch]
         table.prolong({each.id: replace(each, deadline_ms=clock_ms + each.ttl_ms) for each in rows})
@@ -162,20 +166,20 @@ def encode_end_marker(count: int) -> bytes:
 
 
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
-    """Load a snapshot and return its state. If a restore wrote the snapshot, begin the next incarnation in that state.
+    """Load a snapshot and return its state. If a restore wrote the snapshot, finish the restore (`begin_incarnation`).
 
     Raises `Unreadable` if the snapshot is damaged, and `FormatTooNew` if it needs a feature level above `level`.
     """
     former, succession = read_without_succession(chunks, level)
     if succession is not None:
-        _apply_succession(former, succession)
+        _finish_restore(former, succession)
     return former
 
 
 def read_without_succession(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[State, Succession | None]:
-    """Load a snapshot, and return its state without beginning the next incarnation.
+    """Load a snapshot like `read`, but do not finish a pending restore. Return (state, succession).
 
-    The second result describes the next incarnation, and is None unless a restore wrote the snapshot.
+    The succession has the settings of the restored cluster. It is None unless a restore wrote the snapshot.
     """
     chunks = iter(chunks)
     found = _read_until_end_marker(chunks, level)
@@ -185,9 +189,10 @@ def read_without_succession(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) 
 
 
 def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, Succession | None]:
-    """Load one snapshot and apply its later log entries. Return the state, and the succession that is yet to apply.
+    """Load one snapshot, and apply the log entries that a restore has appended to it. Return (state, succession).
 
-    The chunks after the snapshot's end marker stay in the iterator.
+    The succession has the settings of the restored cluster, which the caller must still apply. It is None unless a
+    restore wrote the snapshot. The chunks after the snapshot's end marker stay in the iterator.
     """
     first = next(chunks, b"")
     succession = snapshot.decode_header(first, level).succession
@@ -195,7 +200,7 @@ def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, 
         return snapshot.read_until_end_marker(chain((first,), chunks), level)[1], None
     state, earlier_succession = _read_until_end_marker(chunks, level)
     if earlier_succession is not None:
-        _apply_succession(state, earlier_succession)
+        _finish_restore(state, earlier_succession)
     machine = Machine(state, level=level)
     for count, chunk in enumerate(chunks):
         kind, rows = snapshot.decode_chunk(chunk, level)
@@ -229,8 +234,11 @@ def _replay_entry(machine: Machine, entry: LaterEntry) -> None:
         ) from error
 
 
-def _apply_succession(state: State, succession: Succession) -> None:
-    """Begin the next incarnation. Raise `Unreadable` if the state has no cluster id or the new number is not higher."""
+def _finish_restore(state: State, succession: Succession) -> None:
+    """Finish a restore by applying `succession`, the settings of the restored cluster, to the recovered state.
+
+    Raise `Unreadable` if the state has no cluster id, or if `succession` does not raise the state's incarnation number.
+    """
     if not state.cluster_id or succession.incarnation <= state.incarnation:
         raise Unreadable(
             f"cannot restore incarnation {state.incarnation} of cluster {state.cluster_id!r} as incarnation "

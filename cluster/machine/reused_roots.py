@@ -13,11 +13,11 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
 
 WHY = "an earlier cluster had the same id and its keeps are lost, so the handlers clean only new temporary things"
-"""The explanation that users see when a cleanup waits because of a reused root."""
+"""The explanation that users see when a cleanup waits because an earlier cluster with the same id has used a root."""
 
 
 def record_reuse(state: State, operation: NoteReusedRoot) -> Acknowledged:
-    """Record that a root is reused, or remove that record."""
+    """Record that an earlier cluster with the same id has used a root folder, or remove that record."""
     if operation.is_reused:
         state.reused_roots.put(operation.progress_file, ReusedRoot(operation.progress_file))
     else:

@@ -22,7 +22,7 @@ from garbagetruck.cluster.machine.state import State
 
 
 def reserve_batches(state: State, resource: Resource, batches: BatchCounts) -> None:
-    """Record how many batches a new claim is allowed to commit."""
+    """Record how many batches of row deletions a new cleanup claim is allowed to commit."""
     progress = state.batch_progress.get(resource.key)
     if progress is None:
         had_no_effect = resource.if_gone is ALREADY_GONE
@@ -31,9 +31,9 @@ def reserve_batches(state: State, resource: Resource, batches: BatchCounts) -> N
 
 
 def end_claim(state: State, resource: Resource, report: BatchReport | None) -> None:
-    """Replace a claim's reserved batches with the batches that its attempt reported as committed.
+    """Count the batches of row deletions that a claim has used, when the claim ends.
 
-    If there is no report, assume that all reserved batches were used.
+    The count comes from the attempt's report. If there is no report, all batches that the claim reserved count as used.
     """
     progress = state.batch_progress.get(resource.key)
     if progress is None:
@@ -62,16 +62,16 @@ def _add_counts(one: BatchCounts, other: BatchCounts) -> BatchCounts:
 
 
 def is_deleting_in_batches(state: State, resource: Resource) -> bool:
-    """Return True if the resource's current claim deletes rows in batches.
+    """Return True if the resource's running cleanup deletes database rows in batches.
 
-    The executor of such a claim checks for a hold before each commit.
+    Such a cleanup checks for a hold before it commits each batch.
     """
     progress = state.batch_progress.get(resource.key)
     return progress is not None and bool(progress.reserved)
 
 
 def has_committed_batch(state: State, resource: Resource) -> bool:
-    """Return True if at least one batch of the resource's current cleanup is known to have committed."""
+    """Return True if the resource's current cleanup is known to have committed at least one batch of row deletions."""
     progress = state.batch_progress.get(resource.key)
     return progress is not None and progress.batches > 0 and resource.interrupted is None
 

@@ -31,33 +31,41 @@ from garbagetruck.cluster.machine.model import LIVE, ORPHANED, BrakeReview, Hold
 from garbagetruck.cluster.machine.state import State
 
 REVIEW_MS = 2_000
-"""The interval, in cluster time, at which an engaged brake is checked for a scale-in."""
+"""How often, in cluster time, an engaged brake checks whether its missing holders were shut down on purpose."""
 SUSPECTS_MAX = 100
-"""The maximum length of a review's list of suspects (holders that engaged the brake and have not exited).
+"""The most "suspects" that a brake stores: missing holders that engaged the brake and are not known to have exited.
 
-If there are more, no list is stored, and every missing holder that has not exited counts as a suspect.
+If there are more, no list is stored, and every missing holder that has not exited is assumed to be still working.
 """
 SAMPLED_MAX = 256
-"""The maximum number of sessions, and of holders, that one review of a brake samples in each namespace."""
+"""The most sessions, and the most holders, that a brake's periodic check for a scale-in samples in each namespace."""
 LEASES_SAMPLED_MAX = 4
-"""The maximum number of leases that a review of a brake reads for each sampled holder."""
+"""The most leases that a brake's periodic check for a scale-in reads for each sampled holder."""
 LOST_BY_MAX = 4
-"""The maximum number of holders with expired leases that a resource records in `lost_by`.
+"""The maximum length of `Resource.lost_by`, the list of holders whose leases on the resource have expired.
 
-If there are more, the resource records none of them, and a brake blocks its cleanup even after a scale-in.
+If there are more such holders, none is recorded. An engaged brake then always blocks the resource's cleanup, even if
+its missing holders turn out to have been shut down on purpose.
 """
 
 # -- Which cleanups a scale-in blocks ----------------------------------------------------------------------------------
 
 
 def is_scaled_in(state: State, scope: str, name: str) -> bool:
-    """Return True if the scope's engaged brake blocks only the missing holders' resources in the namespace `name`."""
+    """Return True if the scope's engaged brake has found that the namespace's missing holders were shut down on
+    purpose.
+
+    In the namespace `name`, the brake then blocks only the cleanups of those holders' resources.
+    """
     review = state.brake_reviews.get(scope)
     return review is not None and name in review.scaled_in
 
 
-def with_expired_holder(state: State, resource: Resource, lease: Lease) -> Resource:
-    """Return the resource with the holder of an expiring lease added to `lost_by`. The caller stores the result."""
+def copy_with_expired_holder_recorded(state: State, resource: Resource, lease: Lease) -> Resource:
+    """Return a copy of the resource that records, in `lost_by`, that this lease's holder lost its lease by expiry.
+
+    The caller stores the copy.
+    """
     has_lost_before = resource.ends is not None and resource.ends.expired
     lost_by = resource.lost_by if has_lost_before else ()
     if lost_by is None or not state.features.scale_ins:
@@ -69,14 +77,14 @@ def with_expired_holder(state: State, resource: Resource, lease: Lease) -> Resou
 
 
 def is_unrelated_to_missing_holders(state: State, resource: Resource) -> bool:
-    """Return True if no missing holder has a lease on the resource, and none had a lease on it that expired.
+    """Return True if no missing holder has a lease on the resource, or has lost one by expiry.
 
-    For a resource that is already due, return the value that was recorded when it became due. The value is fixed then
-    because a brake must treat all cleanups in one ready queue alike.
+    For a resource that is already due, return the answer that was recorded when it became due. That answer must not
+    change, because due cleanups are queued by it, and a brake blocks or allows a whole queue.
     """
     if resource.state is LIVE:
         holders = [state.leases[each].holder for each in resource.leases]
-        return _are_all_present(state, resource.namespace, [*holders, *(resource.lost_by or ())])
+        return _is_no_holder_missing(state, resource.namespace, [*holders, *(resource.lost_by or ())])
     if resource.state is not ORPHANED:
         return resource.is_unrelated
     if resource.lost_by is None:
@@ -85,10 +93,10 @@ def is_unrelated_to_missing_holders(state: State, resource: Resource) -> bool:
     is_loss_uncounted = resource.orphaned_ms == state.clock_ms
     if resource.lost_by and is_loss_uncounted:
         return False
-    return _are_all_present(state, resource.namespace, resource.lost_by)
+    return _is_no_holder_missing(state, resource.namespace, resource.lost_by)
 
 
-def _are_all_present(state: State, name: str, holders: Iterable[str]) -> bool:
+def _is_no_holder_missing(state: State, name: str, holders: Iterable[str]) -> bool:
     """Return True if none of these holders is missing from the namespace `name`."""
     return not any(departures.is_missing(state, (name, each)) for each in holders)
 
@@ -97,26 +105,29 @@ def _are_all_present(state: State, name: str, holders: Iterable[str]) -> bool:
 
 
 def begin_review(state: State, scope: str, missing: list[HolderKey]) -> None:
-    """Create the review record for a brake that is about to engage, or engage again, because of the `missing`
-    holders.
+    """Start tracking whether the `missing` holders were shut down on purpose, by storing a new `BrakeReview`.
+
+    Call this when those holders are about to engage the scope's brake, or to engage it again.
     """
     names = {name for name, _ in missing}
     began_ms = max(departures.get_loss_record(state, name).gone_ms for name in names)
-    suspects = _list_suspects(state, scope, missing)
+    suspects = _list_possibly_running_holders(state, scope, missing)
     if earlier := get_review(state, scope):
         names.update(earlier.unconfirmed)
-        suspects = _merge_suspects(earlier.suspects, suspects)
-        # Keep the earlier time: a holder that arrived after the earlier loss does not prove that it was a scale-in.
+        suspects = _merge_holder_lists(earlier.suspects, suspects)
+        # Keep the time of the earlier loss of holders. Only a holder that was there before that loss can prove, by
+        # renewing, that the loss was not an outage.
         if earlier.unconfirmed:
             began_ms = earlier.began_ms
     state.brake_reviews.put(scope, BrakeReview(scope, began_ms, suspects, tuple(sorted(names))))
 
 
 def get_review(state: State, scope: str) -> BrakeReview | None:
-    """Return the latest scale-in review of the scope's brake, or None if the brake is not engaged.
+    """Return what the scope's brake has found out about whether its missing holders were shut down on purpose.
 
-    A brake has no stored review at first if it engaged at an older feature level, or for a single holder whose silence
-    was noticed late. In that case, return a review with the most cautious assumptions.
+    Return None if the brake is not engaged. An engaged brake may have no stored `BrakeReview` yet: it engaged at an
+    older feature level, or for a single holder whose silence was noticed late. The result then has the most cautious
+    assumptions.
     """
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None:
@@ -124,11 +135,14 @@ def get_review(state: State, scope: str) -> BrakeReview | None:
     if scope in state.brake_reviews:
         return state.brake_reviews[scope]
     began_ms = since_ms - brake_scopes.window_ms(state, scope)
-    return BrakeReview(scope, began_ms, None, tuple(sorted(_namespaces_with_losses(state, scope))))
+    return BrakeReview(scope, began_ms, None, tuple(sorted(_namespaces_with_missing_holders(state, scope))))
 
 
 def review_if_due(state: State, scope: str) -> None:
-    """Update which namespaces of an engaged brake count as scaled in, at most once every `REVIEW_MS`."""
+    """Check again in which namespaces an engaged brake's missing holders were shut down on purpose (a scale-in).
+
+    The check runs at most once every `REVIEW_MS`.
+    """
     review = get_review(state, scope) if state.features.scale_ins else None
     if review is None or state.clock_ms < review.checked_ms + REVIEW_MS:
         return
@@ -140,39 +154,48 @@ def review_if_due(state: State, scope: str) -> None:
 
 
 def _detect_scale_ins(state: State, review: BrakeReview) -> BrakeReview:
-    """Return the review with its suspects and its scaled-in namespaces updated from a sample of the current holders."""
+    """Sample the current holders to find the namespaces whose missing holders were shut down on purpose.
+
+    Return a copy of `review` with those namespaces in `scaled_in`. If many more holders have gone silent, add them to
+    `suspects`, the missing holders that may still be working, instead.
+    """
     scope = review.scope
-    renewing = {name: sample_renewing_holders(state, name) for name in _held_namespaces(state, scope)}
-    review = _confirm_namespaces(state, review, renewing)
+    renewing = {name: sample_renewing_holders(state, name) for name in _namespaces_blocked_by_brake(state, scope)}
+    review = _confirm_reachable_namespaces(state, review, renewing)
     if any(renewing.values()):
         review = replace(review, renewed_ms=state.clock_ms)
     if silent := _find_new_mass_silence(state, scope, renewing):
-        return replace(review, suspects=_merge_suspects(review.suspects, _list_suspects(state, scope, silent)))
+        return replace(
+            review, suspects=_merge_holder_lists(review.suspects, _list_possibly_running_holders(state, scope, silent))
+        )
     if review.suspects or cuts.has_pending_cut(state, scope):
         return review
     return replace(review, scaled_in=tuple(name for name in review.confirmed if renewing[name]))
 
 
-def _confirm_namespaces(state: State, review: BrakeReview, renewing: dict[str, dict[str, int]]) -> BrakeReview:
-    """Return the review with more namespaces confirmed as still able to reach the cluster.
+def _confirm_reachable_namespaces(
+    state: State, review: BrakeReview, renewing: dict[str, dict[str, int]]
+) -> BrakeReview:
+    """Return a copy of `review` that also lists the namespaces whose holders have proved that they can reach the
+    cluster.
 
-    A namespace is confirmed if a holder from before the loss has renewed since the brake engaged. All namespaces with
-    losses are confirmed if the missing holders were replaced.
+    The proof is a renewal, since the brake engaged, by a holder that was already there before the others went missing.
+    If new holders have replaced the missing ones, that counts as proof for all affected namespaces.
     """
     scope = review.scope
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     assert since_ms is not None, "a brake must be engaged to be reviewed"
 
-    def is_survivor(key: HolderKey, renewed_ms: int) -> bool:
+    def is_old_holder_still_renewing(key: HolderKey, renewed_ms: int) -> bool:
         return departures.arrival_ms(state, key) <= review.began_ms and renewed_ms > since_ms
 
     confirmed = set(review.confirmed)
     for name, holders in renewing.items():
-        if any(is_survivor((name, holder), renewed_ms) for holder, renewed_ms in holders.items()):
+        if any(is_old_holder_still_renewing((name, holder), renewed_ms) for holder, renewed_ms in holders.items()):
             confirmed.add(name)
     unconfirmed = set(review.unconfirmed)
     if state.clock_ms < since_ms + brake_scopes.window_ms(state, scope):  # More namespaces may still lose holders.
-        unconfirmed |= _namespaces_with_losses(state, scope)
+        unconfirmed |= _namespaces_with_missing_holders(state, scope)
     unconfirmed -= confirmed
     may_be_replaced = any(renewing.get(name) for name in unconfirmed)
     if may_be_replaced and departures.are_replaced(state, scope, since_ms):
@@ -185,14 +208,14 @@ def _confirm_namespaces(state: State, review: BrakeReview, renewing: dict[str, d
     )
 
 
-def _held_namespaces(state: State, scope: str) -> list[str]:
+def _namespaces_blocked_by_brake(state: State, scope: str) -> list[str]:
     """Return the namespaces whose cleanups the scope's brake blocks."""
     if scope == FLEET:
         return [each.scope for each in state.losses.values() if each.is_held]
     return [scope]
 
 
-def _namespaces_with_losses(state: State, scope: str) -> set[str]:
+def _namespaces_with_missing_holders(state: State, scope: str) -> set[str]:
     """Return the namespaces in which the scope's brake is waiting for missing holders."""
     if scope == FLEET:
         return {name for name, _ in state.fleet_missing}
@@ -206,28 +229,26 @@ Suspects = tuple[HolderKey, ...] | None
 
 
 def current_suspects(state: State, review: BrakeReview) -> Suspects:
-    """Return the review's suspects (missing holders that may still be working) that have not exited or returned
-    since.
-    """
+    """Return the holders in `review.suspects` that may still be working: they have neither exited nor returned."""
     if review.suspects is None:
-        return _list_suspects(state, review.scope, brake_scopes.awaited_holders(state, review.scope))
-    return _list_suspects(state, review.scope, review.suspects)
+        return _list_possibly_running_holders(state, review.scope, brake_scopes.awaited_holders(state, review.scope))
+    return _list_possibly_running_holders(state, review.scope, review.suspects)
 
 
-def _list_suspects(state: State, scope: str, holders: Iterable[HolderKey]) -> Suspects:
+def _list_possibly_running_holders(state: State, scope: str, holders: Iterable[HolderKey]) -> Suspects:
     """Return those of `holders` that the brake waits for and that have not exited, or None if there are too many."""
     awaited = (key for key in holders if brake_scopes.is_waiting_for(state, scope, key))
     silent = (key for key in awaited if not departures.has_exited(state, key))
-    return _sort_unless_too_many(islice(silent, SUSPECTS_MAX + 1))
+    return _sort_holders_unless_too_many(islice(silent, SUSPECTS_MAX + 1))
 
 
-def _merge_suspects(some: Suspects, others: Suspects) -> Suspects:
+def _merge_holder_lists(some: Suspects, others: Suspects) -> Suspects:
     if some is None or others is None:
         return None
-    return _sort_unless_too_many({*some, *others})
+    return _sort_holders_unless_too_many({*some, *others})
 
 
-def _sort_unless_too_many(holders: Iterable[HolderKey]) -> Suspects:
+def _sort_holders_unless_too_many(holders: Iterable[HolderKey]) -> Suspects:
     suspects = tuple(sorted(holders))
     return suspects if len(suspects) <= SUSPECTS_MAX else None
 
@@ -235,8 +256,8 @@ def _sort_unless_too_many(holders: Iterable[HolderKey]) -> Suspects:
 def _find_new_mass_silence(state: State, scope: str, renewing: dict[str, dict[str, int]]) -> set[HolderKey]:
     """Return the holders that recently went silent if they are enough to engage a brake, or else an empty set.
 
-    The engaged brake does not detect such a second mass silence during its first window, or before one of those holders
-    loses a lease.
+    This detects a second outage while the brake is already engaged. The brake itself misses such an outage during its
+    first time window, and until one of those holders loses a lease.
     """
     silent: set[HolderKey] = set()
     others: set[HolderKey] = set()
@@ -272,9 +293,9 @@ def _sample_newly_silent_holders(state: State, name: str) -> Iterator[str]:
 def sample_renewing_holders(state: State, name: str) -> dict[str, int]:
     """Return a sample of the namespace's holders that still renew, mapped to the time of each one's latest renewal.
 
-    A renewal that a node made for an open stream counts, because it proves that the holder can reach the cluster. A
-    renewal from before the namespace's latest loss does not count, because a lease with a long TTL can outlast the
-    proxy through which it was renewed.
+    A renewal counts even if a node made it on behalf of a holder with an open stream, because the stream proves that
+    the holder can reach the cluster. A renewal from before holders last went missing does not count: the proxy that
+    carried it may have stopped since, and a lease with a long TTL would not show that.
     """
     latest_ms: dict[str, int] = {}
     renewed: list[Session | Lease] = [

@@ -91,9 +91,7 @@ def describe_forgotten(actor: str, reason: str) -> Sentence:
 
 
 def describe_replaced_generation(generation: int) -> Sentence:
-    """Describe a restored resource that is forgotten because a later generation, lost in the restore, had replaced
-    it.
-    """
+    """Describe why a restored resource is forgotten: its name had been leased again after the backup was taken."""
     return Sentence(f"it had ended before generation {generation}, which the restore lost")
 
 
@@ -116,7 +114,7 @@ def describe_holder_refused(grant: str) -> Sentence:
 
 
 def describe_holder_displaced() -> Sentence:
-    """Describe the hold on a resource whose target belongs to another holder, whose lease a restore has lost."""
+    """Describe a hold that protects a resource's target for another holder, whose lease on it was lost in a restore."""
     return Sentence("its cleanup would delete the thing of a holder whose lease the restore lost")
 
 
@@ -137,7 +135,10 @@ def describe_client_ca_removed() -> Sentence:
 
 
 def describe_kept_after_refusal() -> Sentence:
-    """Describe the removal of the hold for a refused keep, once the resource has been kept after all."""
+    """Describe the removal of the hold that was placed when a request to keep the resource was refused.
+
+    The hold is removed because the resource has been kept after all.
+    """
     return Sentence(f"{KEEP_REFUSED_HOLD}: it is kept now")
 
 

@@ -93,9 +93,9 @@ class Header(msgspec.Struct, frozen=True):
     fleet: FleetBrake | None = None
     stories_ms_max: int = 0
     succession: Succession | None = None
-    """The next incarnation of the cluster, if a restore wrote this snapshot.
+    """The settings of the restored cluster if a restore wrote this snapshot, and otherwise None.
 
-    The backup's snapshot then follows this header: see `restoring`.
+    If it is set, the backup's snapshot follows this header: see `restoring`.
     """
     time_notes: tuple[TimeNote, ...] = ()
     history_mib_max: int = HISTORY_MIB_DEFAULT
@@ -143,8 +143,8 @@ _row_decoders: dict[int, msgspec.msgpack.Decoder[list[Row]]] = {
 def encode_chunk(kind: int, rows: list[Row]) -> bytes:
     """Encode rows as one compressed chunk, prefixed with its length and checksum.
 
-    An oversized chunk fails an assertion, because the log would otherwise be truncated in favour of an unreadable
-    snapshot.
+    An oversized chunk fails an assertion. Otherwise the node would write an unreadable snapshot, and then delete the
+    log entries that the snapshot replaces.
     """
     plain = _encoder.encode((int(kind), rows))
     assert len(plain) <= CHUNK_BYTES_MAX, f"a {NAMES[kind]} chunk is too large, and would make the snapshot unreadable"
@@ -187,7 +187,7 @@ def read_until_end_marker(chunks: Iterator[bytes], level: int = LEVEL_NEWEST) ->
         raise Unreadable("the snapshot is truncated: its end marker is missing")
     tables.finish()
     require_digest(state, header)
-    state.index_delays()
+    state.rebuild_delay_index()
     doubts.build_index(state)
     return header, state
 
@@ -253,7 +253,7 @@ def _require_supported_format(raw: msgspec.Raw, level: int) -> None:
 
 
 RESOURCES_BYTES_MAX = CHUNK_BYTES_MAX // 4
-"""The size in bytes at which a part with encoded resources is split.
+"""The size in bytes at which a list of encoded resources is split into several snapshot chunks.
 
 Without this limit, a few hundred of the largest resources would exceed `CHUNK_BYTES_MAX`, and make the chunk
 unreadable.
@@ -414,10 +414,10 @@ class _Outline(msgspec.Struct, array_like=True, gc=False):
 
 
 _SHORTEST_WITH_STEPS = b"\xdc" + (Resource.__struct_fields__.index("steps") + 1).to_bytes(2)
-"""The MessagePack array header of an encoded resource whose last field is `steps`.
+"""The first bytes (the MessagePack array header) of an encoded resource whose last field is `steps`.
 
-Comparing a row with these bytes shows whether it has that field: rows with at least as many fields sort after them, and
-shorter rows sort before.
+An encoded resource that sorts before these bytes is too short to have the field `steps`. This tests for the field
+without decoding the resource.
 """
 _decode_outline = msgspec.msgpack.Decoder(_Outline).decode
 _decode_resource = msgspec.msgpack.Decoder(Resource).decode
@@ -442,10 +442,10 @@ class Loader:
         self._texts: dict[str, str] = {}
         """The interned namespace names, holder names and session ids."""
         self._lease_chunks: deque[tuple[Sequence[int], Sequence[str]]] = deque()
-        """The tokens and resource names of each loaded chunk of leases.
+        """The fencing tokens and resource names of each loaded chunk of leases.
 
-        A resource reuses the token and name objects of its first lease, which saves memory. A chunk's entry is dropped
-        once the loaded resources have higher generations than all of its tokens.
+        To save memory, a loaded resource shares the token and name objects of its first lease. Resources are loaded in
+        order of that token, so a chunk's entry is dropped once the loading has passed its highest token.
         """
 
     def load(self, kind: int, rows: list[Row]) -> None:
@@ -497,7 +497,7 @@ class Loader:
         leases = self.state.leases
         intern = self._texts.setdefault
         tokens = [row.token for row in rows]
-        _check_rising(leases.last(), tokens)
+        _require_increasing_numbers(leases.last(), tokens)
         # Modifying the frozen rows is safe, because nothing else refers to them yet.
         for row in rows:
             force_setattr(row, "namespace", intern(row.namespace, row.namespace))
@@ -513,7 +513,7 @@ class Loader:
         sessions = self.state.sessions
         intern = self._texts.setdefault
         tokens = [row.token for row in rows]
-        _check_rising(sessions.last(), tokens)
+        _require_increasing_numbers(sessions.last(), tokens)
         for row in rows:
             force_setattr(row, "namespace", intern(row.namespace, row.namespace))
             force_setattr(row, "holder", intern(row.holder, row.holder))
@@ -530,7 +530,7 @@ class Loader:
         encoded = [bytes(row) for row in rows]
         outlines, others = _decode_resource_rows(encoded)
         generations = [each.generation for each in outlines]
-        _check_rising(state.resources.last(), generations)
+        _require_increasing_numbers(state.resources.last(), generations)
         names, numbers = self._build_intern_maps(generations)
         keys = [(intern(each.namespace, each.namespace), names.get(each.name, each.name)) for each in outlines]
         generations = [numbers.get(each, each) for each in generations]
@@ -545,10 +545,13 @@ class Loader:
                 live[each.namespace].append(generation)
         state.index_resources(live, [each for each in others if each.state is not ResourceState.LIVE])
         for resource in others:
-            state.schedule_hold(resource)
+            state.schedule_hold_expiry(resource)
 
     def _build_intern_maps(self, generations: Sequence[int]) -> tuple[dict[str, str], dict[int, int]]:
-        """Return maps that intern the resource names and tokens of the loaded leases in this range of generations."""
+        """Return two dicts for interning: the resource names and the tokens of the leases that were already loaded.
+
+        Only the leases that may have created the resources with these `generations` are covered.
+        """
         names = dict[str, str]()
         numbers = dict[int, int]()
         while self._lease_chunks:
@@ -571,8 +574,8 @@ class Loader:
             self.state.ended_leases.put(row.id, row)
 
     def _load_deletions(self, rows: list[Tombstone]) -> None:
-        """Load a chunk of deletions, reusing the equal record objects of the tombstones, which were loaded earlier."""
-        _check_rising(self.state.deletions.last(), [row.number for row in rows])
+        """Load a chunk of the `deletions` table. To save memory, reuse the equal records of the `tombstones` table."""
+        _require_increasing_numbers(self.state.deletions.last(), [row.number for row in rows])
         for row in rows:
             known = self.state.tombstones.get((row.namespace, row.name))
             shared = known if known is not None and known == row else row
@@ -599,13 +602,16 @@ class Loader:
             self.state.brake_missing.setdefault(name, {}).update(dict.fromkeys(missing))
 
     def _load_renewers(self, rows: list[tuple[str, list[str]]]) -> None:
-        """Load the holders that are known to renew. They must be loaded before the leases, whose loader counts them."""
+        """Load the holders that are known to renew their leases.
+
+        These holders must be loaded before the leases, because loading the leases counts how many of them have a lease.
+        """
         for name, renewers in rows:
             self.state.renewers.setdefault(name, {}).update(dict.fromkeys(renewers))
 
 
 def _intern_lease_times(leases: Sequence[Lease]) -> None:
-    """Make consecutive leases share the integer objects of equal TTLs and times, which saves 32 bytes for each."""
+    """Make consecutive leases share one integer object for equal TTLs or times. Each shared integer saves 32 bytes."""
     ttl_ms = deadline_ms = created_ms = 0
     for lease in leases:
         if lease.ttl_ms != ttl_ms:
@@ -649,7 +655,7 @@ def _index_leases(state: State, leases: Sequence[Lease]) -> None:
 
 
 def _decode_resource_rows(rows: list[bytes]) -> tuple[list[_Outline], list[Resource]]:
-    """Return the first fields of every encoded resource, and the full records of the resources that need more to index.
+    """Decode as much of each encoded resource as indexing needs. Return (leading fields of all, full records of some).
 
     A resource is decoded in full if it is not live, or if its row is long enough to include `steps`.
     """
@@ -667,10 +673,10 @@ def _decode_resource_rows(rows: list[bytes]) -> tuple[list[_Outline], list[Resou
     return outlines, others
 
 
-def _check_rising(last: int, numbers: list[int]) -> None:
+def _require_increasing_numbers(last: int, numbers: list[int]) -> None:
     """Raise `Unreadable` unless `numbers` are strictly increasing and above `last`.
 
-    The digest cannot detect rows in the wrong order, because it is a sum.
+    The snapshot's digest cannot detect rows in the wrong order, because the digest is a sum of the rows' hashes.
     """
     if not numbers:
         return
@@ -687,7 +693,10 @@ def _check_rising(last: int, numbers: list[int]) -> None:
 NON_TABLE_KINDS = frozenset(
     {ChunkKind.EVENTS, ChunkKind.EXPIRED_HOLDERS, ChunkKind.BRAKE_MISSING, ChunkKind.FLEET_MISSING, ChunkKind.RENEWERS}
 )
-"""The kinds of chunks that an inspection keeps in memory until the end, because the digest does not sum their rows."""
+"""The kinds of chunks that an `Inspection` must keep in memory until the end.
+
+Their share of the state's digest cannot be computed row by row, as that of table rows can.
+"""
 
 
 class Inspection:
@@ -708,7 +717,9 @@ class Inspection:
         self.holds = Holdings()
         """The counts of leases, resources and other records in the chunks that were added so far."""
         self.longest_ttls: dict[str, int] = {}
-        """The longest TTL per namespace in the chunks added so far, which determines the wait after a restore."""
+        """The longest TTL per namespace in the chunks added so far. It determines how long cleanups wait after a
+        restore.
+        """
 
     @property
     def header(self) -> Header:
@@ -724,7 +735,7 @@ class Inspection:
         if self._header is None:
             self._header = decode_header(chunk, self._level)
             load_header(self._rest, self._header)
-            _without_timers(self._rest)
+            _strip_timers(self._rest)
         else:
             self._inspect_rows(*decode_chunk(chunk, self._level))
         self._seen += 1
@@ -746,7 +757,7 @@ class Inspection:
             state = State()
             state.clock_ms = self.header.clock_ms
             Loader(state).load(kind, rows)
-            self._add_to_totals(_without_timers(state))
+            self._add_to_totals(_strip_timers(state))
 
     def _add_to_totals(self, state: State) -> None:
         """Add the digest, TTLs and counts of `state`, which contains the rows of a single chunk, to the running
@@ -759,7 +770,7 @@ class Inspection:
         self.holds = Holdings(*map(add, self.holds, Queries(state).count_totals()))
 
 
-def _without_timers(state: State) -> State:
+def _strip_timers(state: State) -> State:
     """Delete the state's timers and return the state. This breaks a reference cycle, so the state is freed without the
     GC.
     """

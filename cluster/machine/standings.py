@@ -58,8 +58,9 @@ class Ownership(NamedTuple):
     is_kept: bool = False
     """True if the target is kept, or is inside a kept folder.
 
-    A resource that owns a folder above the kept target is not cleaned until the keep is undone. A kept folder does not
-    count for a temporary thing with a generated name inside it, because that thing's own lease may have been lost.
+    A resource that owns a folder above the kept target is not cleaned until the keep is undone. Exception: a temporary
+    thing with a generated name does not count as kept just because its folder is, since the thing's own lease may have
+    been lost.
     """
     contains_owned: bool = False
     """True if the target has no owner, but is a folder that contains the target of some resource."""

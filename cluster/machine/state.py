@@ -140,7 +140,9 @@ class EmbargoTable(Table[ResourceKey, Embargo]):
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Embargo, _resource_key)
         self.targets = TargetIndex()
-        """An index of the embargoed targets. It stores each embargo's `until_ms` as the target's "owner"."""
+        """An index of the targets under embargo. The index's "owner" slot for each target holds the embargo's
+        `until_ms`.
+        """
         self._removed_names: dict[str, set[str]] = {}
         """For each namespace, the embargoed names whose resource has been removed."""
 
@@ -181,11 +183,14 @@ class AnswerTable(Table[ResourceKey, HandlerAnswer]):
         super().__init__(digest, number, HandlerAnswer, _resource_key)
         self._counts_by_kind_and_hour: dict[tuple[AnswerKind, int], int] = {}
         self.locked: set[ResourceKey] = set()
-        """The resources whose cleanup is postponed because a `with` block still has a lock on the file."""
+        """The resources whose cleanup is postponed because a client's `with` block still holds a lock on the resource's
+        file.
+        """
 
     def count(self, kind: AnswerKind, before_ms: int | None = None) -> int:
-        """Return the number of responses of one kind. With `before_ms`, count only those first given before that time's
-        hour.
+        """Return the number of handler responses of one kind.
+
+        With `before_ms`, count only the responses that were first given before that time, rounded down to the hour.
         """
         hours = ((hour, number) for (each, hour), number in self._counts_by_kind_and_hour.items() if each is kind)
         return sum(number for hour, number in hours if before_ms is None or hour < before_ms // HOUR_MS)
@@ -236,7 +241,10 @@ class MarkTable(Table[ResourceKey, Marked]):
 
 
 class DrainingTable(Table[str, EndedSession]):
-    """The ended sessions that still have leases. The sweep ends a limited number of those leases in each batch."""
+    """The ended sessions that still have leases.
+
+    Those leases are ended gradually: the timer sweep ends a limited number of them before each batch of operations.
+    """
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, EndedSession, _id)
@@ -291,10 +299,10 @@ class OverdueTable(Table[str, Overdue]):
 
 
 IDLE_RENEWERS_MAX = 10_000
-"""The base limit on how many holders without a renewed lease a namespace remembers in `State.renewers`.
+"""The base limit on the idle holders (those that currently renew no lease) in a namespace's `State.renewers`.
 
-The limit grows by one for each remembered holder that does have a renewed lease. At the limit, the older idle holders
-are forgotten until they renew again.
+Each holder there that is not idle raises the limit by one. At the limit, the older idle holders are forgotten until
+they renew again.
 """
 ARRIVALS_MAX = 10_000
 """The maximum number of holders whose arrival time is remembered.
@@ -316,10 +324,7 @@ class State:
     cleanups_pause_reason: str = ""
     leader: str = ""
     incarnation_id: str = ""
-    """A random id for the cluster's current incarnation, which each restore replaces.
-
-    Empty until it is first needed.
-    """
+    """A random id for the cluster's life since its founding or latest restore. Empty until the id is first needed."""
     quarantine: Quarantine | None = None
     """The wait that cleanups must observe after a restore. None if the cluster has never been restored."""
     fleet: FleetBrake | None = None
@@ -327,13 +332,16 @@ class State:
     stories_ms_max: int = 0
     """The maximum age of history records, such as ended leases. 0 means that only size limits apply. See `sweep`."""
     history_mib_max: int = HISTORY_MIB_DEFAULT
-    """The memory budget of the history tables. It is not in `Bounds`, because all feature levels share those fields."""
+    """The memory budget of the history tables.
+
+    It is not a field of `Bounds`, because the fields of `Bounds` must be the same at every feature level.
+    """
     skipped: tuple[tuple[int, int], ...] = ()
     """The (index, checksum) pairs of the latest log entries that were skipped on an operator's order."""
     time_notes: tuple[TimeNote, ...] = ()
     """The recorded pairs of cluster time and wall-clock time, sorted by cluster time."""
     keeping: Keeping | None = None
-    """The memory budget and statistics of the table of keeps. None until a budget is set."""
+    """The memory budget and statistics of the table that remembers kept targets. None until a budget is set."""
 
     def __init__(self) -> None:
         self.bounds = Bounds()
@@ -364,7 +372,7 @@ class State:
 
         They are returned with the entry's result, and are not part of the replicated state.
         """
-        self._make_indexes()
+        self._create_empty_indexes()
 
     def _declare_tables(self, digest: DigestSum) -> None:
         """FORMAT: declare each table with its number, row type and key. These determine the digest and the snapshot
@@ -389,9 +397,9 @@ class State:
         self.ended_sessions = Table(digest, 7, EndedSession, _id)
         self.tombstones = LargeHistoryTable(digest, 8, Tombstone, _resource_key)
         self.deletions = DeletionTable(digest, 82, Tombstone, lambda each: each.number)
-        """The records of cleaned resources by number.
+        """The records of cleaned resources, keyed by a sequence number.
 
-        Unlike in `tombstones`, a record stays when its name is reused.
+        Unlike in the `tombstones` table, a record stays when the resource's name is used again.
         """
         self.requests = RequestTable(digest, 9)
         self.draining = DrainingTable(digest, 10)
@@ -400,7 +408,7 @@ class State:
         self.chronicles = LargeHistoryTable(digest, 15, Chronicle, _resource_key, salt=12)
         """The notable events of each resource, which `explain` shows.
 
-        Rows are in order of creation. Once `stories_ms_max` is set, they are in order of their latest event.
+        The rows are in order of creation, or in order of their latest event once the age limit `stories_ms_max` is set.
         """
         self.embargoes = EmbargoTable(digest, 30)
         self.answers = AnswerTable(digest, 80)
@@ -408,8 +416,8 @@ class State:
         self.retimings = Table(digest, 84, Retiming, _namespace)
         self.keeps = KeepTable(digest, 85)
         self.unkeepings = MarkTable(digest, 86)
-        """The resources for which an unkeep is still in progress, because it undoes more keeps than one batch can
-        remove.
+        """The resources whose unkeep is still in progress, because it has more keep records to remove than fit into one
+        batch.
         """
         self.blocked = MarkTable(digest, 87)
         """The orphans whose grace is over, but whose cleanups would delete something kept.
@@ -469,7 +477,7 @@ class State:
         if self.features.fair_sweep and not before.fair_sweep:
             self._split_timers_by_namespace()
 
-    def _make_indexes(self) -> None:
+    def _create_empty_indexes(self) -> None:
         self.timers = Timers(self.deadline_of)
         self.targets = TargetIndex()
         self.leases_by_holder: Multimap[HolderKey, str] = Multimap()
@@ -484,9 +492,9 @@ class State:
         self.renewers_with_leases: dict[str, int] = defaultdict(int)
         """For each namespace, the number of holders that are in both `renewers` and `renewed_leases`."""
         self.lost_with_leases: dict[str, tuple[int, int]] = {}
-        """A cache for the brakes: each namespace's count of holders that lost a lease but still have others.
+        """A cache for the brakes: for each namespace, how many holders have lost a lease but still have other leases.
 
-        Each value is (count, the event index at which it was computed).
+        Each value is (that number, the index of the cluster's latest event when the number was computed).
         """
         self.lease_tokens: SortedSets[str, int] = SortedSets()
         """The fencing tokens of each namespace's leases, sorted."""
@@ -496,17 +504,23 @@ class State:
         """The generations of the resources, sorted, for each pair of namespace and resource state."""
         self.held_orphans = 0
         self.refused_keeps: Counter[str] = Counter()
-        """For each namespace, the number of resources without leases that have the hold `KEEP_REFUSED_HOLD`."""
+        """For each namespace, the number of orphans that are on hold because access control refused a request to keep
+        them.
+        """
         self.refused_leases: Counter[str] = Counter()
-        """For each namespace, the number of resources without leases that have the hold `REFUSED_HOLD`."""
+        """For each namespace, the number of orphans that are on hold because access control refused their holder."""
         self.refused_holds: Counter[str] = Counter()
-        """For each namespace, the number of resources without leases that have at least one of the `REFUSAL_HOLDS`."""
+        """For each namespace, the number of orphans that are on hold because of any refusal by access control."""
         self.resource_totals: dict[str, int] = defaultdict(int)
         self.ready = ReadyIndex()
         """The cleanups that are ready to be claimed: they are due, have no hold, and are not waiting for a retry."""
         self.delays = DelayIndex()
         self.in_doubt: dict[str, set[int]] = {}
-        """For each namespace, the generations for which a restore may have lost a keep. See `doubts.is_in_doubt`."""
+        """For each namespace, the generations of the resources for which a restore may have lost a request to keep
+        them.
+
+        See `doubts.is_in_doubt`.
+        """
         self.awaiting_revival: dict[str, list[int]] = {}
         """For each handler, the sorted generations of the dead letters that are retried when the handler works
         again.
@@ -622,7 +636,7 @@ class State:
         if is_renewed != was_renewed:
             change = 1 if is_renewed else -1
             self.update_renewed_count(lease.namespace, lease.holder, change)
-            # Invalidate the cached count, because it may have risen although the event index has not changed.
+            # Drop the brakes' cached count of holders. It may have risen without a new event to invalidate the cache.
             self.lost_with_leases.pop(lease.namespace, None)
 
     def update_renewed_count(self, namespace: str, holder: str, change: int) -> None:
@@ -757,11 +771,11 @@ class State:
                 self._unschedule_resource(old)
             self._schedule_resource(resource)
         if resource.hold_ends != old.hold_ends:
-            self.schedule_hold(resource)
+            self.schedule_hold_expiry(resource)
         if resource.holds or resource.generation in self.delays.rows:
             self.update_delay_index(resource)
 
-    def schedule_hold(self, resource: Resource) -> None:
+    def schedule_hold_expiry(self, resource: Resource) -> None:
         """Schedule a timer for the earliest expiry among the resource's holds, if any of them expires."""
         if (until_ms := resource.next_hold_end_ms) is not None:
             self.timers.schedule(until_ms, TimerKind.HOLD, resource.key, resource.namespace)
@@ -804,11 +818,11 @@ class State:
         if not self.features.retiming:
             return resource.grace_ms
         namespace = self.namespaces.rows[resource.namespace]
-        if namespace.scratch_grace_ms is not None and self._is_finished_scratch(resource):
+        if namespace.scratch_grace_ms is not None and self._is_released_private_temporary(resource):
             return max(resource.grace_ms, min(namespace.scratch_grace_ms, namespace.cleanup.grace_ms_min))
         return max(resource.grace_ms, namespace.cleanup.grace_ms_min)
 
-    def _is_finished_scratch(self, resource: Resource) -> bool:
+    def _is_released_private_temporary(self, resource: Resource) -> bool:
         """Return True if the resource is a temporary thing that only its creator has leased, and has released.
 
         Return False for a resource from before the latest restore, because the restore may have lost another holder's
@@ -821,13 +835,15 @@ class State:
         """Return True if the resource has a cleanup and has not been made permanent."""
         return resource.cleanup is not None and (resource.namespace, resource.name) not in self.kept.rows
 
-    def make_ready(self, resource: Resource) -> None:
+    def add_to_ready_queue(self, resource: Resource) -> None:
         """Add a due resource to the queue of cleanups that can be claimed, unless it has a hold."""
         if not resource.holds:
             self.ready.add(resource)
 
-    def _update_held_counts(self, resource: Resource, change: int) -> None:
-        """Add `change` to the counters of held orphans that apply to this held resource, unless it has leases."""
+    def _update_held_orphan_counts(self, resource: Resource, change: int) -> None:
+        """If a resource that is on hold has no leases, add `change` to each counter of held orphans that includes
+        it.
+        """
         if not resource.leases:
             self.held_orphans += change
             ids = {each.id for each in resource.holds}
@@ -840,7 +856,7 @@ class State:
         retry.
         """
         if resource.holds:
-            self._update_held_counts(resource, -1)
+            self._update_held_orphan_counts(resource, -1)
         if resource.state is DUE:
             self.ready.discard(resource)
         elif resource.revival is _AWAITED and resource.cleanup is not None:
@@ -850,14 +866,14 @@ class State:
     def _schedule_resource(self, resource: Resource) -> None:
         """Add a resource to the timer or queue that its state requires, and count it if it is a held orphan."""
         if resource.holds:
-            self._update_held_counts(resource, 1)
+            self._update_held_orphan_counts(resource, 1)
         key = (resource.namespace, resource.name)
         if resource.state is CLAIMED:
             assert resource.claim is not None, "a claimed resource must have a claim"
             self.timers.schedule(resource.claim.deadline_ms + 1, _CLAIM, key, resource.namespace)
         elif resource.state in (ORPHANED, DUE) and self.will_be_cleaned(resource):
             if resource.state is DUE and resource.due_ms <= self.clock_ms:
-                self.make_ready(resource)
+                self.add_to_ready_queue(resource)
             else:
                 self.timers.schedule(resource.due_ms, _CLEANUP_DUE, key, resource.namespace)
         elif resource.revival is _AWAITED and resource.cleanup is not None:
@@ -907,7 +923,7 @@ class State:
             return Wait.BACKOFF
         return Wait.GOES_ON if resource.key in self.batch_progress.rows else Wait.DUE
 
-    def index_delays(self) -> None:
+    def rebuild_delay_index(self) -> None:
         """Rebuild the index of delayed cleanups after a snapshot has been loaded."""
         due = [self.generations.after(key, 0) for key in self.generations.counts if key[1] not in (LIVE, ORPHANED)]
         due_resources = map(self.resources.get_by_generation, chain(*due))
@@ -923,7 +939,9 @@ class State:
     # -- timers -----------------------------------------------------------------------------------------------
 
     def _split_timers_by_namespace(self) -> None:
-        """Move all timers from the single queue into per-namespace queues, as the `fair_sweep` feature requires."""
+        """Move all timers from one shared queue into a queue for each namespace, as the `fair_sweep` feature
+        requires.
+        """
         entries = self.timers.entries()
         self.timers = Timers(self.deadline_of, fair=True)
         for scheduled_ms, kind, key in entries:
@@ -1006,9 +1024,12 @@ def compute_digest(state: State) -> int:
 # A cluster time before the oldest note is converted to 0, which means unknown, rather than to an estimate.
 
 OFF_MS_MAX = 1_000
-"""The largest tolerated difference between the extrapolated wall-clock time and the leader's wall clock."""
+"""How far the wall-clock time that is estimated from cluster time may differ from the leader's real wall clock."""
 TIME_NOTES_MAX = 1_000
-"""The number of recent time notes that are stored. They cover three weeks if cluster time runs 500 ppm slow."""
+"""The number of recent time notes (pairs of cluster time and wall-clock time) that are stored.
+
+They cover three weeks if cluster time runs 500 ppm slow.
+"""
 
 
 def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
@@ -1028,13 +1049,13 @@ def record_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
         is_new_cluster = not state.time_notes and not state.restores.rows
         if is_new_cluster and state.features.reused_roots:
             state.founding_times.put(state.incarnation, FoundingTime(state.incarnation, unix_ms))
-        # If the clock did not advance, the current millisecond still belongs to the previous note.
+        # If the cluster's clock did not advance, the current millisecond keeps its earlier wall-clock time.
         offset_ms = 0 if moved else 1
         _add_time_note(state, TimeNote(state.clock_ms + offset_ms, unix_ms + offset_ms, state.event_index))
 
 
 def mark_time_of_day_unknown(state: State) -> None:
-    """Mark the wall-clock time as unknown from the current cluster time until the next time note."""
+    """Mark the wall-clock time as unknown, from the current cluster time until a batch records it again."""
     if state.time_notes:
         _add_time_note(state, TimeNote(state.clock_ms + 1, 0, state.event_index))
 
@@ -1056,5 +1077,8 @@ def to_wall_clock_ms(state: State, at_ms: int) -> int:
 
 
 def _extrapolate_unix_ms(last: TimeNote, at_ms: int) -> int:
-    """Return the wall-clock time at cluster time `at_ms`, extrapolated from a time note, or 0 if the note has none."""
+    """Estimate the wall-clock time at cluster time `at_ms` from `last`, a recorded pair of both clocks.
+
+    Return 0 if `last` marks the wall-clock time as unknown.
+    """
     return last.unix_ms + at_ms - last.at_ms if last.unix_ms else 0

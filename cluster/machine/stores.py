@@ -12,7 +12,10 @@ from garbagetruck.cluster.machine.state import State
 
 
 def record_handler_use(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
-    """Add a row without stores for each of these cleanups' handlers that has no row yet."""
+    """Record that the handlers of these cleanups are in use.
+
+    A new handler gets a row whose stores are filled in later.
+    """
     for each in cleanups:
         if each.handler not in state.stores.rows:
             state.stores.put(each.handler, HandlerStores(each.handler))
@@ -21,8 +24,8 @@ def record_handler_use(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
 def record_earlier_handler_uses(state: State) -> None:
     """Record the handlers that were in use before the cluster began to record stores.
 
-    A keep does not name its handler. If any keep exists, add the row `ANY_HANDLER`, which means that any handler may
-    have been used.
+    The record of a kept target does not name its handler. So if any target is kept, add the row `ANY_HANDLER`, which
+    means that any handler may have been used.
     """
     for resource in state.resources.values():
         record_handler_use(state, resource.cleanups)
@@ -48,7 +51,10 @@ def record_stores(state: State, operation: RecordStores) -> Acknowledged | Refus
 
 
 def record_root_conflict(state: State, operation: NoteRootConflict) -> Acknowledged:
-    """Record or clear a root's conflict with this cluster's log. Nothing is cleaned in a root that has a conflict."""
+    """Record or clear a conflict in a root folder: its progress file shows writes that this cluster's log lacks.
+
+    Nothing is cleaned in a root that has a conflict.
+    """
     state.root_conflicts.discard(operation.root_id)
     if operation.conflict is not None:
         state.root_conflicts.put(operation.conflict.id, operation.conflict)

@@ -89,22 +89,23 @@ def sweep(state: State) -> bool:
 def _list_lanes_with_work(state: State) -> list[Lane]:
     """Return the lanes (per-namespace timer queues) that have due work, in a pseudo-random order seeded by the clock.
 
-    There may be more lanes than the budget can serve, so the order must vary to let every lane have its turn.
+    One sweep may not get through all lanes, so the order must vary to let every lane have its turn.
     """
-    lanes = {lane for lane in state.timers.due_lanes(state.clock_ms) if _has_due_change(state, lane)}
+    lanes = {lane for lane in state.timers.due_lanes(state.clock_ms) if _has_state_changing_timer_due(state, lane)}
     lanes.update(state.timers.lane_for_timer(namespace, "") for namespace in state.draining.ids)
     return sorted(lanes, key=lambda lane: (xxhash.xxh3_64_intdigest(lane[0].encode(), state.clock_ms), lane))
 
 
 def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[str]) -> tuple[int, bool]:
-    """Process up to `budget` due items of one lane. Return the remaining budget, and whether any orphan's grace ended.
+    """Process up to `budget` due items of one lane (a namespace's timer queue).
 
-    Namespaces in which a holder may have gone missing are added to `namespaces_to_check`.
+    Return the remaining budget, and whether any orphan's grace ended. Namespaces in which a holder may have gone
+    missing are added to `namespaces_to_check`.
     """
     namespace, is_lease_lane = lane
     fell_due = False
     if is_lease_lane:
-        budget = _drain_sessions(state, namespace, budget, namespaces_to_check)
+        budget = _end_leases_of_ended_sessions(state, namespace, budget, namespaces_to_check)
     while budget > 0 and (due := state.timers.take(lane, state.clock_ms)) is not None:
         _, kind, key = due
         if kind is _CLEANUP_DUE and _end_retry_wait(state, key):
@@ -122,7 +123,7 @@ def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[
             if idle_holders.record_session_expiry(state, state.sessions[key]):
                 namespaces_to_check.add(state.sessions[key].namespace)
             leases.end_session(state, state.sessions[key], EndReason.EXPIRED)
-            budget = _drain_sessions(state, namespace, budget, namespaces_to_check)
+            budget = _end_leases_of_ended_sessions(state, namespace, budget, namespaces_to_check)
     return budget, fell_due
 
 
@@ -146,17 +147,18 @@ def has_backlog(state: State) -> bool:
 
 
 def blocks_all_claims(state: State) -> bool:
-    """Return True if all claims must wait until the sweep has caught up.
+    """Return True if no cleanup may be claimed until the backlog of due timers has been processed.
 
-    This is never the case with the `fair_sweep` feature, under which `brakes.may_engage` decides which claims wait.
+    With the `fair_sweep` feature the result is always False, and `brakes.may_engage` decides which claims wait.
     """
     return not state.features.fair_sweep and has_backlog(state)
 
 
-def _has_due_change(state: State, lane: Lane) -> bool:
-    """Return True if the lane has a due timer that would change a record.
+def _has_state_changing_timer_due(state: State, lane: Lane) -> bool:
+    """Return True if the lane (a namespace's timer queue) has a due timer that would change the replicated state.
 
-    A timer that only ends a cleanup's retry delay changes no record. Such timers are processed here, and do not count.
+    A timer that only ends a cleanup's retry delay changes no record. This function processes such timers itself, and
+    does not count them.
     """
     while (due := state.timers.next_due(lane, state.clock_ms)) is not None:
         if due[0] is not _CLEANUP_DUE or not _end_retry_wait(state, due[1]):
@@ -167,17 +169,17 @@ def _has_due_change(state: State, lane: Lane) -> bool:
 def _end_retry_wait(state: State, key: Any) -> bool:
     """If the resource was only waiting for a retry, add it to the ready queue and return True. Otherwise return False.
 
-    This changes no record. A node that loaded a snapshot has already done it while loading, so it must affect neither
-    the sweep's budget nor whether the sweep counts as behind.
+    This changes only an index, which a node that loaded a snapshot has already updated while loading. To keep the nodes
+    identical, the step must therefore count neither against the sweep's budget nor as a backlog.
     """
     resource = state.resources[key]
     if resource.state is ORPHANED:
         return False
-    state.make_ready(resource)
+    state.add_to_ready_queue(resource)
     return True
 
 
-def _drain_sessions(state: State, namespace: str, budget: int, namespaces_to_check: set[str]) -> int:
+def _end_leases_of_ended_sessions(state: State, namespace: str, budget: int, namespaces_to_check: set[str]) -> int:
     """End up to `budget` leases of the namespace's ended sessions, oldest session first.
 
     Return the remaining budget.
@@ -200,9 +202,9 @@ def _drain_sessions(state: State, namespace: str, budget: int, namespaces_to_che
 # an ended lease or session for at least one more TTL, because the wait after a restore is computed from those records.
 
 HISTORY_BYTES_MAX = {"ended_leases": 16 << 20, "chronicles": 16 << 20, "tombstones": 32 << 20, "deletions": 32 << 20}
-"""The default memory limit of each history table whose rows clients can make large.
+"""The default memory limit of each history table whose row size depends on client input.
 
-`tombstones` and `deletions` share the same record objects.
+The tables `tombstones` and `deletions` share the same record objects.
 """
 SIZE_EVICTIONS_PER_BATCH_MAX = 5_000
 """The maximum number of rows that one sweep evicts from a history table that is over its memory limit.
@@ -223,11 +225,11 @@ def set_history_age_limit(state: State, operation: BoundStories) -> Acknowledged
 
 
 def set_history_size_limit(state: State, mib_max: int) -> None:
-    """Set the memory budget of the history tables, and raise `tombstones_max` to the number of deletions that fit into
+    """Set the memory budget of the history tables, and raise `tombstones_max` to the number of records that fit into
     it.
 
-    `tombstones_max` is never lowered, because a single operation would then have to evict all surplus rows. The maximum
-    number of ended leases is not raised, because `explain` scans all of them.
+    `tombstones_max`, the row limit for cleaned resources, is never lowered: a single operation would then have to evict
+    all surplus rows. The row limit for ended leases is not raised, because `explain` scans all of them.
     """
     state.history_mib_max = mib_max
     fitting = _history_table_bytes_max(state, "deletions") // ROW_BYTES

@@ -246,7 +246,7 @@ class TableView(Generic[K, Row]):
         self._saved_rows: dict[int, Row] = {}
         """The saved original version of each unread row that has changed, by row number."""
         self._gone: list[int] = []
-        """A heap of the numbers of the saved rows that have since been removed from the table."""
+        """A min-heap of row numbers: the rows in `_saved_rows` that have since been removed from the table."""
 
     def save_before_replace(self, number: int, row: Row) -> None:
         """Save a row that the table is about to replace, if the view still needs its original version."""
@@ -304,7 +304,7 @@ _hash_bytes = xxhash.xxh3_64_intdigest
 
 
 BACKLOG_MAX = 128
-"""The number of pending changes at which a table processes them at the end of a log entry."""
+"""The number of unhashed changes that a table may collect before it adds them to the digest, after a log entry."""
 
 
 class DigestSum:
@@ -498,29 +498,29 @@ class Table(PlainTable[K, R]):
 
     def last(self) -> int:
         """Return the highest row number that was ever assigned, or 0 if there was none."""
-        return self._current_order().last()
+        return self._get_creation_order().last()
 
     def after(self, number: int) -> Iterator[tuple[int, K]]:
         """Iterate over the (number, key) pairs after `number`, oldest first.
 
         Do not modify the table while iterating.
         """
-        return self._current_order().after(number)
+        return self._get_creation_order().after(number)
 
     def iter_by_numbers(self, numbers: Iterable[int]) -> Iterator[tuple[int, R]]:
         """Iterate over (number, record) for the given row numbers, which must exist. Do not modify the table while
         iterating.
         """
         rows = self.rows
-        return ((number, rows[key]) for number, key in self._current_order().iter_by_numbers(numbers))
+        return ((number, rows[key]) for number, key in self._get_creation_order().iter_by_numbers(numbers))
 
     @override
     def every_nth_key(self, step: int, start: int) -> Iterator[K]:
-        return self._current_order().every_nth_key(step, start)
+        return self._get_creation_order().every_nth_key(step, start)
 
     def first(self) -> tuple[K, R] | None:
         """Return the oldest (key, record) pair, or None if the table is empty."""
-        first = self._order.first() or self._current_order().first()
+        first = self._order.first() or self._get_creation_order().first()
         return None if first is None else (first[1], self.rows[first[1]])
 
     def put_and_evict(self, key: K, record: R, most: int) -> None:
@@ -533,7 +533,7 @@ class Table(PlainTable[K, R]):
     def view(self) -> TableView[K, R]:
         return self._open_view(self._order, self.rows.__getitem__)
 
-    def _current_order(self) -> CreationOrder[K]:
+    def _get_creation_order(self) -> CreationOrder[K]:
         """Return the rows' creation order.
 
         A subclass that defers numbering its rows brings the order up to date first.
@@ -554,7 +554,9 @@ class TallyTable(PlainTable[K, R]):
     def __init__(self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K]) -> None:
         super().__init__(digest, number, row_type, key_of)
         self._counted: dict[K, R] = {}
-        """For each row with pending changes, the version that was queued for the digest at its first change."""
+        """For each row that has changed since the last flush, the first new version, which is already queued for
+        hashing.
+        """
 
     @override
     def put(self, key: K, record: R) -> None:
@@ -589,9 +591,9 @@ WEIGHT_MASK = (1 << WEIGHT_BITS) - 1
 class HistoryTable(Table[K, R]):
     """A table of history records, such as ended leases, with a memory estimate that is the same on every node.
 
-    A full table evicts one row for each new row. To avoid encoding a row again when it is evicted, its entry in
-    `_numbers` also stores its estimated size (its weight) and its hash. The three values are packed into one integer,
-    which takes 110 bytes less than a tuple.
+    A full table evicts one row for each new row. So that eviction need not encode the row again, `_numbers` stores each
+    row's estimated size and hash along with its row number. The three values are packed into one integer, which takes
+    110 bytes less than a tuple.
     """
 
     def __init__(
@@ -658,7 +660,7 @@ class HistoryTable(Table[K, R]):
         self._order.remove_oldest(dropped)
 
     @override
-    def _current_order(self) -> CreationOrder[K]:
+    def _get_creation_order(self) -> CreationOrder[K]:
         self.flush_pending()
         return self._order
 
@@ -706,23 +708,21 @@ def encode_and_estimate_sizes(records: Sequence[Any]) -> tuple[list[bytes], list
     else:
         count_items = _count_labels_and_parameters if kind is Tombstone else _count_labels
         overheads = [
-            _omitted_fields_bytes(kind, len(fields)) + ITEM_BYTES * count_items(each)
+            _size_of_omitted_fields(kind, len(fields)) + ITEM_BYTES * count_items(each)
             for each, fields in zip(records, written, strict=True)
         ]
     return rows, [ROW_BYTES + len(row) + each for row, each in zip(rows, overheads, strict=True)]
 
 
 _weigh_tombstones = lru_cache(maxsize=1)(encode_and_estimate_sizes)
-"""The cached function that encodes and measures tombstones. Two tables, `tombstones` and `deletions`, get the same
-ones.
-"""
+"""A cached `encode_and_estimate_sizes`, because the tables `tombstones` and `deletions` receive the same records."""
 
 
 def _estimate_events_overhead(events: Sequence[Sequence[object]]) -> int:
-    """Return the estimated memory of a chronicle's events beyond their encoded size."""
+    """Return the estimated memory that a resource's stored events use in addition to their encoded size."""
     weight = 0
     for fields in events:
-        weight += ITEM_BYTES + _omitted_fields_bytes(Event, len(fields))
+        weight += ITEM_BYTES + _size_of_omitted_fields(Event, len(fields))
     return weight
 
 
@@ -737,10 +737,10 @@ def _count_labels_and_parameters(record: Any) -> int:
 
 
 @cache
-def _omitted_fields_bytes(kind: type[Record], written: int) -> int:
-    """Return the encoded size of the trailing default fields that a record omits, but that count towards its estimate.
+def _size_of_omitted_fields(kind: type[Record], written: int) -> int:
+    """Return how many bytes a record's encoding saves by omitting trailing fields that have default values.
 
-    `written` is the number of fields that the record does encode.
+    The memory estimate must still include those bytes. `written` is the number of fields that the record does encode.
     """
     return sum(len(_encode(each.default)) for each in msgspec.structs.fields(kind)[written : kind.FIELDS_WEIGHED])
 
@@ -760,9 +760,9 @@ class LargeHistoryTable(HistoryTable[K, R]):
 
 
 class DeletionTable(LargeHistoryTable[int, Tombstone]):
-    """The records of cleaned resources (tombstones), keyed by their `number`.
+    """The records of cleaned resources (tombstones), keyed by their `number` field.
 
-    That key is also the row number, and is the same on every node, so a paginated list can resume on any node.
+    The key doubles as the row number. It is the same on every node, so a paginated list can resume on any node.
     """
 
     @override
@@ -827,10 +827,13 @@ class DeadlineTable(Table[K, D]):
 
 NAME_LENGTH_BYTES = 2
 NO_NAME = bytes(NAME_LENGTH_BYTES)
-"""The prefix of a row that is stored without packing: a name length of 0."""
+"""The prefix of a stored resource row that `_pack_row` has not compressed. It encodes a name length of 0."""
 MARK_BYTE = 0xC1
 MARK = bytes((MARK_BYTE,))
-"""The placeholder for the resource's name in a packed row. This byte is invalid in UTF-8, but may occur in a number."""
+"""The byte that replaces the resource's name in a row that `_pack_row` has compressed.
+
+This byte is invalid in UTF-8 text, but may occur in an encoded number.
+"""
 
 
 class _RowBlock:
@@ -908,7 +911,11 @@ class ResourceRows:
         return ((each, _unpack_row(each, stored)) for each, stored in self._order.after(number))
 
     def _release_block_row(self, block: _RowBlock) -> None:
-        """Count one of a block's rows as obsolete. If most of them are, store the remaining rows separately."""
+        """Record that one row of a shared block was replaced or removed.
+
+        Once that is true of most of the block's rows, store the remaining rows separately, so that the block can be
+        freed.
+        """
         block.left -= 1
         if block.left and block.is_sparse:
             first, last = block.span
@@ -948,11 +955,14 @@ _name = attrgetter("name")
 
 NO_NAMES: Mapping[str, int] = {}
 DECODED_BYTES_MAX = 2 << 20
-"""The encoded size of the cached resources above which the cache is cleared. About 10,000 typical resources fit."""
-UNWRITTEN_MAX = 1_024
-"""The number of changed resources at which they are encoded at the end of a log entry.
+"""The size limit of the cache of decoded resources, measured by their encoded size. Above it, the cache is cleared.
 
-Encoding this many blocks the event loop for a few milliseconds.
+About 10,000 typical resources fit.
+"""
+UNWRITTEN_MAX = 1_024
+"""The number of changed resources that may stay unencoded. At this number, they are encoded after the log entry.
+
+Encoding this many resources stalls the event loop for a few milliseconds.
 """
 
 
@@ -1041,8 +1051,8 @@ class ResourceTable(BaseTable):
     ) -> Iterator[tuple[int, Resource | None]]:
         """Iterate over (generation, resource) for the given generations. Do not modify the table while iterating.
 
-        `prefix` and `labels` are a quick filter. If the encoded row cannot match them, it is not decoded, and the
-        resource is None. A resource that is returned may still not match.
+        `prefix` and `labels` are a rough filter that saves decoding: the resource is None if its encoded row cannot
+        match them. The caller must still check the other resources against the filter.
         """
         self.flush_pending()
         part = _encode(labels[0]) if labels else prefix.encode()
@@ -1073,8 +1083,8 @@ class ResourceTable(BaseTable):
     def find_similar_name(self, namespace: str, name: str) -> str:
         """Return the name of another resource that is easily confused with `name`, or "" if there is none.
 
-        The result is only a hint for users. `apply` must never use it, because it depends on the node's Unicode
-        version.
+        The result is only a hint for users. It depends on the node's Unicode version, so it must never affect how a log
+        entry is applied.
         """
         normalized = _normalize_name(name)
         if normalized != name and (namespace, normalized) in self:
@@ -1118,7 +1128,7 @@ class ResourceTable(BaseTable):
             self._changed = {}
             rows = [_encode(each.fields_to_write()) for each in changed.values()]
             old_rows = list(map(self._rows.replace, changed, map(_name, changed.values()), rows))
-            self._account_for_rows(changed, old_rows, rows)
+            self._update_size_digest_and_view(changed, old_rows, rows)
 
     @override
     def flush_if_needed(self) -> None:
@@ -1138,7 +1148,7 @@ class ResourceTable(BaseTable):
             gone = self._gone
             self._gone = []
             numbers = [each.generation for each in gone]
-            self._account_for_rows(numbers, list(map(self._rows.remove, numbers)), [])
+            self._update_size_digest_and_view(numbers, list(map(self._rows.remove, numbers)), [])
             for each in gone:
                 self._names.remove(each.namespace, each.name)
                 if self._view is not None:
@@ -1148,11 +1158,11 @@ class ResourceTable(BaseTable):
             self._new = {}
             rows = [_encode(each.fields_to_write()) for each in new.values()]
             self._rows.extend(list(new), map(_name, new.values()), rows)
-            self._account_for_rows((), [], rows)
+            self._update_size_digest_and_view((), [], rows)
             for each in new.values():
                 self._names.add(each.namespace, each.name)
 
-    def _account_for_rows(self, numbers: Iterable[int], old: Sequence[bytes], new: Sequence[bytes]) -> None:
+    def _update_size_digest_and_view(self, numbers: Iterable[int], old: Sequence[bytes], new: Sequence[bytes]) -> None:
         """Update the size, the digest and any open view after the encoded rows `old` were removed and `new` were
         stored.
 

@@ -34,13 +34,13 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     Refuse if the target is being deleted, or if it would be deleted by a resource that the caller did not ask to keep.
     """
     if operation.cleanup is None:
-        return _keep_name(state, operation)
+        return _keep_resource_name(state, operation)
     target = operation.cleanup.target
     found = find_ownership(state, target)
     owner = found.owner
     can_keep_owner = not found.is_part and not found.is_going
     if owner is not None and owner.generation == operation.generation and can_keep_owner:
-        return TargetKept(_keep_owner(state, operation, owner))
+        return TargetKept(_keep_owning_resource(state, operation, owner))
     if operation.is_repeat and quarantine.is_restore_recent(state):
         for each in resources.find_overlapping_owners(state, target):
             is_from_before_restore = each.generation >> TOKEN_COUNTER_BITS < state.incarnation
@@ -66,11 +66,11 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     return TargetKept(token)
 
 
-def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
-    """Keep only a resource name, for a caller that does not know the cleanup of a resource that a restore has lost.
+def _keep_resource_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
+    """Record a keep for a resource name alone, without a target.
 
-    If the creator later registers the cleanups again, their targets are added to this keep.
-    See `keeps.add_targets_to_kept_name`.
+    This is for a resource that a restore has lost, when the caller does not know its cleanup. If the resource's creator
+    later registers the cleanups again, their targets are kept too. See `keeps.add_targets_to_kept_name`.
     """
     resource = state.resources.get((operation.namespace, operation.name))
     if resource is not None and resource.cleanup is not None:
@@ -81,8 +81,8 @@ def _keep_name(state: State, operation: KeepTarget) -> TargetKept | Refused:
     return TargetKept(state.next_token())
 
 
-def _keep_owner(state: State, operation: KeepTarget, owner: Resource) -> int:
-    """Keep the resource that owns the target, and return the keep's token.
+def _keep_owning_resource(state: State, operation: KeepTarget, owner: Resource) -> int:
+    """Make the resource that owns the target permanent, and return the fencing token of that keep.
 
     This acquires a lease and releases it immediately, so that the rules of a release with `keep_resource` apply.
     """
@@ -99,8 +99,8 @@ def _keep_owner(state: State, operation: KeepTarget, owner: Resource) -> int:
 def was_keep_lost_in_restore(state: State, token: int, lease: LeaseView | None, key: ResourceKey) -> bool:
     """Return True if a keep was lost because the cluster was restored from a backup that did not contain it.
 
-    `token` is the token of the keep, or of the lease whose release made the keep. `lease` is that lease, or None if the
-    state has no record of it.
+    `token` is the fencing token of the keep. If the keep was part of releasing a lease, it is that lease's token, and
+    `lease` is the lease. `lease` is None if the state has no record of it.
     """
     later_restores = (each for each in state.restores.values() if each.incarnation > token >> TOKEN_COUNTER_BITS)
     restore = next(later_restores, None)

@@ -164,10 +164,10 @@ def _apply_transition(state: State, cause: Cause, old: Resource, changed: Resour
 def _apply_reschedule(
     state: State, cause: Cause, old: Resource, changed: Resource, *, first_due_ms: int = 0
 ) -> Resource:
-    """Apply a transition that changes `due_ms` of a resource that has already been due.
+    """Apply a transition that moves the due time of a resource that has already been due once.
 
-    The time at which the resource first became due is preserved, so that the cleanup's lateness is still measured from
-    then. A nonzero `first_due_ms` replaces that time.
+    The original due time is preserved, because the cleanup's lateness is measured from it. Pass a nonzero
+    `first_due_ms` to replace the original due time too.
     """
     if state.features.first_due_times:
         changed = replace(changed, first_due_ms=first_due_ms or state.first_due_ms(old))
@@ -217,11 +217,10 @@ def acquire(
     *,
     reads: bool,
 ) -> Resource:
-    """Add a lease to an existing resource, which becomes live.
+    """Add a lease to an existing resource, which becomes live. Non-empty `cleanups` replace the resource's cleanups.
 
-    Non-empty `cleanups` replace the resource's cleanups. The resource gets the longer of its own grace and the
-    requested grace. `reads` is True if the holder only reads the resource, in which case an operator's order to erase
-    it (`cleanup now`) stays in force.
+    The resource gets the longer of its own grace and the requested grace. `reads` is True if the holder only reads the
+    resource. Such a lease does not cancel an operator's order to delete the resource (`cleanup now`).
     """
     assert resource.is_intact, "a generation must not be leased once a cleanup may have deleted part of it"
     erasure_stays = resource.grace_ended and reads
@@ -243,11 +242,11 @@ def acquire(
     if resource.grace_ended and not reads:
         changed = replace(changed, erased_in=0)
     if resource.claims:
-        changed = replace(_without_attempts(changed), claims=0, untouched_claims=0, restored=False)
+        changed = replace(_clear_attempt_results(changed), claims=0, untouched_claims=0, restored=False)
     return _apply_transition(state, "acquire", resource, changed)
 
 
-def _without_attempts(resource: Resource) -> Resource:
+def _clear_attempt_results(resource: Resource) -> Resource:
     """Return the resource with the results of its current cleanup's attempts cleared. The count of claims is kept."""
     return replace(
         resource,
@@ -287,9 +286,9 @@ def end_last_lease(
 
 
 def mark_expired(state: State, resource: Resource, holder: str) -> None:
-    """Record that one of the resource's leases expired at a feature level that did not track expiries.
+    """Record that one of the resource's leases expired before the cluster's version supported tracking expiries.
 
-    The revision is unchanged.
+    The resource's revision is unchanged.
     """
     ends = replace(resource.ends or LeaseEnds(holder), expired=True)
     _apply_transition(state, "mark_expired", resource, replace(resource, ends=ends), revisions=0)
@@ -298,15 +297,16 @@ def mark_expired(state: State, resource: Resource, holder: str) -> None:
 def mark_renewed(state: State, resource: Resource, token: int) -> Resource:
     """Record that the holder will renew the lease with this token, so that the lease is not mistaken for a timer.
 
-    This is only needed at feature levels at which leases do not record their kind. The revision is unchanged.
+    This is only needed in a cluster of an older feature level, whose leases do not record their kind. The resource's
+    revision is unchanged.
     """
     return _apply_transition(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
 
 
 def require_unchanged_period(state: State, resource: Resource, quiet_ms: int) -> None:
-    """Require the resource's thing to be unchanged for at least `quiet_ms` before its deletion.
+    """Allow the resource's target to be deleted only after it has been unmodified for `quiet_ms`.
 
-    The revision is unchanged.
+    The resource's revision is unchanged.
     """
     _apply_transition(
         state,
@@ -318,9 +318,10 @@ def require_unchanged_period(state: State, resource: Resource, quiet_ms: int) ->
 
 
 def mark_moved(state: State, resource: Resource, *, kept_as: bool) -> None:
-    """Record that a holder found the resource's thing already renamed or removed. The revision is unchanged.
+    """Record that a holder found the resource's target already renamed or removed. The resource's revision is
+    unchanged.
 
-    `kept_as` is True if the holder renamed the thing with `keep_as`.
+    `kept_as` is True if the holder itself renamed the target with `keep_as`.
     """
     if resource.steps is not None and state.features.moved_steps:
         # `kept_as` is not set, because a rename by `keep_as` accounts for only one of the resource's several cleanups.
@@ -364,7 +365,10 @@ def set_grace_end(state: State, resource: Resource, due_ms: int) -> None:
 
 
 def mark_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:
-    """Mark an orphan as due for cleanup. `is_unrelated` is True if none of its former holders is currently missing."""
+    """Mark an orphan as due for cleanup.
+
+    `is_unrelated` is True if none of the orphan's former holders is among those that the brakes count as missing.
+    """
     _apply_transition(state, "mark_due", resource, replace(resource, is_unrelated=is_unrelated))
 
 
@@ -433,8 +437,9 @@ def add_removed_bytes(state: State, resource: Resource, removed_bytes: int | Non
 
 
 def await_verdict(state: State, resource: Resource) -> Resource:
-    """Increment the revision of a claimed resource, to reflect an operator's decision that waits for the claim to
-    end.
+    """Increment a claimed resource's revision, because an operator has made a decision about its cleanup.
+
+    The decision itself takes effect only when the claim ends.
     """
     return _apply_transition(state, "await_verdict", resource, resource)
 
@@ -487,7 +492,7 @@ def advance_to_next_step(
     That cleanup is due immediately, with no failures counted.
     """
     changed = replace(
-        _without_attempts(resource),
+        _clear_attempt_results(resource),
         cleanup=steps.cleanups[steps.done],
         steps=steps,
         outcomes=outcomes,
@@ -503,7 +508,10 @@ def advance_to_next_step(
 
 
 def mark_restored(state: State, resource: Resource, *, restored: bool) -> Resource:
-    """Set or clear the flag that the resource's cleanups had begun before a restore. The revision is unchanged."""
+    """Set or clear the flag which records that the resource's cleanup had begun before a restore from a backup.
+
+    The resource's revision is unchanged.
+    """
     return _apply_transition(state, "mark_restored", resource, replace(resource, restored=restored), revisions=0)
 
 
@@ -523,9 +531,9 @@ def end_doubt(state: State, resource: Resource) -> Resource:
 
 
 def restart_at_first_step(state: State, resource: Resource) -> Resource:
-    """Suspend the current cleanup step after a restore, and return to the first step.
+    """After a restore, suspend the current step of the resource's cleanup, and go back to the first step.
 
-    The first step's handler runs again because it may keep or postpone the whole resource.
+    The first step runs again because its handler may decide to keep the whole resource, or to postpone its cleanup.
     """
     suspended = Interrupted(resource.step, resource.outcomes, resource.trash, resource.first_identity, resource.if_gone)
     return _apply_transition(
@@ -556,5 +564,5 @@ def _with_current_step(resource: Resource, step: int) -> Resource:
     """Return the resource with `step` as its current cleanup, and the results of earlier attempts cleared."""
     assert resource.steps is not None, "a resource must have several cleanups to change its current step"
     return replace(
-        _without_attempts(resource), cleanup=resource.cleanups[step], steps=replace(resource.steps, done=step)
+        _clear_attempt_results(resource), cleanup=resource.cleanups[step], steps=replace(resource.steps, done=step)
     )

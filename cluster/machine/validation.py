@@ -71,7 +71,7 @@ CLEANUPS_MAX = 8
 CLEANUPS_BYTES_MAX = 65_536
 """The maximum total size of the parameters and targets in a list of cleanups.
 
-This keeps the records of a resource with several cleanups no larger than those of a resource with one.
+With this limit, a resource with several cleanups cannot be larger than the largest resource with one cleanup.
 """
 LIMITS_MIN_MAX = {
     "namespaces_max": (1, 10_000),

@@ -14,13 +14,13 @@ from garbagetruck.cluster.machine.model import Cause, Lease, Resource
 from garbagetruck.cluster.machine.state import State
 
 QUIET_MS_MAX = 10_000
-"""The longest time for which a dead holder's file must be unchanged before it is deleted.
+"""How long a file must have been unmodified before it is deleted, if its holder has died.
 
 If the lease's TTL is shorter, the TTL is used instead, so that this check does not delay the cleanup after an ordinary
 crash.
 """
 PAUSE_MS_PER_LOCK = 4
-"""The delay between two checks of a locked file, per locked file in the cluster.
+"""The delay between two checks of a locked file is this value times the number of locked files in the cluster.
 
 Every check writes to the log, so the more files are locked, the less often each file is checked.
 """
@@ -29,7 +29,7 @@ LOCKED_MS_MAX = 600_000
 
 
 def record_holder_death(state: State, lease: Lease) -> None:
-    """Require a temporary thing to stay unchanged for a while before its deletion, because its holder has died.
+    """Make the deletion of a temporary file or folder wait until it has stopped changing, because its holder has died.
 
     A child process of the holder may still be writing. Call this just before a heartbeat lease expires.
     """
@@ -38,10 +38,10 @@ def record_holder_death(state: State, lease: Lease) -> None:
         transitions.require_unchanged_period(state, resource, min(lease.ttl_ms, QUIET_MS_MAX))
 
 
-def with_wait_for_writer(state: State, orphan: Resource) -> Resource:
-    """Return the orphan with `Resource.quiet_ms` set if it is a temporary thing whose cleanup is waiting for a writer.
+def carry_over_wait_for_writes(state: State, orphan: Resource) -> Resource:
+    """Return the orphan with `Resource.quiet_ms` set if its cleanup is waiting for writes to a temporary file to stop.
 
-    Call this when the orphan gets a new lease, so that the wait also applies after that lease. The caller stores the
+    Call this when the orphan gets a new lease, so that the cleanup after that lease waits too. The caller stores the
     result.
     """
     answer = state.answers.rows.get(orphan.key)
@@ -52,37 +52,38 @@ def with_wait_for_writer(state: State, orphan: Resource) -> Resource:
 
 
 def required_unchanged_ms(state: State, resource: Resource) -> int | None:
-    """Return how long a due resource's thing must have been unchanged before the handler may delete it.
+    """Return how long a due resource's target must have been unmodified before the handler may delete it.
 
-    0 means that the handler checks only the thing's lock. None means that it checks nothing, because an operator has
-    ordered the cleanup.
+    0 means that the handler only checks that the target is not locked. None means that the handler checks nothing,
+    because an operator has ordered the cleanup.
     """
     why = resource.why
     # The actor is empty if the holder itself ended the lease.
     is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""
     if resource.grace_ended or (is_revoked and not resource.lost_a_lease):
         return None
-    if resource.quiet_ms and _may_wait_for_writer(state, resource):
+    if resource.quiet_ms and _may_postpone_for_writes(state, resource):
         return resource.quiet_ms
     return 0
 
 
 def orphaned_for_ms(state: State, resource: Resource) -> int:
-    """Return how long ago a temporary thing's last lease ended, so that the handler can check for changes since then.
+    """Return how long ago the last lease on a temporary file or folder ended, or 0 if the handler need not know.
 
-    Return 0 if that check is not needed. A timeout can end a `with` block while one of its threads or child processes
-    is still writing, and only a change after the release reveals such a writer.
+    The handler uses this to detect writes after the release. Such writes happen if a timeout ends a client's `with`
+    block while one of its threads or child processes is still writing.
     """
     if resource.quiet_ms:  # The holder has died, so the handler already checks for any recent change.
         return 0
-    if DRAWN_NAME.search(resource.name) and _may_wait_for_writer(state, resource):
+    if DRAWN_NAME.search(resource.name) and _may_postpone_for_writes(state, resource):
         return max(0, state.clock_ms - resource.orphaned_ms)
     return 0
 
 
-def _may_wait_for_writer(state: State, resource: Resource) -> bool:
-    """Return True if the cleanup may still be postponed for a writer. The namespace's `silence_wait_ms` limits the
-    wait.
+def _may_postpone_for_writes(state: State, resource: Resource) -> bool:
+    """Return True if the cleanup may still be postponed because something is writing to its target.
+
+    The namespace's `silence_wait_ms` limits the wait.
     """
     if not resource.is_intact:  # A recent change may have been made by an earlier cleanup attempt.
         return False

@@ -75,17 +75,21 @@ class AbsenceWatch:
         return [each for each in times_ms if each is not None]
 
     async def end_absence(self, key: HostKey) -> None:
-        """End a host's recorded absence, because one of its workers has polled. Raises `ProposalError`."""
+        """Remove the cluster's record that a host has no worker, because a worker on it has polled for tasks.
+
+        Raises `ProposalError`.
+        """
         if key in self._ledger.absent_hosts():
             await self._record_absence([key], is_absent=False)
 
     async def run(self) -> None:
-        """Scan the resources repeatedly until cancelled. Sleep while no handler discards and no host is recorded as
-        absent.
+        """Scan the resources repeatedly until cancelled.
+
+        Sleep while no handler has `when_absent = "discard"` and no host is recorded as having no worker.
         """
         while True:
             self._handlers_changed.clear()
-            if self._has_work():
+            if self._needs_resource_scan():
                 await asyncio.sleep(PAGE_EVERY_S)
                 await self.scan_resources(pause_s=PAGE_EVERY_S)
             else:
@@ -97,21 +101,21 @@ class AbsenceWatch:
         The scan pauses for `pause_s` between pages. Afterwards, it drops the records of hosts that no resource refers
         to.
         """
-        if not (self._has_work() and self._ledger.features().absent_hosts):
+        if not (self._needs_resource_scan() and self._ledger.features().absent_hosts):
             return
         unneeded = set(self._ledger.absent_hosts())
         for resources in self._iter_resource_pages():
             hosts = self._collect_watched_hosts(resources)
             unneeded -= hosts
             with suppress(ProposalError):  # the next round tries again
-                await self._update_records(hosts)
-                await self._discard_expired(resources)
+                await self._update_absence_records(hosts)
+                await self._discard_cleanups_of_absent_hosts(resources)
             if len(resources) == RESOURCES_PER_PAGE:
                 await asyncio.sleep(pause_s)
         with suppress(ProposalError):
             await self._record_absence(unneeded, is_absent=False)
 
-    def _has_work(self) -> bool:
+    def _needs_resource_scan(self) -> bool:
         return bool(self._absent_ms_max or self._ledger.absent_hosts())
 
     def _iter_resource_pages(self) -> Iterator[Sequence[Resource]]:
@@ -145,8 +149,11 @@ class AbsenceWatch:
         settled_ms = self._leads_since_ms + min(absent_ms_max, SETTLE_MS_MAX)
         return max(record.since_ms + absent_ms_max + 1, settled_ms)
 
-    async def _update_records(self, hosts: Iterable[HostKey]) -> None:
-        """Record which of these hosts are absent, and undo that for any whose worker connects during the commit."""
+    async def _update_absence_records(self, hosts: Iterable[HostKey]) -> None:
+        """Record in the log which of these hosts have no worker.
+
+        If a host's worker connects while that entry is being committed, remove the host's record again.
+        """
         unconnected = [each for each in hosts if not self._is_connected(each)]
         await self._record_absence(
             [each for each in unconnected if each not in self._ledger.absent_hosts()], is_absent=True
@@ -157,7 +164,7 @@ class AbsenceWatch:
         for some in batched(sorted(hosts), OPERATIONS_PER_PROPOSAL_MAX):
             await self._ledger.propose([NoteAbsentHost(handler, host, is_absent) for handler, host in some])
 
-    async def _discard_expired(self, resources: Iterable[Resource]) -> None:
+    async def _discard_cleanups_of_absent_hosts(self, resources: Iterable[Resource]) -> None:
         for some in batched(resources, OPERATIONS_PER_PROPOSAL_MAX):
             operations = [operation for each in some if (operation := self._build_discard_operation(each))]
             if not (operations and self._ledger.is_leading()):

@@ -8,7 +8,7 @@ Invariants:
 - A task can count as deleted only if the worker called Begin for it (I13). A missing result after Begin is a failure,
   but only once the task's deadline has passed, however late that is: a disconnected worker may still be deleting.
 
-Must not know: how tasks reach a worker, how the worker was chosen.
+This module does not deal with choosing the worker, or with delivering tasks to it.
 """
 
 import asyncio
@@ -44,12 +44,18 @@ WORKER_SHARE = 0.8
 LEADER_SHARE = 0.9
 """The share of the observe timeout after which the leader stops waiting for the worker.
 
-It is below 1, because at the full timeout the attempt would claim the cleanup and report a failure.
+The share is below 1 because reaching the full timeout would count as a failed cleanup attempt.
 """
 EARLIER_S_MAX = 0.1
-"""How much earlier a task times out than its attempt, at most, so that the error message can name the worker."""
+"""The most by which a worker's task times out before the cleanup attempt that it belongs to.
+
+The task must time out first, so that the error message can name the worker.
+"""
 DRIFT_SHARE = 0.001
-"""The least share of an attempt's time that is withheld from the worker, whose clock may lose seconds over hours."""
+"""The margin for clock drift: a worker's time limit is shorter than the attempt's by at least this share.
+
+A worker's clock may lose seconds over hours.
+"""
 BYTES_MAX = 2**53 - 1
 
 

@@ -8,7 +8,7 @@ Invariants:
 - A relayed call ends when its leader is deposed. A Poll moves to the new leader immediately, even if the old one hangs.
 - Relayed calls have a separate concurrency limit, so they never crowd out lease renewals (I12).
 
-Must not know: what a task is.
+This module does not deal with the content of the workers' tasks.
 """
 
 import asyncio

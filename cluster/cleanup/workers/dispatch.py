@@ -9,7 +9,7 @@ Invariants:
 - A cleanup that has been due for `absent_max` without a worker becomes a dead letter (I4), unless `absences.py` is
   going to discard it.
 
-Must not know: what an attempt does, what a task is.
+This module does not deal with the steps inside an attempt, or with the tasks that are sent to workers.
 """
 
 import itertools
@@ -37,7 +37,10 @@ PATROL_EVERY_S = 1.0
 PATROL_HOSTS_MAX = 100
 """The most hosts that one periodic check examines for overdue cleanups. The next check continues with the rest."""
 PASSED_OVER_MAX = 100
-"""The most cleanups of an absent host that one check reads, to find one that cannot be discarded automatically."""
+"""The most cleanups that one periodic check reads for a host without a worker.
+
+The check looks for a cleanup that cannot be discarded automatically.
+"""
 WITHOUT_WORKER_MAX = 16
 """The most concurrent attempts that have no worker, and so only postpone or fail their cleanup."""
 NOT_COVERED = "no available worker has a grant that covers it"
@@ -95,7 +98,10 @@ class Dispatcher:
         self._unexamined: list[tuple[str, str]] = []
         """The (handler, host) pairs that the current round of periodic checks has yet to examine."""
         self._overdue: dict[Line, int] = {}
-        """The queues with overdue cleanups and no worker, each with the monotonic time from which those are failed."""
+        """The queues whose cleanups have waited too long for a worker.
+
+        Each queue maps to the monotonic time from which those cleanups are turned into dead letters.
+        """
 
     def find_matches(self, registered: Registered, choose: Choose) -> Iterator[Match]:
         """Yield the attempts of one handler that can start now."""
@@ -104,7 +110,7 @@ class Dispatcher:
         expired = [line for line, from_ns in self._overdue.items() if line.handler == name and from_ns <= now_ns]
         for line in expired:
             if self._without_worker < WITHOUT_WORKER_MAX:
-                yield from self._match_overdue_for_failure(registered, line, choose)
+                yield from self._iter_attempts_that_fail_overdue(registered, line, choose)
         waiting = self._ledger.waiting_by_host(name)
         hosts = self._roster.hosts(name) if isinstance(registered.handler, WorkerHandler) else ()
         for host in [each for each in hosts if each in waiting]:
@@ -124,10 +130,11 @@ class Dispatcher:
         return self._ledger.waiting_counts().get(handler, 0) - attended
 
     def discards_cleanups_without_worker(self, handler: str) -> bool:
-        """Return True if `when_absent` will discard all of the handler's cleanups that lack a worker, without an
-        operator.
+        """Return True if the option `when_absent` will automatically discard all of the handler's cleanups that lack a
+        worker.
 
-        That is not so if a connected worker cannot take its host's cleanups, for example because of its grant.
+        Return False if some host has a connected worker that cannot take the host's cleanups, for example for lack of
+        permission.
         """
         if not (self._absences.discards_when_absent(handler) and self._ledger.features().absent_hosts):
             return False
@@ -138,7 +145,7 @@ class Dispatcher:
             if number
         )
 
-    def check_for_overdue(self) -> bool:
+    def check_for_overdue_cleanups(self) -> bool:
         """Check the next few hosts for cleanups that have waited too long for a worker.
 
         Return True if any are known.
@@ -153,7 +160,9 @@ class Dispatcher:
             from_ns = self._monotonic_ns() + min(absent_ms_max, SETTLE_MS_MAX) * NS_PER_MS
             for namespace, waiting in self._ledger.waiting(handler, host).items():
                 line = Line(handler, host, namespace)
-                if not self._has_available_worker(line) and any(self._filter_overdue(line, waiting, absent_ms_max)):
+                if not self._has_available_worker(line) and any(
+                    self._filter_overdue_cleanups(line, waiting, absent_ms_max)
+                ):
                     self._overdue.setdefault(line, from_ns)
         return bool(self._overdue)
 
@@ -181,25 +190,25 @@ class Dispatcher:
         def any_worker_has_room() -> bool:
             return self._running[name, host] < slots_max and any(map(has_room, available))
 
-        def take_while_room(namespace: str, waiting: Iterator[Resource]) -> Iterator[Resource]:
+        def take_while_workers_have_room(namespace: str, waiting: Iterator[Resource]) -> Iterator[Resource]:
             entering = [each for each in available if each.grant.covers_namespace(namespace)]
             return itertools.takewhile(lambda _: any(map(has_room, entering)), waiting)
 
         if not any_worker_has_room():
             return
-        lines = {key: take_while_room(key, each) for key, each in self._ledger.waiting(name, host).items()}
+        lines = {key: take_while_workers_have_room(key, each) for key, each in self._ledger.waiting(name, host).items()}
         for resource in choose(lines, any_worker_has_room):
             covering = [each for each in available if grant_covers_cleanup(each.grant, resource)]
             worker = max(filter(has_room, covering), key=_worker_preference_key, default=None)
             if worker is not None:
-                yield self._assign(registered, worker, resource)
+                yield self._assign_cleanup_to_worker(registered, worker, resource)
             elif not covering and self._without_worker < WITHOUT_WORKER_MAX:
                 yield self._match_without_worker(registered, resource, NotYet(NOT_COVERED))
             else:
                 # Stop reading this namespace. Skipping only this resource could mean reading its whole backlog.
                 lines[resource.namespace] = iter(())
 
-    def _assign(self, registered: Registered, worker: Worker, resource: Resource) -> Match:
+    def _assign_cleanup_to_worker(self, registered: Registered, worker: Worker, resource: Resource) -> Match:
         self._adjust_attempt_counts(worker, 1)
         self._roster.mark_host_served(worker)
         assignment = Assignment(registered.handler, self._roster, worker, resource, self._observe_timeout_s)
@@ -215,13 +224,13 @@ class Dispatcher:
 
     # -- without a worker -------------------------------------------------------------------------------------
 
-    def _match_overdue_for_failure(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
+    def _iter_attempts_that_fail_overdue(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
         """Yield attempts that turn a queue's overdue cleanups into dead letters, unless a worker has become
         available.
         """
         absent_ms_max = self._absent_ms_max(line.handler, line.host) or 0
         waiting = self._ledger.waiting(line.handler, line.host).get(line.namespace, iter(()))
-        overdue = self._filter_overdue(line, waiting, absent_ms_max)
+        overdue = self._filter_overdue_cleanups(line, waiting, absent_ms_max)
         if self._has_available_worker(line) or (first := next(overdue, None)) is None:
             del self._overdue[line]
             return
@@ -252,17 +261,19 @@ class Dispatcher:
         return any(each.is_available and each.grant.covers_namespace(line.namespace) for each in workers)
 
     def _absent_ms_max(self, handler: str, host: str) -> int | None:
-        """Return how long these cleanups may wait for a worker, or None if they need no worker.
+        """Return how long the cleanups of this handler and host may wait for a worker, or None if they need no worker.
 
-        The result is 0 for a host's cleanups whose handler has changed to another kind, since no worker can ever run
-        them.
+        Return 0 if the cleanups name a host but their handler is not a worker handler any more, since no worker can
+        ever run them.
         """
         registered = self._registry.find(handler)
         if registered is not None and isinstance(registered.handler, WorkerHandler):
             return registered.handler.absent_ms_max
         return 0 if host else None
 
-    def _filter_overdue(self, line: Line, waiting: Iterator[Resource], absent_ms_max: int) -> Iterator[Resource]:
+    def _filter_overdue_cleanups(
+        self, line: Line, waiting: Iterator[Resource], absent_ms_max: int
+    ) -> Iterator[Resource]:
         """Return the cleanups in a queue that have waited so long that they become dead letters unless a worker takes
         them.
         """
@@ -289,8 +300,8 @@ def grant_covers_cleanup(grant: Grant, resource: Resource) -> bool:
 def _worker_preference_key(worker: Worker) -> tuple[bool, bool, int]:
     """Return a sort key that is highest for the worker that should get the next attempt.
 
-    A worker with free capacity is best. Next comes one with an open Poll, because a worker between two Polls may have
-    died.
+    A worker with free capacity is best. Next comes one that is waiting in a Poll call, because a worker that is between
+    two such calls may have died.
     """
     free = worker.free_capacity
     return free > 0, worker.poll is not None, free

@@ -3,7 +3,7 @@
 A cleanup's only parameters are `path` and `host`. Any other parameter could change what is deleted without changing the
 target that the resource owns.
 
-Must not know: which workers are connected.
+This module does not deal with tracking the connected workers.
 """
 
 from collections.abc import Mapping, Sequence

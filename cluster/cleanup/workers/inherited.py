@@ -3,7 +3,7 @@
 The id of a CLEAN task identifies its claim. An answer is accepted only while that claim is still open, and only from a
 worker whose grant covers the target.
 
-Must not know: which workers are connected, how a report is proposed.
+This module does not deal with tracking the connected workers, or with proposing the report to the log.
 """
 
 import re

@@ -11,7 +11,7 @@ Invariants:
 - While two machines use the same host id, neither gets a task. One of them would report everything as "already gone".
 - Every message may be lost or repeated. A Poll lists the tasks that the worker holds, and gets the missing ones.
 
-Must not know: claims, which cleanup comes next.
+This module does not deal with claims, or with choosing the next cleanup.
 """
 
 import asyncio
@@ -39,18 +39,19 @@ SETTLE_MS_MAX = 30_000
 CONTESTED_S = 10.0
 """How long a host gets no tasks after a worker on another machine has tried to use the same host id."""
 OVERTAKEN_S = 2.0
-"""How long after a task's Answer a Poll that still lists the task is assumed to have been sent earlier.
+"""How long after a worker has answered a task its Poll requests may still list that task by mistake.
 
-A task that is listed later than this is really still running.
+Within this time, such a Poll is assumed to have been sent before the answer. After it, the task is taken to be really
+still running.
 """
 ENDED_MAX = 10_000
 
 _log = structlog.get_logger(__name__)
 
 WorkerKey = tuple[str, str]
-"""A worker's key: (name of its grant, its own id).
+"""A worker's key: (name of its grant, worker id).
 
-Including the grant keeps one grant from acting as another's worker.
+The grant is included so that a caller with one grant cannot impersonate a worker that has another.
 """
 
 
@@ -102,17 +103,18 @@ class Worker:
     held: set[str] = field(default_factory=set)
     """The ids of the tasks that the worker reported holding in its latest Poll, and has not answered since."""
     strays: set[str] = field(default_factory=set)
-    """The ids of the tasks that the worker holds but `tasks` lacks: they timed out, or came from an earlier leader."""
+    """The ids of the tasks that the worker still holds, but that this leader does not track in `tasks`.
+
+    These tasks have timed out, or came from an earlier leader.
+    """
     ended: OrderedDict[str, float] = field(default_factory=OrderedDict)
-    """The ids of recently ended tasks, each with the time until which a Poll that still lists it is treated as
-    stale.
+    """The ids of recently ended tasks. Each maps to the time until which the id is ignored in the worker's Poll
+    requests.
     """
     pace: Pace = field(default_factory=Pace)
     contested_until_s: float = 0.0
     busy_until_s: float = 0.0
-    """The time until which the tasks that the worker already held when it connected may still be within their
-    deadlines.
-    """
+    """The latest possible deadline of the tasks that the worker was already running when it connected."""
     poll: asyncio.Event | None = None
     """The event that ends the worker's open Poll, or None if no Poll is open."""
     absence: asyncio.TimerHandle | None = None
@@ -141,8 +143,9 @@ class Worker:
 
     @property
     def is_available(self) -> bool:
-        """True if the worker may get tasks: its host id is not in dispute, and timed-out tasks do not fill all its
-        capacity.
+        """True if the worker may get tasks.
+
+        That requires that no other machine uses its host id, and that timed-out tasks do not fill all its capacity.
         """
         is_responsive = (
             self.attempts > 0 or self.free_capacity > 0 or self.busy_until_s > asyncio.get_running_loop().time()
@@ -252,13 +255,13 @@ class Roster:
 
         A concurrency of 0 means that the worker is leaving. Raises `WorkerRefused` or `Overloaded`.
         """
-        self._require_open()
+        self._require_accepting_workers()
         worker = self._workers.get((grant.name, request.worker_id))
         if not request.concurrency:
             if worker is not None:
                 self._remove_worker(worker, "it has left")
             return worker_pb2.PollResponse()
-        self._check_handler(request)
+        self._validate_handler_and_host(request)
         if worker is None:
             worker = self._register_worker(request, grant)
             wait_s = 0
@@ -271,7 +274,7 @@ class Roster:
         worker.grant = grant
         self._on_room()
         await self._wait_for_tasks(worker, wait_s)
-        self._require_open()
+        self._require_accepting_workers()
         return worker_pb2.PollResponse(tasks=worker.list_unsent_tasks())
 
     def hang_up(self, request: worker_pb2.PollRequest, grant: Grant) -> None:
@@ -281,7 +284,7 @@ class Roster:
 
     def begin(self, request: worker_pb2.BeginRequest, grant: Grant) -> worker_pb2.BeginResponse:
         """Handle a Begin: return for each task how many milliseconds the worker may delete, or 0 if it must not."""
-        self._require_open()
+        self._require_accepting_workers()
         key = (grant.name, request.worker_id)
         worker = self._workers.get(key)
         may_begin = worker is not None and not worker.is_contested
@@ -295,7 +298,7 @@ class Roster:
 
     def answer(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
         """Handle an Answer: pass each result to the attempt that is waiting for it."""
-        self._require_open()
+        self._require_accepting_workers()
         key = (grant.name, request.worker_id)
         for answer in request.answers:
             if (task := self._find_open_task(key, answer.task_id, grant)) is not None:
@@ -306,7 +309,7 @@ class Roster:
     def has_task(self, worker_id: str, task_id: str, grant: Grant) -> bool:
         return ((grant.name, worker_id), task_id) in self._tasks
 
-    def _require_open(self) -> None:
+    def _require_accepting_workers(self) -> None:
         if not self._id_prefix:
             raise NotLeader("this node does not lead")
 
@@ -322,9 +325,10 @@ class Roster:
 
     # -- connecting and disconnecting -------------------------------------------------------------------------
 
-    def _check_handler(self, request: worker_pb2.PollRequest) -> None:
-        """Raise `WorkerRefused` unless the Poll names a worker handler, and has a host exactly if that is
-        `per_host`.
+    def _validate_handler_and_host(self, request: worker_pb2.PollRequest) -> None:
+        """Raise `WorkerRefused` unless the Poll request names a handler of the kind `worker`.
+
+        The request must also name a host if the handler is `per_host`, and must not name one otherwise.
         """
         name = request.handler
         registered = self._registry.find(request.handler)
