@@ -86,7 +86,7 @@ def run_with_client(
                 return await work(truck)
             except (errors.ResourceNotFound, errors.CleanupNotFound):
                 if locates and (found := await locate_resource(invocation, truck)):
-                    print_note(describe_location(found[0], "knows"))
+                    print_note(describe_resource_location(found[0], "knows"))
                 raise
 
     try:
@@ -129,7 +129,7 @@ def is_cleaned_or_untracked(story: Story) -> bool:
     return story.resource is None or story.resource.state == "cleaned"
 
 
-def describe_location(there: Invocation, verb: str) -> str:
+def describe_resource_location(there: Invocation, verb: str) -> str:
     """Return a sentence that says where `locate_resource` found the resource, and how to inspect it."""
     explain = inline_command(there, "resource explain", there.resource)
     return f"Namespace {there.namespace} {verb} {printable(there.resource)}; see {explain}."

@@ -105,7 +105,7 @@ def with_resource_context(invocation: Invocation, resource: str, cleanups: Itera
     return dataclasses.replace(invocation, resource=resource, cleanups=tuple(map(format_cleanup_flag, cleanups)))
 
 
-def cleanups_in(record: Resource | PendingCleanup | None) -> list[Cleanup]:
+def get_record_cleanups(record: Resource | PendingCleanup | None) -> list[Cleanup]:
     """Return the record's cleanups, one for each step. The list is empty if the record has no cleanup."""
     if record is None or record.cleanup is None:
         return []
@@ -119,7 +119,7 @@ def cleanups_blocked_by_keep(story: Story) -> list[Cleanup]:
     different file than the one that was kept.
     """
     is_blocked_by_keep = any(each.kind in (Wait.KEPT, Wait.CONTAINS_KEPT) for each in story.obstacles)
-    return cleanups_in(story.resource) if is_blocked_by_keep else []
+    return get_record_cleanups(story.resource) if is_blocked_by_keep else []
 
 
 def _cleanup_from_json(handler: object, parameters: dict[Any, Any]) -> Cleanup:

@@ -150,7 +150,7 @@ def validate_choices(texts: list[str] | None, known: list[str], noun: str) -> li
     return texts or []
 
 
-def _credential_option(name: str, text: str) -> Any:
+def _declare_credential_file_option(name: str, text: str) -> Any:
     return typer.Option(envvar=f"{ENV_PREFIX}_{name}", metavar="FILE", help=text)
 
 
@@ -197,12 +197,14 @@ class Invocation:
         int,
         positive_duration_option(envvar=f"{ENV_PREFIX}_TIMEOUT", help="How long a call may take, retries included."),
     ] = DEFAULT_TIMEOUT  # type: ignore[assignment]  # typer parses defaults, too
-    token_file: Annotated[str, _credential_option("TOKEN_FILE", "File with your token. Or set GARBAGETRUCK_TOKEN.")] = (
-        ""
-    )
-    tls_authority: Annotated[str, _credential_option("TLS_AUTHORITY", "Use TLS, and trust this CA certificate.")] = ""
-    tls_certificate: Annotated[str, _credential_option("TLS_CERTIFICATE", "Your client certificate.")] = ""
-    tls_key: Annotated[str, _credential_option("TLS_KEY", "The private key of your certificate.")] = ""
+    token_file: Annotated[
+        str, _declare_credential_file_option("TOKEN_FILE", "File with your token. Or set GARBAGETRUCK_TOKEN.")
+    ] = ""
+    tls_authority: Annotated[
+        str, _declare_credential_file_option("TLS_AUTHORITY", "Use TLS, and trust this CA certificate.")
+    ] = ""
+    tls_certificate: Annotated[str, _declare_credential_file_option("TLS_CERTIFICATE", "Your client certificate.")] = ""
+    tls_key: Annotated[str, _declare_credential_file_option("TLS_KEY", "The private key of your certificate.")] = ""
     all_namespaces: Annotated[bool, typer.Option("--all-namespaces", "-A", help="In every namespace.")] = False
     request_id: Annotated[
         str, typer.Option(metavar="UUID", help="An id for this change, so that repeating the command is harmless.")

@@ -84,22 +84,24 @@ async def measure_file_cleanups(subject: Subject, run: Run) -> list[Row]:
     The result row counts each cleanup as an operation. Its percentiles are the latencies of the other client.
     """
     count = run.operations or CLEANUPS
-    async with _create_due_files(subject, run, count):
+    async with _create_files_due_for_cleanup(subject, run, count):
         row = await _measure_cleanups_with_probe(subject, run, count)
-    async with _create_due_files(subject, run, count):
+    async with _create_files_due_for_cleanup(subject, run, count):
         cost, renewals = await _resume_and_time_cleanups(subject, run, count)
     return [row | {"undisturbed_per_s": run.make_row(renewals, count, cost)["rate_per_s"]}]
 
 
 @asynccontextmanager
-async def _create_due_files(subject: Subject, run: Run, count: int) -> AsyncIterator[None]:
+async def _create_files_due_for_cleanup(subject: Subject, run: Run, count: int) -> AsyncIterator[None]:
     """Create files whose cleanups are due but paused. After the block, check that the files were deleted."""
     run.print_progress(f"making {count} files and their leases")
     folder = subject.processes.files / subject.holder / secrets.token_hex(4)
     folder.mkdir(parents=True)
     for number in range(count):
         (folder / str(number)).write_bytes(b"garbage\n")
-    await _pause_and_release(subject, await subject.acquire_many(count, namespace=CLEANED, group=folder.name))
+    await _pause_cleanups_and_release_leases(
+        subject, await subject.acquire_many(count, namespace=CLEANED, group=folder.name)
+    )
     yield
     if left := list(folder.glob("*")):
         raise BenchError(f"the cluster reports everything as cleaned, but {len(left)} files still exist")
@@ -117,7 +119,7 @@ async def measure_worker_cleanups(subject: Subject, run: Run) -> list[Row]:
     for function, program in WORKERS.items():
         run.print_progress(f"taking {count} leases for a worker whose function is {function}")
         with run_program(cluster.python, program, [cluster.endpoints, WORKER_HANDLER], log) as (pid, _):
-            await _pause_and_release(
+            await _pause_cleanups_and_release_leases(
                 subject, await subject.acquire_many(count, namespace=CLEANED, handler=WORKER_HANDLER)
             )
             worker_s = cpu_time_s([pid])
@@ -154,8 +156,10 @@ async def _measure_bucket_cleanup(subject: Subject, run: Run, count: int, places
     run.print_progress(f"making {count} objects and their leases")
     store.create_objects(PREFIX, count)
     await subject.make_namespace(CLEANED)
-    leases = await subject.acquire_cleanups(CLEANED, minio.HANDLER, {str(n): each for n, each in enumerate(places)})
-    await _pause_and_release(subject, leases)
+    leases = await subject.acquire_leases_with_cleanups(
+        CLEANED, minio.HANDLER, {str(n): each for n, each in enumerate(places)}
+    )
+    await _pause_cleanups_and_release_leases(subject, leases)
     before = store.request_counts()
     store_s = cpu_time_s([store.pid])
     cost, renewals = await _resume_and_time_cleanups(subject, run, count)
@@ -165,7 +169,7 @@ async def _measure_bucket_cleanup(subject: Subject, run: Run, count: int, places
         more[f"{kind}_per_object"] = round(sum(sent[each] for each in sent if each.startswith(name)) / count, 3)
     if not store.is_empty():
         raise BenchError("the cluster reports everything as cleaned, but objects still exist")
-    return run.make_row(renewals, count, cost) | more | renewal_latency_fields(renewals)
+    return run.make_row(renewals, count, cost) | more | build_renewal_latency_fields(renewals)
 
 
 @asynccontextmanager
@@ -179,7 +183,7 @@ async def renew_in_background(subject: Subject) -> AsyncIterator[Samples]:
         yield renewals
 
 
-async def _pause_and_release(subject: Subject, leases: Sequence[str]) -> None:
+async def _pause_cleanups_and_release_leases(subject: Subject, leases: Sequence[str]) -> None:
     """Pause cleanups, release the leases, and wait until the resource of each is due."""
     pause = cleanup_pb2.PauseRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     await subject.leader.cleanup.Pause(pause, timeout=SETUP_TIMEOUT_S)
@@ -213,7 +217,7 @@ async def _resume_and_time_cleanups(
     return cost, renewals
 
 
-def renewal_latency_fields(renewals: Samples) -> Row:
+def build_renewal_latency_fields(renewals: Samples) -> Row:
     return {"renewal_p99_ms": renewals.percentile_ms(0.99), "renewal_max_ms": renewals.percentile_ms(1)}
 
 
@@ -227,4 +231,4 @@ async def _measure_cleanups_with_probe(subject: Subject, run: Run, count: int) -
         "probe_operations": len(samples.latencies_ns),
         "probe_max_ms": samples.percentile_ms(1),
     }
-    return run.make_row(samples, count, cost) | more | renewal_latency_fields(renewals)
+    return run.make_row(samples, count, cost) | more | build_renewal_latency_fields(renewals)

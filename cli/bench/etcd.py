@@ -75,7 +75,7 @@ COUNT_INTERVAL_S = 0.5
 
 
 @cache
-def _message_classes() -> dict[str, Any]:
+def _build_protobuf_classes() -> dict[str, Any]:
     file = descriptor_pb2.FileDescriptorProto(name="etcd.proto")
     for name, fields in FIELDS.items():
         message = file.message_type.add(name=name)
@@ -102,8 +102,8 @@ class Etcd:
         self._calls = {
             (position, method): channel.unary_unary(
                 f"/etcdserverpb.{method}",
-                _message_classes()[request].SerializeToString,
-                _message_classes()[response].FromString,
+                _build_protobuf_classes()[request].SerializeToString,
+                _build_protobuf_classes()[response].FromString,
             )
             for position, channel in enumerate(self.channels)
             for method, (request, response) in METHODS.items()
@@ -134,7 +134,7 @@ class Etcd:
         return cpu_time_s(each.pid for each in self.processes.values())
 
     def call(self, position: int, method: str, timeout_s: float = CALL_TIMEOUT_S, **fields: object) -> Any:
-        return self._calls[position, method](_message_classes()[METHODS[method][0]](**fields), timeout=timeout_s)
+        return self._calls[position, method](_build_protobuf_classes()[METHODS[method][0]](**fields), timeout=timeout_s)
 
     async def acquire(
         self, position: int, ttl_s: int = LEASE_TTL_MS // 1_000, timeout_s: float = CALL_TIMEOUT_S
@@ -215,9 +215,9 @@ async def measure_acquire(
 async def measure_keep_alive(etcd: Etcd, run: Run) -> list[Row]:
     """Measure lease renewals in etcd, whose only way to renew is a stream with one lease in each message."""
     leases = enumerate(itertools.cycle(await etcd.create_leases(scenarios.POOL)))
-    request = _message_classes()["LeaseId"]
+    request = _build_protobuf_classes()["LeaseId"]
     method = etcd.channels[etcd.leader].stream_stream(
-        "/etcdserverpb.Lease/LeaseKeepAlive", request.SerializeToString, _message_classes()["Lease"].FromString
+        "/etcdserverpb.Lease/LeaseKeepAlive", request.SerializeToString, _build_protobuf_classes()["Lease"].FromString
     )
     streams = [Stream(method()) for _ in range(scenarios.STREAMS)]
 

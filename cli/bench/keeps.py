@@ -30,7 +30,7 @@ from garbagetruck.cli.bench.load import (
     milliseconds,
     run_closed_loop,
 )
-from garbagetruck.cli.bench.subject import NODES, Subject, new_id, resident_mib, second_cluster
+from garbagetruck.cli.bench.subject import NODES, Subject, new_id, resident_mib, start_second_cluster
 from garbagetruck.v1 import cluster_pb2
 
 STORAGE = "folder"
@@ -55,7 +55,7 @@ async def measure_keeps(baseline: Subject, run: Run) -> list[Row]:
     Both single and batched acquires are measured. --operations sets the number of kept resources.
     """
     count = run.operations or KEEPS
-    async with second_cluster(baseline) as with_keeps:
+    async with start_second_cluster(baseline) as with_keeps:
         run.print_progress(f"restoring one cluster without keeps, and one with {count}")
         await _restore_with_keeps(baseline, 0)
         grown_mib = await _restore_with_keeps(with_keeps, count)
@@ -72,12 +72,12 @@ async def measure_keeps(baseline: Subject, run: Run) -> list[Row]:
         pair = [replace(each, leader_id=await each.fetch_leader_id()) for each in (baseline, with_keeps)]
         batches = [partial(each.acquire_batch, BATCH) for each in pair]
         return [
-            await _measure_alternately(run, pair[0].acquire, pair[1].acquire, IN_FLIGHT, 1) | facts,
-            await _measure_alternately(run, batches[0], batches[1], BATCHES_IN_FLIGHT, BATCH),
+            await _measure_clusters_alternately(run, pair[0].acquire, pair[1].acquire, IN_FLIGHT, 1) | facts,
+            await _measure_clusters_alternately(run, batches[0], batches[1], BATCHES_IN_FLIGHT, BATCH),
         ]
 
 
-async def _measure_alternately(run: Run, baseline: Call, with_keeps: Call, in_flight: int, batch: int) -> Row:
+async def _measure_clusters_alternately(run: Run, baseline: Call, with_keeps: Call, in_flight: int, batch: int) -> Row:
     """Put load on the two clusters alternately, and return the result row for the cluster with keeps.
 
     The row includes the median and the quartiles of the ratio between the two clusters' rates.

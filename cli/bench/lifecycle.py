@@ -16,7 +16,7 @@ from pathlib import Path
 
 import garbagetruck
 from garbagetruck.base.units import NS_PER_S
-from garbagetruck.cli.bench.cleanups import DELETED_PER_S_MIN, renew_in_background, renewal_latency_fields
+from garbagetruck.cli.bench.cleanups import DELETED_PER_S_MIN, build_renewal_latency_fields, renew_in_background
 from garbagetruck.cli.bench.load import (
     BenchError,
     Row,
@@ -70,7 +70,7 @@ class Watch:
                 self.lateness.latencies_ns.append(now_ns - deadline_ns)
         self.overdue_max = max(self.overdue_max, len(self.overdue))
 
-    async def run(self) -> None:
+    async def poll_files_forever(self) -> None:
         while True:
             await asyncio.sleep(POLL_S)
             self.check_files(time.perf_counter_ns())
@@ -84,17 +84,17 @@ async def measure_lifecycle(subject: Subject, run: Run) -> list[Row]:
             await truck.acquire(path, holder=subject.holder, ttl=TTL_S, cleanup=garbagetruck.Cleanup("file", path=path))
 
         rows = []
-        for count, rate_per_s in plan_loads(run):
+        for count, rate_per_s in plan_file_counts_and_rates(run):
             async with renew_in_background(subject) as renewals:
                 try:
                     row = await run_workload(run, acquire_lease, subject.processes.files, count, rate_per_s)
                 except garbagetruck.GarbageTruckError as error:
                     raise BenchError(f"a lease could not be taken: {error}") from error
-            rows.append(row | renewal_latency_fields(renewals) | {"renewal_errors": renewals.errors.total()})
+            rows.append(row | build_renewal_latency_fields(renewals) | {"renewal_errors": renewals.errors.total()})
         return rows
 
 
-def plan_loads(run: Run) -> list[tuple[int, float]]:
+def plan_file_counts_and_rates(run: Run) -> list[tuple[int, float]]:
     """Return (number of files, files per second) for each of two runs: one at a steady rate, and one at full speed."""
     count = run.operations or LIVES
     return [(math.ceil(count * STEADY_SHARE), STEADY_PER_S), (count, math.inf)]
@@ -133,7 +133,7 @@ async def run_workload(run: Run, lease: Lease, root: Path, count: int, rate_per_
             watch.coming.append((sent_ns + KEPT_NS, path))
 
     run.print_progress(f"leasing and creating {count} files at {load} load")
-    async with in_background(watch.run()):
+    async with in_background(watch.poll_files_forever()):
         with run.timed() as cost:
             began_ns = time.perf_counter_ns()
             await run_closed_loop(lease_and_create_file, CALLERS, count, math.inf)

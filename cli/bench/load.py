@@ -170,11 +170,11 @@ class Probe:
         If `within` is False, return those of all other calls instead.
         """
 
-        def is_selected(sent_ns: int, answered_ns: int) -> bool:
+        def matches_span_filter(sent_ns: int, answered_ns: int) -> bool:
             return any(answered_ns >= begin and sent_ns <= end for begin, end in spans) is within
 
-        latencies_ns = [answered - sent for sent, answered in self.calls if is_selected(sent, answered)]
-        return Samples(latencies_ns, Counter(kind for sent, kind in self.failures if is_selected(sent, sent)))
+        latencies_ns = [answered - sent for sent, answered in self.calls if matches_span_filter(sent, answered)]
+        return Samples(latencies_ns, Counter(kind for sent, kind in self.failures if matches_span_filter(sent, sent)))
 
 
 @contextlib.asynccontextmanager

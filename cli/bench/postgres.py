@@ -61,12 +61,12 @@ async def measure(run: Run) -> list[Row]:
 
     The reported server CPU time includes the process that deletes the expired files.
     """
-    return await _measure_with_standbys(run, 0) + await _measure_with_standbys(
+    return await _measure_lifecycle_with_standbys(run, 0) + await _measure_lifecycle_with_standbys(
         replace(run, target="postgres-standbys"), STANDBYS
     )
 
 
-async def _measure_with_standbys(run: Run, standbys: int) -> list[Row]:
+async def _measure_lifecycle_with_standbys(run: Run, standbys: int) -> list[Row]:
     kept = timedelta(seconds=lifecycle.TTL_S + lifecycle.GRACE_S)
     with tempfile.TemporaryDirectory(prefix="garbagetruck-bench-") as name:
         folder = Path(name)
@@ -87,7 +87,7 @@ async def _measure_with_standbys(run: Run, standbys: int) -> list[Row]:
 
                 return [
                     await lifecycle.run_workload(run, insert_lease, folder / "files", *load)
-                    for load in lifecycle.plan_loads(run)
+                    for load in lifecycle.plan_file_counts_and_rates(run)
                 ]
 
 

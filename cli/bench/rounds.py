@@ -101,11 +101,11 @@ def measure_in_rounds(run: Run, endpoints: str | None, rounds: int | None) -> li
     measured = []
     default_rounds = 1 if run.target == "self" else ROUNDS_IN_TURNS
     for _ in range(rounds or default_rounds):
-        rows = _measure_nodes(replace(run, target="self"), endpoints)
+        rows = _run_scenario_on_garbagetruck(replace(run, target="self"), endpoints)
         if run.target not in TARGETS or (run.target == "closed" and not SCENARIOS[run.scenario].throwaway_only):
-            rows += _measure_nodes(run, None)
+            rows += _run_scenario_on_garbagetruck(run, None)
         if run.target == "etcd" and run.scenario in etcd.SCENARIOS:
-            rows += uvloop.run(_measure_etcd(run))
+            rows += uvloop.run(_run_scenario_on_etcd(run))
         if run.target == "postgres":
             postgres = import_module("garbagetruck.cli.bench.postgres")  # it needs asyncpg, which is optional
             rows += uvloop.run(postgres.measure(run))
@@ -113,13 +113,13 @@ def measure_in_rounds(run: Run, endpoints: str | None, rounds: int | None) -> li
     return [median_row(same) for same in zip(*measured, strict=True)]
 
 
-async def _measure_etcd(run: Run) -> list[Row]:
+async def _run_scenario_on_etcd(run: Run) -> list[Row]:
     async with etcd.start_cluster() as cluster:
         run.print_progress(f"measuring etcd {cluster.version}")
         return await etcd.SCENARIOS[run.scenario](cluster, replace(run, server_cpu_s=cluster.cpu_time_s))
 
 
-def _measure_nodes(run: Run, endpoints: str | None) -> list[Row]:
+def _run_scenario_on_garbagetruck(run: Run, endpoints: str | None) -> list[Row]:
     name = run.scenario
     scenario = SCENARIOS[run.scenario]
 

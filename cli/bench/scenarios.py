@@ -204,25 +204,25 @@ async def measure_mass_expiry(subject: Subject, run: Run) -> list[Row]:
     """
     count = run.operations or ENDING_LEASES
     cases = (("bench-many-holders", count), ("bench-one-holder", 1))
-    return [await _measure_expiry_case(subject, run, namespace, count, holders) for namespace, holders in cases]
+    return [await _measure_one_mass_expiry(subject, run, namespace, count, holders) for namespace, holders in cases]
 
 
-async def _measure_expiry_case(subject: Subject, run: Run, namespace: str, count: int, holders: int) -> Row:
+async def _measure_one_mass_expiry(subject: Subject, run: Run, namespace: str, count: int, holders: int) -> Row:
     run.print_progress(f"taking {count} leases of {holders} holders")
     leases = await subject.acquire_many(count, namespace=namespace, holders=holders)
     probe = Probe()
     nodes = list(subject.nodes.values())
     sent_ns: list[int] = []
 
-    async def shorten_batch(lease_ids: Sequence[str]) -> None:
+    async def shorten_ttls_of_batch(lease_ids: Sequence[str]) -> None:
         sent_ns.append(time.perf_counter_ns())
-        await subject.shorten_leases(namespace, lease_ids, EXPIRY_TTL_MS)
+        await subject.shorten_lease_ttls(namespace, lease_ids, EXPIRY_TTL_MS)
 
     async with in_background(probe.run(subject.acquire)):
         with run.timed() as cost:
-            await asyncio.gather(*map(shorten_batch, batched(leases, BATCH_ITEMS_MAX)))
+            await asyncio.gather(*map(shorten_ttls_of_batch, batched(leases, BATCH_ITEMS_MAX)))
             deadline_ns = max(sent_ns) + EXPIRY_TTL_MS * NS_PER_MS  # the earliest time at which the last lease may end
-            bystander = asyncio.create_task(_measure_bystander_delays(subject, namespace, deadline_ns))
+            bystander = asyncio.create_task(_measure_other_namespace_delays(subject, namespace, deadline_ns))
             async with cleanups.renew_in_background(subject) as renewals:
                 await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S - POLL_BEFORE_S)
                 ended_ns = await wait_for_usage(nodes, namespace, "leases", 0, poll_s=POLL_S)
@@ -245,11 +245,11 @@ async def _measure_expiry_case(subject: Subject, run: Run, namespace: str, count
         "probe_operations": len(samples.latencies_ns),
         "probe_p99_ms": row["p99_ms"],
         "probe_max_ms": samples.percentile_ms(1),
-        **cleanups.renewal_latency_fields(renewals),
+        **cleanups.build_renewal_latency_fields(renewals),
     }
 
 
-async def _measure_bystander_delays(subject: Subject, expiring: str, deadline_ns: int) -> list[int]:
+async def _measure_other_namespace_delays(subject: Subject, expiring: str, deadline_ns: int) -> list[int]:
     """Measure whether a mass expiry delays the cleanups of another namespace.
 
     Resources of that namespace are released one by one. Return, for each resource, the nanoseconds from the end of its
@@ -351,7 +351,7 @@ class _FailoverAdapter:
 
     async def acquire_at_node(self, position: int) -> int:
         node = list(self.subject.nodes.values())[position]
-        return (await node.lease.Acquire(self.subject.acquire_request(), timeout=ATTEMPT_TIMEOUT_S)).header.term
+        return (await node.lease.Acquire(self.subject.build_acquire_request(), timeout=ATTEMPT_TIMEOUT_S)).header.term
 
     async def wait_until_healthy(self) -> tuple[str, int]:
         status = await _fetch_status(self.subject)
@@ -418,7 +418,7 @@ async def measure_memory(subject: Subject, run: Run) -> list[Row]:
 
     run.print_progress("renewing the leases until every node has taken a snapshot, while another client acquires")
     async with in_background(probe.run(subject.acquire), *map(renew_repeatedly, range(RENEWERS))):
-        spans = await _watch_snapshots(subject.processes)
+        spans = await _record_snapshot_time_spans(subject.processes)
     more = {
         "bytes_per_lease": round((filled_mib - empty_mib) * 2**20 / len(leases)),
         "resident_mib_max": filled_mib,
@@ -443,7 +443,7 @@ async def measure_restart(subject: Subject, run: Run) -> list[Row]:
     for node_ids in ([follower_id], list(subject.nodes)):
         for node_id in node_ids:
             subject.processes.kill(node_id)
-        took_ns.append(await _restart_and_time(subject, node_ids, len(leases)))
+        took_ns.append(await _measure_restart_time(subject, node_ids, len(leases)))
         run.print_progress(f"{', '.join(node_ids)} answered after {milliseconds(took_ns[-1])} ms")
     more = {
         "leases": len(leases),
@@ -525,7 +525,7 @@ async def measure_backup_and_restore(subject: Subject, run: Run) -> list[Row]:
     for node_id in subject.nodes:
         processes.kill(node_id)
     restored_ns, restored_cpu_s, peak_mib = await asyncio.to_thread(processes.restore, founder)
-    serving_ns = await _restart_and_time(subject, [founder], len(leases))
+    serving_ns = await _measure_restart_time(subject, [founder], len(leases))
     row |= {
         "restored_ms": milliseconds(restored_ns),
         "restored_cpu_s": restored_cpu_s,
@@ -537,7 +537,7 @@ async def measure_backup_and_restore(subject: Subject, run: Run) -> list[Row]:
     return [row]
 
 
-async def _watch_snapshots(processes: Throwaway) -> list[Span]:
+async def _record_snapshot_time_spans(processes: Throwaway) -> list[Span]:
     """Watch the nodes write snapshots, and return the start and end time of each snapshot.
 
     The function returns when every node has written a snapshot, and the periods in which no node was writing add up to
@@ -574,7 +574,7 @@ async def _wait_for_no_snapshots(processes: Throwaway, calm_ns: int = CALM_NS) -
     return began_ns, now_ns
 
 
-async def _restart_and_time(subject: Subject, node_ids: list[str], leases: int) -> int:
+async def _measure_restart_time(subject: Subject, node_ids: list[str], leases: int) -> int:
     """Restart killed nodes, and return the nanoseconds until they are all serving again.
 
     A node counts as serving when a linearizable read from it reports the full number of leases.

@@ -139,7 +139,7 @@ class Throwaway:
             flags += ["--tls", "--grants", self._folder / "grants.toml"]
         (self._folder / "handlers.toml").write_text(handlers, encoding="utf-8")
         flags += ["--handlers", self._folder / "handlers.toml"]
-        self._up = _spawn(self.python, MAIN, ["up", *flags], log, piped=True)
+        self._up = _spawn_python_process(self.python, MAIN, ["up", *flags], log, piped=True)
         _wait_until_ready(self._up, log)
         for node in json.loads((data_dir / "cluster.json").read_bytes())["nodes"]:
             paths = Path(node["data_dir"]), Path(node["config"]), Path(node["log"])
@@ -174,7 +174,7 @@ class Throwaway:
         node = self.nodes[node_id]
         if node.process is not None:
             node.process.wait(STOP_TIMEOUT_S)
-        node.process = _spawn(self.python, MAIN, ["serve", "--config", node.config, *flags], node.log)
+        node.process = _spawn_python_process(self.python, MAIN, ["serve", "--config", node.config, *flags], node.log)
         node.pid = node.process.pid
 
     def require_running(self) -> None:
@@ -204,7 +204,7 @@ class Throwaway:
         log = node.log.with_suffix(".restore")
         began_ns = time.perf_counter_ns()
         peak_mib = 0.0
-        process = _spawn(self.python, MAIN, ["snapshot", "restore", *flags, "--yes"], log)
+        process = _spawn_python_process(self.python, MAIN, ["snapshot", "restore", *flags, "--yes"], log)
         while not (ended := os.wait4(process.pid, os.WNOHANG))[0]:  # wait4 also returns the child's CPU time
             # Keep the latest memory reading: just after the fork, /proc may still show the parent's memory.
             peak_mib = resident_mib(process.pid, peak=True) or peak_mib
@@ -241,14 +241,14 @@ class Throwaway:
 @contextlib.contextmanager
 def run_program(python: str, program: str, arguments: Sequence[object], log: Path) -> Iterator[tuple[int, str]]:
     """Run Python source code in a child process during the block. Yield its pid, and what it printed after `ready`."""
-    with _spawn(python, program, arguments, log, piped=True) as process:
+    with _spawn_python_process(python, program, arguments, log, piped=True) as process:
         try:
             yield process.pid, _wait_until_ready(process, log)
         finally:
             _stop_process(process)
 
 
-def _spawn(
+def _spawn_python_process(
     python: str, program: str, arguments: Sequence[object], log: Path, *, piped: bool = False
 ) -> subprocess.Popen[bytes]:
     # Measurements are comparable only with default settings.
@@ -336,7 +336,7 @@ class Subject:
             return None
         return cpu_time_s(node.pid for node in self.throwaway.nodes.values())
 
-    def acquire_request(self) -> lease_pb2.AcquireRequest:
+    def build_acquire_request(self) -> lease_pb2.AcquireRequest:
         """Build the request for a lease on a new resource."""
         name = f"{self.holder}/{next(self.numbers)}"
         return lease_pb2.AcquireRequest(
@@ -345,11 +345,11 @@ class Subject:
             resource=name,
             holder=self.holder,
             ttl_ms=LEASE_TTL_MS,
-            cleanup=self._cleanup_spec(name),
+            cleanup=self._build_cleanup_spec(name),
         )
 
     async def acquire(self, node: Stubs | None = None) -> None:
-        await (node or self.leader).lease.Acquire(self.acquire_request(), timeout=CALL_TIMEOUT_S)
+        await (node or self.leader).lease.Acquire(self.build_acquire_request(), timeout=CALL_TIMEOUT_S)
 
     async def status(self) -> cluster_pb2.ClusterStatus:
         return (await self.leader.cluster.GetStatus(cluster_pb2.GetStatusRequest(), timeout=SETUP_TIMEOUT_S)).status
@@ -363,7 +363,7 @@ class Subject:
         request = namespace_pb2.NamespaceServiceSetRequest(namespace=name, request_id=new_id(), cleanup=cleanup)
         await self.leader.namespace.Set(request, timeout=SETUP_TIMEOUT_S)
 
-    async def shorten_leases(self, namespace: str, lease_ids: Sequence[str], ttl_ms: int) -> None:
+    async def shorten_lease_ttls(self, namespace: str, lease_ids: Sequence[str], ttl_ms: int) -> None:
         request = lease_pb2.BatchRenewRequest(namespace=namespace, lease_ids=lease_ids, ttl_ms=ttl_ms)
         if errors := (await self.leader.lease.BatchRenew(request, timeout=SETUP_TIMEOUT_S)).errors:
             raise BenchError(f"a renewal was refused: {errors[0].status.message}")
@@ -385,7 +385,7 @@ class Subject:
         await self.make_namespace(namespace)
         group = group or secrets.token_hex(4)
 
-        def make_numbered_item(number: int) -> lease_pb2.AcquireItem:
+        def build_numbered_acquire_item(number: int) -> lease_pb2.AcquireItem:
             item = self._make_acquire_item(f"{self.holder}/{group}/{number}", handler)
             if holders:
                 item.holder = f"{self.holder}-{number % holders}"
@@ -394,7 +394,7 @@ class Subject:
                 item.ttl_ms = 0
             return item
 
-        return await self.acquire_items(namespace, map(make_numbered_item, range(count)))
+        return await self.acquire_items(namespace, map(build_numbered_acquire_item, range(count)))
 
     async def acquire_batch(self, count: int) -> None:
         await self.acquire_items(
@@ -403,7 +403,7 @@ class Subject:
 
     def _make_acquire_item(self, name: str, handler: str = "file") -> lease_pb2.AcquireItem:
         return lease_pb2.AcquireItem(
-            resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._cleanup_spec(name, handler)
+            resource=name, holder=self.holder, ttl_ms=LEASE_TTL_MS, cleanup=self._build_cleanup_spec(name, handler)
         )
 
     async def acquire_items(self, namespace: str, items: Iterable[lease_pb2.AcquireItem]) -> list[str]:
@@ -417,7 +417,7 @@ class Subject:
                 ids.append(result.lease.id)
         return ids
 
-    async def acquire_cleanups(
+    async def acquire_leases_with_cleanups(
         self, namespace: str, handler: str, parameters: Mapping[str, dict[str, str]]
     ) -> list[str]:
         """Acquire leases with cleanups for `handler`.
@@ -446,7 +446,7 @@ class Subject:
                         raise
                 await asyncio.sleep(POLL_S)
 
-    def _cleanup_spec(self, name: str, handler: str = "file") -> cleanup_spec_pb2.CleanupSpec | None:
+    def _build_cleanup_spec(self, name: str, handler: str = "file") -> cleanup_spec_pb2.CleanupSpec | None:
         """Return the cleanup for a resource, or None on a user's cluster, where nothing must ever be deleted."""
         if self.throwaway is None:
             return None
@@ -530,7 +530,7 @@ async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> Asyn
 
 
 @contextlib.asynccontextmanager
-async def second_cluster(first: Subject) -> AsyncIterator[Subject]:
+async def start_second_cluster(first: Subject) -> AsyncIterator[Subject]:
     """Start a second temporary cluster with the settings of the first, for a scenario that compares two clusters."""
     processes = replace(first.processes, closed=False)
     try:

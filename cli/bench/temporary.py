@@ -25,36 +25,42 @@ async def measure_temp_file(subject: Subject, run: Run) -> list[Row]:
 
     async def time_async_block(kind: str, name: str) -> int:
         began_ns = time.perf_counter_ns()
-        async with truck.temp_file() if kind == "temp_file" else session.lease(name, cleanup=_file_cleanup(name)):
+        async with truck.temp_file() if kind == "temp_file" else session.lease(name, cleanup=_build_file_cleanup(name)):
             if kind == "lease":
                 (root / name).touch(exist_ok=False)
         return time.perf_counter_ns() - began_ns
 
     def time_sync_block(kind: str, name: str) -> int:
         began_ns = time.perf_counter_ns()
-        with sync_truck.temp_file() if kind == "temp_file" else sync_session.lease(name, cleanup=_file_cleanup(name)):
+        with (
+            sync_truck.temp_file()
+            if kind == "temp_file"
+            else sync_session.lease(name, cleanup=_build_file_cleanup(name))
+        ):
             if kind == "lease":
                 (root / name).touch(exist_ok=False)
         return time.perf_counter_ns() - began_ns
 
     try:
         async with garbagetruck.connect(endpoints, namespace=NAMESPACE) as truck, truck.session() as session:
-            first = await _measure_alternately(run, "async", time_async_block)
+            first = await _measure_block_kinds_alternately(run, "async", time_async_block)
         sync_truck = garbagetruck.connect_sync(endpoints, namespace=NAMESPACE)
         with sync_truck, sync_truck.session() as sync_session:
             return [
                 first,
-                await _measure_alternately(run, "sync", lambda *given: asyncio.to_thread(time_sync_block, *given)),
+                await _measure_block_kinds_alternately(
+                    run, "sync", lambda *given: asyncio.to_thread(time_sync_block, *given)
+                ),
             ]
     except garbagetruck.GarbageTruckError as error:
         raise BenchError(f"a block failed: {error}") from error
 
 
-def _file_cleanup(name: str) -> garbagetruck.Cleanup:
+def _build_file_cleanup(name: str) -> garbagetruck.Cleanup:
     return garbagetruck.Cleanup("file", path=name)
 
 
-async def _measure_alternately(run: Run, style: str, block: Callable[[str, str], Awaitable[int]]) -> Row:
+async def _measure_block_kinds_alternately(run: Run, style: str, block: Callable[[str, str], Awaitable[int]]) -> Row:
     """Run the kinds of block alternately, and return the row for `temp_file`, with its ratio to the other kinds.
 
     `block` takes a kind and a new resource name, runs one block, and returns its duration in nanoseconds.
@@ -62,14 +68,14 @@ async def _measure_alternately(run: Run, style: str, block: Callable[[str, str],
     samples = {kind: Samples() for kind in KINDS}
     orders = itertools.cycle(itertools.permutations(KINDS))
 
-    async def run_each_kind_once() -> None:
+    async def time_each_block_kind_once() -> None:
         for kind in next(orders):
             samples[kind].latencies_ns.append(await block(kind, new_id()))
 
-    await run_closed_loop(run_each_kind_once, 1, math.inf, WARM_UP_S)
+    await run_closed_loop(time_each_block_kind_once, 1, math.inf, WARM_UP_S)
     samples = {kind: Samples() for kind in KINDS}
     duration_s = math.inf if run.operations else run.duration_s
-    await run_closed_loop(run_each_kind_once, 1, run.operations or math.inf, duration_s)
+    await run_closed_loop(time_each_block_kind_once, 1, run.operations or math.inf, duration_s)
     own_ns = samples["temp_file"].latencies_ns
     row = run.make_row(samples.pop("temp_file"), len(own_ns), Cost(sum(own_ns))) | {"block": style}
     for kind, other in samples.items():

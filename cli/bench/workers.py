@@ -30,7 +30,7 @@ from garbagetruck.cli.bench.subject import (
     Subject,
     cpu_time_s,
     new_id,
-    second_cluster,
+    start_second_cluster,
 )
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, namespace_pb2
 
@@ -81,11 +81,11 @@ class Hosts:
             await ready.wait()
         self.ids.append(garbagetruck.host_id(root))
 
-    def cleanup_start_future(self, path: str) -> asyncio.Future[int]:
+    def get_cleanup_start_future(self, path: str) -> asyncio.Future[int]:
         return self.started_ns.setdefault(path, asyncio.get_running_loop().create_future())
 
     async def _record_cleanup_start(self, task: garbagetruck.Task) -> None:
-        started = self.cleanup_start_future(task.path)
+        started = self.get_cleanup_start_future(task.path)
         if not started.done():
             started.set_result(time.perf_counter_ns())
 
@@ -100,31 +100,33 @@ async def measure_workers(subject: Subject, run: Run) -> list[Row]:
     share = min(1.0, count / ORPHANS)
     term = (await subject.status()).term
     async with AsyncExitStack() as stack:
-        twin = await stack.enter_async_context(second_cluster(subject))
+        twin = await stack.enter_async_context(start_second_cluster(subject))
         hosts = Hosts(subject, stack)
         absent = [ensure_host_id(hosts.make_root(f"absent-{n}")) for n in range(math.ceil(count / ORPHANS_PER_HOST))]
         for namespace in (NAMESPACE, ABSENT):
             await subject.make_namespace(namespace, namespace_pb2.CleanupSettings(grace_ms_min=0))
         run.print_progress(f"taking {count} leases of {len(absent)} absent hosts, and starting the workers of others")
         places = ({"host": absent[n // ORPHANS_PER_HOST], "path": f"orphan-{n}"} for n in range(count))
-        leases = await subject.acquire_cleanups(ABSENT, HANDLER, {each["path"]: each for each in places})
+        leases = await subject.acquire_leases_with_cleanups(ABSENT, HANDLER, {each["path"]: each for each in places})
         for number in range(max(NODES, round(WORKERS * share))):
             await hosts.start_worker(f"present-{number}")
-        falling = await _measure_during_expiry(hosts, run, leases, max(1.0, SHORTENING_S * share))
-        facts = await _verify_counts(hosts, orphans=count, absent_hosts=len(absent))
+        falling = await _measure_delays_during_mass_expiry(hosts, run, leases, max(1.0, SHORTENING_S * share))
+        facts = await _verify_worker_and_orphan_counts(hosts, orphans=count, absent_hosts=len(absent))
         rest = await _measure_idle_leaders([twin, subject], run, max(1.0, REST_S * share))
         run.print_progress("releasing leases of the present hosts")
         with run.timed() as cost:
             async with _release_in_background(hosts) as samples:
                 await asyncio.sleep(max(1.0, RELEASING_S * share))
-        resting = run.make_row(samples, len(samples.latencies_ns), cost, HOLDERS) | _phase_fields("at rest", samples)
-        rows = [resting | facts | rest, falling, await _measure_returning_host(hosts, run, count)]
+        resting = run.make_row(samples, len(samples.latencies_ns), cost, HOLDERS) | _build_phase_result_fields(
+            "at rest", samples
+        )
+        rows = [resting | facts | rest, falling, await _measure_cleanups_after_host_returns(hosts, run, count)]
         if (await subject.status()).term != term:
             run.print_progress("Warning: there was an election: discard these figures")
         return rows
 
 
-async def _measure_during_expiry(hosts: Hosts, run: Run, leases: Sequence[str], shortening_s: float) -> Row:
+async def _measure_delays_during_mass_expiry(hosts: Hosts, run: Run, leases: Sequence[str], shortening_s: float) -> Row:
     """Let the leases of all offline hosts expire together, and measure how much that delays other cleanups.
 
     The measurement lasts until all the resulting orphans are due. The other cleanups have to wait, because the leader
@@ -137,13 +139,13 @@ async def _measure_during_expiry(hosts: Hosts, run: Run, leases: Sequence[str], 
     deadline_ns = time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
     for lease_ids in batched(leases, BATCH_ITEMS_MAX):
         ttl_ms = max(1_000, (deadline_ns - time.perf_counter_ns()) // NS_PER_MS)
-        await subject.shorten_leases(ABSENT, lease_ids, ttl_ms)
+        await subject.shorten_lease_ttls(ABSENT, lease_ids, ttl_ms)
     await asyncio.sleep((deadline_ns - time.perf_counter_ns()) / NS_PER_S)
     with run.timed() as cost:
         async with _release_in_background(hosts) as samples:
-            await _wait_until_due(subject, len(leases))
+            await _wait_until_orphans_are_due(subject, len(leases))
             due_ms = milliseconds(time.perf_counter_ns() - deadline_ns)
-    more = _phase_fields("falling due", samples) | {"all_due_ms": due_ms}
+    more = _build_phase_result_fields("falling due", samples) | {"all_due_ms": due_ms}
     return run.make_row(samples, len(samples.latencies_ns), cost, HOLDERS) | more
 
 
@@ -155,14 +157,16 @@ async def _measure_idle_leaders(pair: Sequence[Subject], run: Run, rest_s: float
     run.print_progress(f"waiting for snapshots, and then measuring both idle clusters for {rest_s:g} s")
     await asyncio.sleep(rest_s / 4)  # this lets the snapshots that the orphans triggered finish
     pair = [replace(each, leader_id=await each.fetch_leader_id()) for each in pair]
-    first_indexes = [await _applied_index(each) for each in pair]
+    first_indexes = [await _fetch_highest_applied_index(each) for each in pair]
     before_s = [_leader_cpu_s(each) for each in pair]
     began_s = time.perf_counter()
     await asyncio.sleep(rest_s)
     after_s = [_leader_cpu_s(each) for each in pair]
     elapsed_s = time.perf_counter() - began_s
     without, among = (100 * (after - before) / elapsed_s for before, after in zip(before_s, after_s, strict=True))
-    entries = [await _applied_index(each) - first for each, first in zip(pair, first_indexes, strict=True)]
+    entries = [
+        await _fetch_highest_applied_index(each) - first for each, first in zip(pair, first_indexes, strict=True)
+    ]
     return {
         "rest_s": round(elapsed_s, 1),
         "leader_cpu_percent": round(among, 2),
@@ -172,18 +176,18 @@ async def _measure_idle_leaders(pair: Sequence[Subject], run: Run, rest_s: float
     }
 
 
-async def _measure_returning_host(hosts: Hosts, run: Run, count: int) -> Row:
+async def _measure_cleanups_after_host_returns(hosts: Hosts, run: Run, count: int) -> Row:
     run.print_progress("starting the worker of an absent host")
     paths = [f"orphan-{number}" for number in range(min(count, ORPHANS_PER_HOST))]
     with run.timed() as cost:
         began_ns = time.perf_counter_ns()
         await hosts.start_worker("absent-0")
         async with fail_after(WAIT_S_MAX, lambda: "the cleanups of a host that has returned"):
-            samples = Samples([await hosts.cleanup_start_future(path) - began_ns for path in paths])
-    await _wait_until_due(hosts.subject, count - len(paths))
+            samples = Samples([await hosts.get_cleanup_start_future(path) - began_ns for path in paths])
+    await _wait_until_orphans_are_due(hosts.subject, count - len(paths))
     if strays := {path for path in hosts.started_ns if path.startswith("orphan-")}.difference(paths):
         raise BenchError(f"workers were given {len(strays)} cleanups of absent hosts, such as {min(strays)}")
-    return run.make_row(samples, len(paths), cost) | _phase_fields("a host returns", samples)
+    return run.make_row(samples, len(paths), cost) | _build_phase_result_fields("a host returns", samples)
 
 
 @asynccontextmanager
@@ -199,11 +203,13 @@ async def _release_in_background(hosts: Hosts) -> AsyncIterator[Samples]:
 
     async def release_one() -> None:
         path = f"released-{next(subject.numbers)}"
-        (lease_id,) = await subject.acquire_cleanups(NAMESPACE, HANDLER, {path: {"host": next(in_turn), "path": path}})
+        (lease_id,) = await subject.acquire_leases_with_cleanups(
+            NAMESPACE, HANDLER, {path: {"host": next(in_turn), "path": path}}
+        )
         request = lease_pb2.ReleaseRequest(namespace=NAMESPACE, request_id=new_id(), lease_id=lease_id)
         sent_ns = time.perf_counter_ns()
         await subject.leader.lease.Release(request, timeout=SETUP_TIMEOUT_S)
-        samples.latencies_ns.append(await hosts.cleanup_start_future(path) - sent_ns)
+        samples.latencies_ns.append(await hosts.get_cleanup_start_future(path) - sent_ns)
 
     async def release_repeatedly(number: int) -> None:
         await asyncio.sleep(PAUSE_S * number / HOLDERS)
@@ -225,11 +231,11 @@ async def _release_in_background(hosts: Hosts) -> AsyncIterator[Samples]:
         await asyncio.gather(holding, return_exceptions=True)
 
 
-def _phase_fields(name: str, samples: Samples) -> Row:
+def _build_phase_result_fields(name: str, samples: Samples) -> Row:
     return {"max_ms": samples.percentile_ms(1), "phase": name}
 
 
-async def _verify_counts(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
+async def _verify_worker_and_orphan_counts(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Row:
     """Return the numbers of workers, orphans and absent hosts.
 
     Raise `BenchError` if the leader reports other numbers.
@@ -243,7 +249,7 @@ async def _verify_counts(hosts: Hosts, *, orphans: int, absent_hosts: int) -> Ro
     return wanted
 
 
-async def _wait_until_due(subject: Subject, count: int) -> None:
+async def _wait_until_orphans_are_due(subject: Subject, count: int) -> None:
     """Wait until the orphans' namespace has exactly `count` resources, and all of them are due."""
     request = namespace_pb2.NamespaceServiceGetRequest(namespace=ABSENT)
     async with fail_after(WAIT_S_MAX, lambda: f"{count} orphans to be due"):
@@ -254,7 +260,7 @@ async def _wait_until_due(subject: Subject, count: int) -> None:
                 return
 
 
-async def _applied_index(subject: Subject) -> int:
+async def _fetch_highest_applied_index(subject: Subject) -> int:
     return max(node.applied_index for node in (await subject.status()).nodes)
 
 

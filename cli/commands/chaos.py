@@ -115,16 +115,16 @@ def simulate(
 def _simulate_seeds(seeds: range, world: SimulatedWorld, jobs: int) -> Iterator[dict[str, Any]]:
     """Run the simulator once for each seed, in `jobs` processes, and yield the results in the order of the seeds."""
     if jobs == 1:
-        yield from map(partial(run_seed, world), seeds)
+        yield from map(partial(simulate_one_seed, world), seeds)
         return
     # Spawn, because a fork would inherit the locks that this process's threads hold.
     os.environ["PYTHONSAFEPATH"] = "1"  # otherwise the children could import modules from the current folder
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(jobs, mp_context=context) as pool:
-        yield from pool.map(partial(run_seed, world), seeds, chunksize=SEEDS_PER_TASK)
+        yield from pool.map(partial(simulate_one_seed, world), seeds, chunksize=SEEDS_PER_TASK)
 
 
-def run_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
+def simulate_one_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
     """Run the simulator with one seed, and return the result without its long history, which the seed can reproduce."""
     from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command, silence_logs
 

@@ -23,7 +23,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.waits import END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
 from garbagetruck.cli.arguments.cleanups import (
     cleanups_blocked_by_keep,
-    cleanups_in,
+    get_record_cleanups,
     read_cleanups,
     with_resource_context,
 )
@@ -53,7 +53,12 @@ from garbagetruck.cli.calling import (
     with_namespace_column,
 )
 from garbagetruck.cli.commands import history
-from garbagetruck.cli.commands.host_names import HOSTS_SHOWN_MAX, cleanup_host_ids, find_host, sort_prefix_matches_first
+from garbagetruck.cli.commands.host_names import (
+    HOSTS_SHOWN_MAX,
+    find_host,
+    get_cleanup_host_ids,
+    sort_prefix_matches_first,
+)
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import ERASING, TO_ERASE, expand_commands, inline_command, shell_quote
@@ -120,7 +125,7 @@ def _time_until_cleanup_ms(row: Fields) -> int:
     return left_ms
 
 
-def _wait_reason(row: Fields) -> str | None:
+def _get_cleanup_wait_reason(row: Fields) -> str | None:
     """Return what the row's cleanup is waiting for, such as "timer", or None if it has no timed wait."""
     end = row["expected_end"]
     return end["kind"].replace("_", " ") if end and end["in_ms"] else None
@@ -160,7 +165,7 @@ PREVIEW_COLUMNS = (
     Column("HELD BACK BY", "blocked_by"),
     BECAUSE,
     Column("OUTCOME", lambda row: row["outcome"] if row["state"] == "dead_letter" else row["outcome_detail"]),
-    Column("AFTER", _wait_reason),
+    Column("AFTER", _get_cleanup_wait_reason),
     TARGET,
     Column("LABELS", wide=True),
 )
@@ -216,18 +221,23 @@ def list_(
     states = _parse_states(state or [], implies_done=bool(since or until or FINAL_OUTCOMES.intersection(outcomes)))
     filters = {"resource": resource, "target": target, "outcomes": outcomes, **parse_time_range(since, until)}
 
-    def list_matching(truck: Truck, size: int) -> Listing[PendingCleanup]:
+    def list_matching_cleanups(truck: Truck, size: int) -> Listing[PendingCleanup]:
         return invocation.list_cleanups(truck, states, size, all_namespaces=invocation.all_namespaces, **filters)
 
     if ResourceState.CLEANED in states:
-        _print_finished_cleanups(invocation, list_matching)
+        _print_finished_cleanups(invocation, list_matching_cleanups)
     else:
         print_listing(
-            invocation, "cleanups", list_matching, shapes.to_json, _columns_with_full_commands(invocation), "resource"
+            invocation,
+            "cleanups",
+            list_matching_cleanups,
+            shapes.to_json,
+            _expand_commands_in_columns(invocation),
+            "resource",
         )
 
 
-def _columns_with_full_commands(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
+def _expand_commands_in_columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
     """Return the table's columns, changed so that the commands which a cell suggests can be copied and run.
 
     In the cells with errors and wait reasons, each short command becomes a full command line for the row's resource.
@@ -287,7 +297,7 @@ def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, i
 def get(invocation: Invocation, resource: Name) -> None:
     """Show the pending cleanup of one resource."""
     record = run_with_client(invocation, lambda truck: truck.cleanups.get(resource))
-    print_record(invocation.output, shapes.to_json(record), _columns_with_full_commands(invocation), "resource")
+    print_record(invocation.output, shapes.to_json(record), _expand_commands_in_columns(invocation), "resource")
 
 
 @command(
@@ -312,7 +322,7 @@ def preview(
     )
     rows, more = fetch_rows(invocation, listing, shapes.to_json)
     rows.sort(key=lambda each: (each["expected_end"] or {}).get("at_ms") or each["due_ms"] or 0)
-    columns = _columns_with_full_commands(
+    columns = _expand_commands_in_columns(
         invocation, with_namespace_column(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS
     )
     print_list(invocation.output, "cleanups", rows, columns, "resource", more)
@@ -378,7 +388,7 @@ def resume(
     if end_wait and release_brake:
         raise typer.BadParameter("cannot be combined with --release-brake", param_hint="--end-wait")
     if end_wait:
-        _confirm_end_of_wait(invocation, everywhere=all_namespaces)
+        _confirm_ending_restore_wait(invocation, everywhere=all_namespaces)
     elif release_brake:
         whose = "the whole fleet" if all_namespaces else invocation.namespace
         invocation.confirm_or_warn(
@@ -409,7 +419,7 @@ def resume(
         print_note(f"- {printable(each.description)}")
 
 
-def _confirm_end_of_wait(invocation: Invocation, *, everywhere: bool) -> None:
+def _confirm_ending_restore_wait(invocation: Invocation, *, everywhere: bool) -> None:
     """Show what `resume --end-wait` would allow to be deleted after a restore, and ask for confirmation."""
 
     async def print_affected_resources(truck: Truck) -> None:
@@ -579,7 +589,7 @@ class SettleReport:
         if error is None:
             self.settled += 1
             if self.retargeted is not None:
-                self.retargeted.append(_retarget_fields(each))
+                self.retargeted.append(_target_change_to_json(each))
         else:
             self.record_refusal(each.resource, error.reason, str(error))
 
@@ -620,16 +630,16 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     only after the grace.
     """
     who = actor or user_at_host()
-    is_bulk = _is_bulk(invocation, resource)
+    is_bulk = _selects_cleanups_by_filter(invocation, resource)
     if not reason.strip() and not invocation.dry_run:
         raise typer.BadParameter("is required to end a grace; say why", param_hint="--reason")
     if is_bulk:
         run_with_client(invocation, lambda truck: _warn_about_remaining_data(truck, invocation))
         print_note(f"Things that were kept are not included, and stay. {TO_ERASE}")
-        _settle_matching_cleanups(invocation, Verdict.NOW, reason, who)
+        _apply_verdict_to_matching_cleanups(invocation, Verdict.NOW, reason, who)
         return
-    seen = run_with_client(invocation, lambda truck: _fetch_resource_with_warnings(truck, invocation))
-    with_resource = with_resource_context(invocation, resource, cleanups_in(seen))
+    seen = run_with_client(invocation, lambda truck: _print_warnings_and_fetch_resource(truck, invocation))
+    with_resource = with_resource_context(invocation, resource, get_record_cleanups(seen))
     targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
     # The cluster refuses to clean a leased resource, so no warning is needed in that case.
     confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn
@@ -651,7 +661,7 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     print_result(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
 
-async def _fetch_resource_with_warnings(truck: Truck, invocation: Invocation) -> Resource:
+async def _print_warnings_and_fetch_resource(truck: Truck, invocation: Invocation) -> Resource:
     """Print warnings about the resource that `cleanup now` was given, and then fetch the resource.
 
     There is a warning if its target is in a trash, was kept, may have been kept before a restore, or is locked. The
@@ -684,7 +694,7 @@ def _warn_about_locks(chosen: Iterable[PendingCleanup]) -> None:
             )
 
 
-async def _warn_about_obstacles(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
+async def _warn_about_blocked_cleanups(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
     """Warn about the reasons why some of the named resources cannot be cleaned yet."""
     with suppress(GarbageTruckError):  # the grace has ended even if this read fails
         coming = truck.cleanups.preview(within=SOON_S, with_timers=False, page_size=PAGE_ITEMS_MAX)
@@ -695,7 +705,7 @@ async def _warn_about_obstacles(truck: Truck, invocation: Invocation, names: Col
             print_note(f"{inline_command(invocation, 'cleanup preview')} shows which.")
 
 
-def _command_to_list_remaining(invocation: Filtered) -> str:
+def _format_resource_list_command(invocation: Filtered) -> str:
     return inline_command(
         invocation, f"resource list --prefix={shell_quote(invocation.prefix)}" if invocation.prefix else "resource list"
     )
@@ -712,7 +722,7 @@ async def _warn_about_remaining_data(truck: Truck, invocation: Filtered) -> None
         return
     async for each in truck.resources.list(states=[ResourceState.LIVE], name_prefix=invocation.prefix, page_size=1):
         print_note(
-            f"Warning: {each.name} is still leased, and stays; {_command_to_list_remaining(invocation)} shows all that is left"
+            f"Warning: {each.name} is still leased, and stays; {_format_resource_list_command(invocation)} shows all that is left"
         )
         with suppress(GarbageTruckError):
             for obstacle in (await truck.resources.explain(each.name)).obstacles:
@@ -742,8 +752,8 @@ def retry(
     A dead letter is a cleanup that used up its attempts. It becomes due again, and gets all its attempts back.
     """
     who = actor or user_at_host()
-    if _is_bulk(invocation, resource, retarget=retarget):
-        _settle_matching_cleanups(invocation, Verdict.RETRY, reason, who, retarget=retarget)
+    if _selects_cleanups_by_filter(invocation, resource, retarget=retarget):
+        _apply_verdict_to_matching_cleanups(invocation, Verdict.RETRY, reason, who, retarget=retarget)
     elif retarget:
         _retry_one_at_new_target(invocation, resource, reason, who)
     else:
@@ -756,7 +766,7 @@ def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str,
     if not seen.new_target:
         remedy = "if it has failed, retry without --retarget, or discard it"
         fail(f"--retarget: the target of {resource} has not moved from {seen.target}; {remedy}", Exit.PRECONDITION)
-    message = f"{_describe_retarget(_retarget_fields(seen))}. {OLD_STAYS}"
+    message = f"{_describe_target_change(_target_change_to_json(seen))}. {OLD_STAYS}"
     invocation.confirm(message)
 
     async def retry_at_new_target(truck: Truck) -> None:
@@ -765,14 +775,14 @@ def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str,
             raise error
 
     run_with_client(invocation, retry_at_new_target)
-    print_result(invocation.output, {**_retarget_fields(seen), "state": "due"}, "resource", message)
+    print_result(invocation.output, {**_target_change_to_json(seen), "state": "due"}, "resource", message)
 
 
-def _retarget_fields(seen: PendingCleanup) -> Fields:
+def _target_change_to_json(seen: PendingCleanup) -> Fields:
     return {"resource": seen.resource, "old_target": seen.target, "new_target": seen.new_target}
 
 
-def _describe_retarget(move: Fields) -> str:
+def _describe_target_change(move: Fields) -> str:
     return printable(f"{move['resource']} will be cleaned at {move['new_target']} instead of {move['old_target']}")
 
 
@@ -815,10 +825,10 @@ def discard(
             raise typer.BadParameter("is required to give up a host; say why", param_hint="--reason")
         has_explicit_namespace = getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE"
         _discard_host(replace(invocation, all_namespaces=not has_explicit_namespace), host, reason, who)
-    if _is_bulk(invocation, resource):
+    if _selects_cleanups_by_filter(invocation, resource):
         if not reason and not invocation.dry_run:
             raise typer.BadParameter("is required to discard several dead letters", param_hint="--reason")
-        _settle_matching_cleanups(invocation, Verdict.ABANDONED, reason, who)
+        _apply_verdict_to_matching_cleanups(invocation, Verdict.ABANDONED, reason, who)
         return
     invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
     run_with_client(invocation, lambda truck: truck.cleanups.discard(resource, reason=reason, actor=who))
@@ -869,7 +879,7 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     )
 
 
-def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool:
+def _selects_cleanups_by_filter(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool:
     """Return True if flags select the cleanups, and False if a resource is named.
 
     Raise a usage error if the user gave both or neither.
@@ -888,7 +898,7 @@ def _is_bulk(invocation: Bulk, resource: str, *, retarget: bool = False) -> bool
     return True
 
 
-def _settle_matching_cleanups(
+def _apply_verdict_to_matching_cleanups(
     invocation: Bulk, verdict: Verdict, reason: str, actor: str, *, retarget: bool = False
 ) -> None:
     """Apply the operator's decision (`verdict`), such as retry or discard, to all cleanups that match the flags.
@@ -905,9 +915,7 @@ def _settle_matching_cleanups(
     chosen = counted(len(found), "orphan" if is_now else "dead letter") + suffix
     effect = EFFECTS[verdict]
     if retarget and found:
-        effect = (
-            f"retargeted; for example, {_describe_retarget(_retarget_fields(found[0]))}. {OLD_STAYS.removesuffix('.')}"
-        )
+        effect = f"retargeted; for example, {_describe_target_change(_target_change_to_json(found[0]))}. {OLD_STAYS.removesuffix('.')}"
     elif retarget:
         print_note(
             f"No matching dead letter in namespace {invocation.namespace} has a new target; use -n for another one."
@@ -924,7 +932,7 @@ def _settle_matching_cleanups(
         invocation.confirm(f"{chosen} will be {effect}.")
     report = SettleReport(verdict.value, len(found), more, retargeted=[] if retarget else None)
 
-    async def settle_in_batches(truck: Truck) -> None:
+    async def apply_verdict_in_batches(truck: Truck) -> None:
         progress = Progress()
         sent = 0
         for batch in batched(found, BATCH_ITEMS_MAX):
@@ -936,7 +944,7 @@ def _settle_matching_cleanups(
 
     try:
         if found:
-            run_with_client(invocation, settle_in_batches)
+            run_with_client(invocation, apply_verdict_in_batches)
     except typer.Exit:
         _print_report(invocation, report)
         print_note("The command did not finish. Run it again, and it skips what is already done.")
@@ -965,14 +973,14 @@ def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup
     if not report.settled:
         return
     run_with_client(
-        invocation, lambda truck: _warn_about_obstacles(truck, invocation, {each.resource for each in found})
+        invocation, lambda truck: _warn_about_blocked_cleanups(truck, invocation, {each.resource for each in found})
     )
     if dead := next((each.resource for each in found if each.state is ResourceState.DEAD_LETTER), None):
         print_note(
             f"A dead letter is erased once it is retried, as with {inline_command(invocation, 'cleanup retry', dead)}."
         )
     done = inline_command(invocation, "cleanup list --state done")
-    print_note(f"{done} shows what is deleted, and {_command_to_list_remaining(invocation)} what is left.")
+    print_note(f"{done} shows what is deleted, and {_format_resource_list_command(invocation)} what is left.")
 
 
 async def _find_matching_cleanups(
@@ -1007,7 +1015,7 @@ def _print_report(invocation: Invocation, report: SettleReport) -> None:
     if invocation.output.is_structured:
         return
     if report.retargeted:
-        print_note(*map(_describe_retarget, report.retargeted), OLD_STAYS)
+        print_note(*map(_describe_target_change, report.retargeted), OLD_STAYS)
     for each in report.refusals:
         print_note(f"{each['resource']}: {each['message']}")
     if report.refused > len(report.refusals):
@@ -1084,7 +1092,7 @@ async def _find_resources_on_host(truck: Truck, invocation: Bulk, host: str) -> 
     for name in names or [invocation.namespace]:
         async with build_client(replace(invocation, namespace=name)) as there:
             async for each in there.resources.list(page_size=PAGE_ITEMS_MAX):
-                hosts = cleanup_host_ids(each)
+                hosts = get_cleanup_host_ids(each)
                 known.update(hosts)
                 if host in hosts:
                     with suppress(ResourceNotFound):
@@ -1103,7 +1111,7 @@ def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str
     if resource.holds:
         unhold = inline_command(invocation, "resource unhold", resource.name, resource.holds[0].id)
         return "HOLD_CONFLICT", f"it stays, because it is held; run {unhold}, and repeat the command"
-    if cleanup_host_ids(resource) != {host}:
+    if get_cleanup_host_ids(resource) != {host}:
         return (
             "CLEANUP_CONFLICT",
             f"it stays, because it has a cleanup elsewhere, too; {forget} discards all its cleanups",

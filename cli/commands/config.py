@@ -209,7 +209,7 @@ def init_certificates(
         nodes = ["n1", "n2", "n3"]
     apis = api or []
     clients = client or []
-    _check_names((cluster_id, *nodes, *clients))
+    _check_certificate_names((cluster_id, *nodes, *clients))
     for host in (host for each in apis for host in each.split(",")):
         if not _HOST.fullmatch(host) or host == "ca":
             raise typer.BadParameter(f"--api {host!r} is not a host: write a DNS name or an IP address, without a port")
@@ -290,14 +290,14 @@ def renew_certificates(
 
 def ensure_certificates(folder: Path, clients: list[str]) -> None:
     """Create any certificates that `garbagetruck up --tls` needs and that are missing from the folder."""
-    _check_names(clients)
+    _check_certificate_names(clients)
     with _exit_on_certificate_error():
         from garbagetruck.cluster.access.issuing import ensure_local
 
         ensure_local(folder, clients)
 
 
-def _check_names(names: Iterable[str]) -> None:
+def _check_certificate_names(names: Iterable[str]) -> None:
     for name in names:
         if not _NAME.fullmatch(name):
             problem = f"{name!r} is not a name: use letters, digits, dots, underscores and dashes"

@@ -17,7 +17,7 @@ from garbagetruck.cluster.access.grants import ALL, READ
 app = typer.Typer(name="handler", help="Show handlers, and accept a moved store.", no_args_is_help=True)
 
 
-def _describe_problem(row: Fields) -> str | None:
+def _describe_handler_problem(row: Fields) -> str | None:
     """Return the text for a handler's PROBLEM column, or None if the handler has no problem."""
     if not row["kind"]:
         return "unknown to the leader"
@@ -36,7 +36,7 @@ COLUMNS = (
     Column("WORKERS", lambda row: row["worker_count"] if row["kind"] == "worker" else None),
     Column("RUNNING"),
     Column("WAITING"),
-    Column("PROBLEM", _describe_problem),
+    Column("PROBLEM", _describe_handler_problem),
 )
 WORKER_COLUMNS = (
     Column("WORKER", "name"),

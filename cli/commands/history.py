@@ -116,8 +116,8 @@ def search_history(
     )
     printer.finish(found.next_page_token, **shapes.to_json(found), **asdict(sums))
     if not invocation.output.is_structured:
-        hints = _search_hints(invocation, target, cause, has_rows=bool(printer.printed))
-        print_note(*sums.format_summary(), *_coverage_lines(invocation, found), *hints)
+        hints = _suggest_wider_searches(invocation, target, cause, has_rows=bool(printer.printed))
+        print_note(*sums.format_summary(), *_describe_history_coverage(invocation, found), *hints)
 
 
 def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filters: Any) -> History:
@@ -151,7 +151,7 @@ def _print_rows(invocation: Invocation, printer: ListPrinter, sums: Sums, **filt
         raise
 
 
-def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
+def _describe_history_coverage(invocation: Invocation, found: History) -> Iterator[str]:
     """Yield lines that state which period the history covers, and where it is incomplete."""
     if not found.history_since_wall_ms:
         yield "The history has recorded nothing yet, so it cannot show what was deleted."
@@ -164,7 +164,9 @@ def _coverage_lines(invocation: Invocation, found: History) -> Iterator[str]:
         yield words.LIMITED_BY_GRANT
 
 
-def _search_hints(invocation: Invocation, target: str, causes: list[str] | None, *, has_rows: bool) -> Iterator[str]:
+def _suggest_wider_searches(
+    invocation: Invocation, target: str, causes: list[str] | None, *, has_rows: bool
+) -> Iterator[str]:
     """Yield hints on what the search has left out, and how to widen it."""
     if causes and HistoryCause.UNKNOWN not in causes:
         yield "Rows without a recorded cause (from before version 0.4) were left out; --cause unknown lists them."

@@ -23,7 +23,7 @@ async def find_host(truck: Truck, invocation: Invocation, name: str) -> str:
     """Return the id of the only host with this name. If there is no unique match, print the candidates and exit."""
     handlers, sees_all = await read_handlers(truck)
     connected = {worker.host for each in handlers for worker in each.workers}
-    known = (connected | await _hosts_with_resources(truck, invocation)) - {""}
+    known = (connected | await _fetch_hosts_with_resources(truck, invocation)) - {""}
 
     def fail_with_candidates(problem: str, hosts: Iterable[str]) -> NoReturn:
         shown = [f"{each} (connected)" if each in connected else each for each in hosts][:HOSTS_SHOWN_MAX]
@@ -52,7 +52,7 @@ def sort_prefix_matches_first(hosts: Iterable[str], typed: str) -> list[str]:
     return sorted(hosts, key=lambda each: (not each.startswith(typed), each))
 
 
-def cleanup_host_ids(resource: Resource) -> set[str]:
+def get_cleanup_host_ids(resource: Resource) -> set[str]:
     """Return the ids of the hosts on which the resource's unfinished cleanups would run.
 
     The set includes "" if a cleanup is not tied to a host.
@@ -64,7 +64,7 @@ def cleanup_host_ids(resource: Resource) -> set[str]:
     return {cleanup.parameters.get("host", "") if target.startswith("worker:") else "" for cleanup, target in left}
 
 
-async def _hosts_with_resources(truck: Truck, invocation: Invocation) -> set[str]:
+async def _fetch_hosts_with_resources(truck: Truck, invocation: Invocation) -> set[str]:
     """Return the ids of all hosts that have resources.
 
     Every namespace is read, even with -n, because another host with the same name may use a different namespace.
@@ -73,5 +73,5 @@ async def _hosts_with_resources(truck: Truck, invocation: Invocation) -> set[str
     for namespace in [each.name async for each in truck.namespaces.list()]:
         async with build_client(replace(invocation, namespace=namespace)) as there:
             async for resource in there.resources.list(page_size=PAGE_ITEMS_MAX):
-                hosts |= cleanup_host_ids(resource)
+                hosts |= get_cleanup_host_ids(resource)
     return hosts

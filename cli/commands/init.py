@@ -17,10 +17,10 @@ from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cli.setup.choices import SCRATCH, parse_hosts, parse_root
 from garbagetruck.cli.setup.folder import CLUSTER, Folder
 from garbagetruck.cli.setup.kubernetes import options
-from garbagetruck.cli.setup.kubernetes.commands import next_commands
+from garbagetruck.cli.setup.kubernetes.commands import generate_next_step_commands
 from garbagetruck.cli.setup.kubernetes.folder import RECORD_KEY, VALUES, KubernetesFolder
 from garbagetruck.cli.setup.kubernetes.values import values_set_by_options
-from garbagetruck.cli.setup.operator_folder import OperatorFolder, SetupError, read_record, shell_path
+from garbagetruck.cli.setup.operator_folder import OperatorFolder, SetupError, format_path_for_shell, read_record
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.values import InvalidValueError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
@@ -163,7 +163,7 @@ def _init_helm_release(path: Path, given: ReleaseOptions, roots: Sequence[str], 
         raise UsageError(f'helm and kubectl cannot read files in {str(path)!r}; use a path without , and "', "FOLDER")
     folder = KubernetesFolder(path, SHARE / "deploy")
     with _exit_on_setup_error(path / VALUES):
-        folder.open()
+        folder.load_saved_state()
         if folder.is_new:
             _create_helm_release(folder, given, roots)
         else:
@@ -172,10 +172,10 @@ def _init_helm_release(path: Path, given: ReleaseOptions, roots: Sequence[str], 
                 folder.apply_option(flag, choice)
         if postgres is not None:
             folder.add_storage(options.validate_dsn(postgres))
-        folder.write()
+        folder.write_files()
     for change in folder.changes:
         print_note(change)
-    _print_result(folder, next_commands(folder))
+    _print_result(folder, generate_next_step_commands(folder))
 
 
 def _create_helm_release(folder: KubernetesFolder, given: ReleaseOptions, roots: Sequence[str]) -> None:
@@ -189,7 +189,7 @@ def _create_helm_release(folder: KubernetesFolder, given: ReleaseOptions, roots:
     if len(roots) > 1:
         raise UsageError(f"is where the claim is mounted, so give it only once; add more roots in {VALUES}", "--root")
     user = given.user or options.User(options.IMAGE_USER, options.IMAGE_USER)
-    folder.create(given.release, given.image, given.claim, user, roots[0] if roots else KUBERNETES_ROOT)
+    folder.prepare_new_cluster(given.release, given.image, given.claim, user, roots[0] if roots else KUBERNETES_ROOT)
 
 
 # -- Machines ----------------------------------------------------------------------------------------------------------
@@ -198,13 +198,13 @@ def _create_helm_release(folder: KubernetesFolder, given: ReleaseOptions, roots:
 def _init_machines(path: Path, hosts: Sequence[str], roots: Sequence[str], scratch: str, postgres: str | None) -> None:
     folder = Folder(path, SHARE / "deploy")
     with _exit_on_setup_error(path / CLUSTER):
-        folder.open()
+        folder.load_saved_state()
         if not (hosts or folder.hosts):
             raise UsageError(f"{path} has no machine yet; name one", "--node")
         if not folder.is_new:
             folder.require_roots(roots)
         elif roots:
-            folder.create(roots, scratch)
+            folder.prepare_new_cluster(roots, scratch)
         else:
             raise UsageError("a new cluster needs a folder to clean; name one, as the machines see it", "--root")
         adds_scratch = bool(scratch) and folder.add_scratch(scratch)
@@ -212,16 +212,20 @@ def _init_machines(path: Path, hosts: Sequence[str], roots: Sequence[str], scrat
         new = [each for each in hosts if each not in folder.hosts]
         for host in new:
             folder.add_machine(host)
-        folder.write()
-    _print_result(folder, _next_step_commands(folder, new, adds_scratch=adds_scratch, adds_storage=adds_storage))
+        folder.write_files()
+    _print_result(
+        folder, _generate_next_step_commands(folder, new, adds_scratch=adds_scratch, adds_storage=adds_storage)
+    )
 
 
-def _next_step_commands(folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_storage: bool) -> Iterator[str]:
+def _generate_next_step_commands(
+    folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_storage: bool
+) -> Iterator[str]:
     """Yield the lines of a shell script with the operator's next steps.
 
     `new` lists the machines that were just added.
     """
-    file = partial(shell_path, folder.path)
+    file = partial(format_path_for_shell, folder.path)
     if adds_storage:
         yield f"# If the database needs a password, first save it as {printable(file('secrets/db.password'))}."
     if adds_scratch and len(folder.hosts) > 1 and not folder.is_new:

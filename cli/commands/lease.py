@@ -65,7 +65,7 @@ COLUMNS = (
 KIND = Column("KIND")
 
 
-def _unsplit_cleanup_variable(context: typer.Context, value: list[str] | None) -> list[str] | None:
+def _read_cleanup_env_var_as_one_value(context: typer.Context, value: list[str] | None) -> list[str] | None:
     """Treat the environment variable of --cleanup as one value. typer would split it at spaces, which a path may
     contain.
     """
@@ -81,7 +81,7 @@ CleanupText = Annotated[
     list[str] | None,
     typer.Option(
         metavar="CLEANUP",
-        callback=_unsplit_cleanup_variable,
+        callback=_read_cleanup_env_var_as_one_value,
         help="How to delete the resource: HANDLER:KEY=VALUE, as in file:path=a/b. More parameters go before the colon, "
         "as in s3,bucket=media:key=a/b. JSON works, too. Repeat it for up to 8 cleanups, which run in order.",
     ),
@@ -117,8 +117,8 @@ class Acquiring(Invocation):
         bool, typer.Option("--unkeep-all", help="Like --unkeep, but also undo keeps made under other resource names.")
     ] = False
 
-    def acquire_options(self, ttl_ms: int) -> Mapping[str, Any]:
-        """Validate the flags, and return them as keyword arguments for `_acquire`."""
+    def build_acquire_options(self, ttl_ms: int) -> Mapping[str, Any]:
+        """Validate the flags, and return them as keyword arguments for `_acquire_lease_and_print_warnings`."""
         if (self.unkeep or self.unkeep_all) and not self.cleanup:
             flag = "--unkeep-all" if self.unkeep_all else "--unkeep"
             raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint=flag)
@@ -159,14 +159,14 @@ def acquire(
     The lease ends after its TTL unless you renew it. Acquire it before you create the thing, so that a crash leaves
     nothing behind. A lease is not a lock: others can lease the same resource at the same time.
     """
-    lease_options = invocation.acquire_options(ttl)
+    lease_options = invocation.build_acquire_options(ttl)
     _warn_if_name_is_ticket([resource, *(more or ())])
     if more:
-        _acquire_existing(invocation, [resource, *more], **lease_options)
+        _acquire_existing_resources(invocation, [resource, *more], **lease_options)
         return
 
     async def acquire_lease(truck: Truck) -> shapes.Fields:
-        lease, _ = await _acquire(truck, invocation, resource, **lease_options)
+        lease, _ = await _acquire_lease_and_print_warnings(truck, invocation, resource, **lease_options)
         return shapes.lease_to_json(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
     fields = run_with_client(allow_unusable_token(invocation), acquire_lease)
@@ -179,7 +179,7 @@ def _warn_if_name_is_ticket(names: Sequence[str]) -> None:
         print_note(f"Warning: {ticket_as_name_warning(remedy)}")
 
 
-def _acquire_existing(invocation: Invocation, names: list[str], **lease_options: Any) -> None:
+def _acquire_existing_resources(invocation: Invocation, names: list[str], **lease_options: Any) -> None:
     """Lease several existing resources, and print the results. Each lease succeeds or fails independently."""
     if lease_options["cleanup"] or not lease_options["existing"]:
         raise typer.BadParameter(
@@ -195,7 +195,7 @@ def _acquire_existing(invocation: Invocation, names: list[str], **lease_options:
     )
 
 
-async def _acquire(
+async def _acquire_lease_and_print_warnings(
     truck: Truck, invocation: Invocation, resource: str, *, hosting: Hosting, **lease_options: Any
 ) -> tuple[Lease, LeaseRequest]:
     """Acquire a lease, and print any warnings about it. Return the lease and the request that created it."""
@@ -248,7 +248,10 @@ def renew(
     refused = {}
     results = run_with_client(allow_unusable_token(invocation), renew_leases)
     if not results:
-        fail(f"{holder} has no lease; {inline_command(invocation, 'lease list')} shows all holders", Exit.NOT_FOUND)
+        fail(
+            f"{holder} has no lease; {inline_command(invocation, 'lease list')} shows all holders",
+            Exit.NOT_FOUND,
+        )
     for lease_id, result in results:
         if isinstance(result, GarbageTruckError):
             refused[lease_id] = result
@@ -492,13 +495,15 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     _warn_if_name_is_ticket([resource])
     if ttl is None:
         context.fail("Missing option '--ttl'." if resource.strip() else "RESOURCE is empty; give a name or a ticket.")
-    lease_options = invocation.acquire_options(ttl)
+    lease_options = invocation.build_acquire_options(ttl)
 
     async def run_under_lease(truck: Truck) -> int:
         leased = LeasedCommand(truck, invocation, argv, kill_after / 1_000, pass_credentials, keep_resource, resume)
 
         async def acquire_first_lease() -> Lease:
-            lease, leased.asked = await _acquire(truck, invocation, resource, renewed=True, **lease_options)
+            lease, leased.asked = await _acquire_lease_and_print_warnings(
+                truck, invocation, resource, renewed=True, **lease_options
+            )
             return lease
 
         return await leased.run(acquire_first_lease())
@@ -516,7 +521,7 @@ def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_m
     if invocation.request_id:
         problem = "has no effect with a ticket, because every run takes a lease of its own; leave it out"
         raise typer.BadParameter(problem, param_hint="--request-id")
-    lease_options = invocation.acquire_options(ttl_ms or 0)
+    lease_options = invocation.build_acquire_options(ttl_ms or 0)
     terms = {
         "ttl": TTL_S_DEFAULT if ttl_ms is None else lease_options["ttl"],
         "grace": lease_options["grace"],
@@ -646,7 +651,9 @@ async def _close_silent_sessions(truck: Truck, invocation: Invocation, session_i
     """
     failures: list[BaseException] = []
     for some in batched(session_ids, CONCURRENT_CLOSES_MAX):
-        results = await asyncio.gather(*(_close_if_silent(truck, each) for each in some), return_exceptions=True)
+        results = await asyncio.gather(
+            *(_close_session_if_silent(truck, each) for each in some), return_exceptions=True
+        )
         for session_id, result in zip(some, results, strict=True):
             if isinstance(result, BaseException):
                 print_note(f"closing {session_id} failed")
@@ -658,7 +665,7 @@ async def _close_silent_sessions(truck: Truck, invocation: Invocation, session_i
         raise failures[0]
 
 
-async def _close_if_silent(truck: Truck, session_id: str) -> tuple[shapes.Fields, str]:
+async def _close_session_if_silent(truck: Truck, session_id: str) -> tuple[shapes.Fields, str]:
     """Close the session if its holder is silent. Return the result both as JSON fields and as a sentence."""
     fields: shapes.Fields = {"id": session_id, "released": 0, "spared": None}
     try:

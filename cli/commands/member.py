@@ -44,7 +44,7 @@ def list_(invocation: Invocation) -> None:
     print_list(invocation.output, "members", list(map(shapes.to_json, members)), COLUMNS, "id")
 
 
-def _address_option(text: str) -> object:
+def _declare_address_option(text: str) -> object:
     return typer.Option(metavar="HOST:PORT", help=text)
 
 
@@ -59,10 +59,10 @@ def _address_option(text: str) -> object:
 def add(  # noqa: PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     member_id: Id,
-    api: Annotated[str, _address_option("The address of the node's gRPC API.")],
-    http: Annotated[str, _address_option("The address of the node's console, metrics and health checks.")],
-    raft: Annotated[str, _address_option("The node's Raft address.")],
-    peer: Annotated[str, _address_option("The node's address for calls that other nodes forward.")],
+    api: Annotated[str, _declare_address_option("The address of the node's gRPC API.")],
+    http: Annotated[str, _declare_address_option("The address of the node's console, metrics and health checks.")],
+    raft: Annotated[str, _declare_address_option("The node's Raft address.")],
+    peer: Annotated[str, _declare_address_option("The node's address for calls that other nodes forward.")],
     disk_id: Annotated[
         str, typer.Option(metavar="ID", help="Admit only the data folder with this id. Cancels a pending removal.")
     ] = "",
@@ -75,7 +75,7 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
     and the clients reach them.
     """
 
-    async def add_and_wait(truck: Truck) -> Member:
+    async def add_member_and_wait(truck: Truck) -> Member:
         added = await truck.add_member(member_id, api=api, http=http, raft=raft, peer=peer, disk_id=disk_id)
         is_former_member = bool(added.version)  # a new node has not reported its version yet
         if is_former_member:
@@ -88,7 +88,7 @@ def add(  # noqa: PLR0917  # typer reads flags from parameters
             added = next((each for each in await truck.members() if each.id == member_id), added)
         return added
 
-    record = run_with_client(invocation, add_and_wait)
+    record = run_with_client(invocation, add_member_and_wait)
     print_result(invocation.output, shapes.to_json(record), "id", f"{member_id} is a {record.role}")
 
 
@@ -104,7 +104,7 @@ def remove(
     The node then stops. This is refused if the other reachable voters would not be a majority.
     """
 
-    async def remove_and_wait(truck: Truck) -> Member:
+    async def remove_member_and_wait(truck: Truck) -> Member:
         others = [each.api for each in await truck.members() if each.id != member_id] if wait else []
         removed = await truck.remove_member(member_id)
         if wait:
@@ -112,7 +112,7 @@ def remove(
                 await _wait_for_membership_change(invocation, rest, member_id, wait_timeout, joins=False)
         return removed
 
-    record = run_with_client(invocation, remove_and_wait)
+    record = run_with_client(invocation, remove_member_and_wait)
     done = f"{member_id} has been removed" if wait else f"{member_id} is being removed"
     now = {**shapes.to_json(record), "role": "gone" if wait else "leaving"}
     print_result(invocation.output, now, "id", done)
@@ -185,7 +185,10 @@ def get_leader(invocation: Invocation) -> None:
     """Show which node leads. `leader` alone does the same."""
     status = run_with_client(invocation, lambda truck: truck.status())
     if not status.leader_id:
-        fail(f"there is no leader; {inline_command(invocation, 'status')} shows which nodes are up", Exit.UNREACHABLE)
+        fail(
+            f"there is no leader; {inline_command(invocation, 'status')} shows which nodes are up",
+            Exit.UNREACHABLE,
+        )
     api = next((each.api for each in status.nodes if each.id == status.leader_id), None)
     fields = {"leader": status.leader_id, "api": api, "term": status.term}
     print_record(invocation.output, fields, (Column("LEADER"), Column("API"), Column("TERM")), "leader")

@@ -27,12 +27,12 @@ from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespa
 app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
 
 
-def _usage_column(limit: str, used: str) -> Column:
+def _build_usage_column(limit: str, used: str) -> Column:
     """Return a table column that shows a namespace's usage and its limit, as in `12/100`."""
     return Column(used.upper(), lambda row: f"{row['usage'][used]}/{row['limits'][limit]}")
 
 
-def _count_option(text: str) -> object:
+def _declare_count_option(text: str) -> object:
     return typer.Option(metavar="N", help=text)
 
 
@@ -49,9 +49,9 @@ def _format_scratch_grace(row: Fields) -> str:
 
 COLUMNS = (
     Column("NAMESPACE"),
-    _usage_column("leases_max", "leases"),
-    _usage_column("sessions_max", "sessions"),
-    _usage_column("resources_max", "resources"),
+    _build_usage_column("leases_max", "leases"),
+    _build_usage_column("sessions_max", "sessions"),
+    _build_usage_column("resources_max", "resources"),
     Column("BRAKE", _format_brake_state),
     Column("PAUSED", "cleanups_paused"),
     Column("DUE", lambda row: row["usage"]["due"]),
@@ -108,20 +108,22 @@ def get(invocation: Invocation, name: Name = "") -> None:
 def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     invocation: Invocation,
     name: Name = "",
-    leases_max: Annotated[int | None, _count_option("Maximum number of leases in the namespace.")] = None,
-    leases_per_holder_max: Annotated[int | None, _count_option("Maximum number of leases per holder.")] = None,
-    resources_max: Annotated[int | None, _count_option("Maximum number of resources in the namespace.")] = None,
-    sessions_max: Annotated[int | None, _count_option("Maximum number of sessions in the namespace.")] = None,
+    leases_max: Annotated[int | None, _declare_count_option("Maximum number of leases in the namespace.")] = None,
+    leases_per_holder_max: Annotated[int | None, _declare_count_option("Maximum number of leases per holder.")] = None,
+    resources_max: Annotated[int | None, _declare_count_option("Maximum number of resources in the namespace.")] = None,
+    sessions_max: Annotated[int | None, _declare_count_option("Maximum number of sessions in the namespace.")] = None,
     grace_min: Annotated[int | None, duration_option(help="The minimum grace, also for existing orphans.")] = None,
     silence_wait: Annotated[int | None, duration_option(help="How long to wait for a silent holder; 0 is off.")] = None,
     scratch_grace: ScratchGrace = None,
-    attempts_max: Annotated[int | None, _count_option("Failed attempts before a cleanup is given up.")] = None,
+    attempts_max: Annotated[int | None, _declare_count_option("Failed attempts before a cleanup is given up.")] = None,
     retry_delay_min: Annotated[
         int | None, duration_option(help="Delay before the first retry; it then doubles.")
     ] = None,
     retry_delay_max: Annotated[int | None, duration_option(help="Longest delay between attempts.")] = None,
     brake: BrakeSwitch = None,
-    brake_holders_min: Annotated[int | None, _count_option("At least this many holders must be silent.")] = None,
+    brake_holders_min: Annotated[
+        int | None, _declare_count_option("At least this many holders must be silent.")
+    ] = None,
     brake_share: Share = None,
     brake_window: Annotated[int | None, duration_option(help="The holders must go silent within this time.")] = None,
     brake_wait_max: Annotated[int | None, duration_option(help="How long the brake waits for the holders.")] = None,
@@ -137,7 +139,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         invocation.confirm(f"Without its brake, {name} may delete resources that are in use after a network outage.")
     effects = []
     if grace_min is not None or scratch_grace is not None:
-        effects = _review_grace_change(invocation, name, grace_min, scratch_grace)
+        effects = _confirm_and_describe_grace_change(invocation, name, grace_min, scratch_grace)
     limits = Limits(
         leases_max=leases_max,
         leases_per_holder_max=leases_per_holder_max,
@@ -169,7 +171,9 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         print_note(each)
 
 
-def _review_grace_change(invocation: Invocation, name: str, grace_ms: int | None, scratch_ms: int | None) -> list[str]:
+def _confirm_and_describe_grace_change(
+    invocation: Invocation, name: str, grace_ms: int | None, scratch_ms: int | None
+) -> list[str]:
     """Return sentences that describe the effects of setting this grace and scratch grace.
 
     If a grace gets shorter while orphans are waiting, first ask for confirmation, but only at a terminal.
@@ -233,16 +237,16 @@ def delete(invocation: Invocation, name: Annotated[str, typer.Argument(metavar="
 def show_or_set_cluster_limits(
     invocation: Invocation,
     namespaces_max: Annotated[
-        int | None, _count_option("Maximum number of namespaces. Default 1,000; at most 10,000.")
+        int | None, _declare_count_option("Maximum number of namespaces. Default 1,000; at most 10,000.")
     ] = None,
     leases_per_resource_max: Annotated[
-        int | None, _count_option("Maximum leases on one resource. Default 1,000; at most 10,000.")
+        int | None, _declare_count_option("Maximum leases on one resource. Default 1,000; at most 10,000.")
     ] = None,
     holds_per_resource_max: Annotated[
-        int | None, _count_option("Maximum holds on one resource. Default 16; at most 1,000.")
+        int | None, _declare_count_option("Maximum holds on one resource. Default 16; at most 1,000.")
     ] = None,
     history_mib_max: Annotated[
-        int | None, _count_option("MiB of each node's memory for history. Default 64; at most 4,096.")
+        int | None, _declare_count_option("MiB of each node's memory for history. Default 64; at most 4,096.")
     ] = None,
     keeps_mib_max: Annotated[
         int | None,

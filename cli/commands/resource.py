@@ -31,7 +31,7 @@ from garbagetruck.cli.arguments.flags import (
 )
 from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
-    describe_location,
+    describe_resource_location,
     is_cleaned_or_untracked,
     list_across_namespaces,
     locate_resource,
@@ -208,7 +208,7 @@ def hold(
         placed = next((each for each in story.resource.holds if each.id == placed_id), None)
         fields["until_at"] = placed and shapes.format_utc_or_none(placed.until_wall_ms)
         until = f" until {format_local_time(fields['until_at'])}" if fields["until_at"] else ""
-        until += f"; the resource ends {_describe_expected_end(story.resource)}"
+        until += f"; the resource ends {_describe_expected_deletion(story.resource)}"
     undo = format_command(invocation, "resource unhold", resource, placed_id)
     print_result(invocation.output, fields, "hold_id", f"held {resource}{until}; undo: {undo}")
 
@@ -237,7 +237,7 @@ def unhold(
     If the resource has no lease and no other hold, its cleanup may begin at once.
     """
     if hold and not (resource or hold_id or invocation.request_id):
-        _unhold_many(invocation, hold, prefix)
+        _remove_holds_by_prefix(invocation, hold, prefix)
         return
     if hold or prefix or not (resource and hold_id):
         raise typer.BadParameter("name RESOURCE and HOLD_ID; or, for many resources, only --hold and --prefix")
@@ -251,7 +251,7 @@ def unhold(
     )
 
 
-def _unhold_many(invocation: Invocation, hold_id: str, prefix: str) -> None:
+def _remove_holds_by_prefix(invocation: Invocation, hold_id: str, prefix: str) -> None:
     """Remove the hold with this id from all resources whose names have the prefix, after asking for confirmation."""
 
     async def find_held_resources(truck: Truck) -> list[Resource]:
@@ -325,7 +325,7 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
     has_explicit_namespace = getattr(context.get_parameter_source("namespace"), "name", "") != "DEFAULT"
     is_text = invocation.output in {Output.TABLE, Output.WIDE}
 
-    async def fetch_story(truck: Truck) -> tuple[Invocation, Story]:
+    async def fetch_resource_explanation(truck: Truck) -> tuple[Invocation, Story]:
         try:
             story = await truck.resources.explain(resource)
         except (NotFound, PermissionDenied):
@@ -339,11 +339,11 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
             and not is_cleaned_or_untracked(found[1])
         ):
             print_message = print_data if is_text else print_note
-            print_message(describe_location(found[0], "still has"))
+            print_message(describe_resource_location(found[0], "still has"))
         return invocation, story
 
     try:
-        invocation, story = run_with_client(invocation, fetch_story, locates=has_explicit_namespace)
+        invocation, story = run_with_client(invocation, fetch_resource_explanation, locates=has_explicit_namespace)
     except typer.Exit as ended:
         path = Path(resource)
         exists_locally = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
@@ -495,13 +495,13 @@ def _resource_detail_lines(resource: Resource) -> list[str]:
     if resource.state is not ResourceState.CLEANED:  # the record of a cleaned resource does not store the grace
         lines.append(f"  grace     {format_duration(resource.grace_ms)}")
     if resource.expected_end:
-        lines.append(f"  ends      {_describe_expected_end(resource)}")
+        lines.append(f"  ends      {_describe_expected_deletion(resource)}")
     last_error = f", last: {resource.last_error}" if resource.last_error else ""
     lines.append(f"  attempts  {resource.attempts}{last_error}")
     return lines
 
 
-def _describe_expected_end(resource: Resource) -> str:
+def _describe_expected_deletion(resource: Resource) -> str:
     """Describe when and why the resource is expected to be deleted, as a phrase that follows the word "ends"."""
     end = resource.expected_end
     if end is not None and end.kind == Wait.NOT_YET and not end.at_ms:

@@ -103,15 +103,15 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         if is_truncated and not skip_bad:
             _reject_whole_input(invocation, file, TextError(f"has more than {LINES_MAX:,} lines", SPLIT))
         importer = Importer(partial(read_lines, spool, ttl, grace), hosting, from_line, holder, report)
-        importer.check()
+        importer.validate_lines_locally()
         if not skip_bad and not report.bad:
-            _run_import_phase(invocation, importer, importer.check_with_node)
+            _run_import_phase(invocation, importer, importer.validate_lines_on_node)
         if not skip_bad and (report.bad or report.refused):
             report.next_line = from_line
             _print_report(invocation, report, was_sent=False)
             print_note("Nothing was sent: correct these lines, or add --skip-bad.")
             raise typer.Exit(Exit.REFUSED)
-        _run_import_phase(invocation, importer, importer.send)
+        _run_import_phase(invocation, importer, importer.send_lines)
     _print_report(invocation, report)
     if any(each["reason"] == "PERMISSION_DENIED" for each in report.refusals):
         raise typer.Exit(Exit.PERMISSION)

@@ -117,7 +117,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         elif folder:
             store = Folder(folder, prefix)
         else:
-            store = ListedStore(listed.open(Input(listing, stack).file).rows, prefix)
+            store = ListedStore(listed.start_parsing(Input(listing, stack).file).rows, prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
         with listed.as_scan_errors(), _progress_bar("things") as advance:
             run_with_client(invocation, partial(comparison.read_store, advance=advance))
@@ -192,12 +192,12 @@ def _compare_with_references(
     for each in used:
         if each.file:
             each.file.check_unchanged()
-    return run_with_client(invocation, partial(comparison.find_referenced_trials, invocation=invocation))
+    return run_with_client(invocation, partial(comparison.find_referenced_pending_deletions, invocation=invocation))
 
 
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> Opened:
-    opened = used.opened or used.reading.open(stack.enter_context(run_and_capture(used.argv, print_note)))
-    comparison.inventory.begin_list(opened.summary)
+    opened = used.opened or used.reading.start_parsing(stack.enter_context(run_and_capture(used.argv, print_note)))
+    comparison.inventory.begin_reference_list(opened.summary)
     with used.reading.as_scan_errors(), _progress_bar("references") as advance:
         run_with_client(invocation, partial(comparison.read_references, opened.rows, advance=advance))
     return opened
@@ -240,17 +240,21 @@ def _report_and_write_import_file(
 
     Exit without writing the file if the result is unreliable for a reason that --allow does not cover.
     """
-    doubts = guards.find_doubts(comparison.inventory) if used else {}
+    doubts = guards.find_reasons_to_distrust_scan(comparison.inventory) if used else {}
     if any(each.file and each.file.modified_s is None for each in used):
         doubts[Doubt.PIPE] = "references from a pipe may be incomplete if its writer failed; write the command after --"
     if problem := comparison.store.describe_uncertainty(comparison.base):
         doubts[Doubt.UNVERIFIED] = problem
-    fields = report.build_fields(comparison.inventory) | {"doubts": {each.value: text for each, text in doubts.items()}}
+    fields = report.build_report_fields(comparison.inventory) | {
+        "doubts": {each.value: text for each, text in doubts.items()}
+    }
     keeps = list(keep_commands(invocation, trials))
     on_trial = [{key: getattr(each, key) for key in ("namespace", "resource", "command")} for each in trials]
     report.print_report(invocation.output, fields | {"on_trial": on_trial, "keep_commands": keeps})
     for line in chain(
-        _notes_on_result(comparison, used), _in_doubt_warnings(invocation, trials, keeps), _trial_lease_warnings(trials)
+        _generate_scan_result_notes(comparison, used),
+        _generate_lost_keep_warnings(invocation, trials, keeps),
+        _generate_import_expiry_warnings(trials),
     ):
         print_note(line)
     for each in doubts.values():
@@ -264,7 +268,7 @@ def _report_and_write_import_file(
     _write_import_file(invocation, comparison, file)
 
 
-def _notes_on_result(comparison: Comparison, used: list[References]) -> Iterator[str]:
+def _generate_scan_result_notes(comparison: Comparison, used: list[References]) -> Iterator[str]:
     """Yield notes and warnings that help the user to interpret the scan's result."""
     inventory = comparison.inventory
     keeps = comparison.keeps
@@ -289,7 +293,7 @@ def _notes_on_result(comparison: Comparison, used: list[References]) -> Iterator
         yield f"Warning: only references protect what was kept {when}"
 
 
-def _in_doubt_warnings(invocation: Invocation, trials: list[Trial], keeps: list[str]) -> Iterator[str]:
+def _generate_lost_keep_warnings(invocation: Invocation, trials: list[Trial], keeps: list[str]) -> Iterator[str]:
     """Yield a warning about resources that the application still uses, but that a restore has put at risk.
 
     These resources may have been kept after the backup was taken, so the cluster may have lost that record. The
@@ -301,7 +305,7 @@ def _in_doubt_warnings(invocation: Invocation, trials: list[Trial], keeps: list[
         yield from (f"To keep the referenced things, run `{each}`" for each in keeps)
 
 
-def _trial_lease_warnings(trials: list[Trial]) -> Iterator[str]:
+def _generate_import_expiry_warnings(trials: list[Trial]) -> Iterator[str]:
     """Yield warnings about imported resources that the application still uses, but that are going to be deleted.
 
     They will be deleted when the lease that `resource import` took on them expires.

@@ -60,7 +60,7 @@ app = typer.Typer(
 )
 
 
-def _from_option(verb: str) -> object:
+def _declare_snapshot_source_option(verb: str) -> object:
     return typer.Option(
         "--from",
         envvar=f"GARBAGETRUCK_SNAPSHOT_{verb}_FROM",
@@ -140,7 +140,7 @@ def save(
 
     with _exit_on_error(), save_snapshot_file(file) as unfinished:
         run_with_client(invocation, download_snapshot)
-    (row,) = map(_local_snapshot_row, _read_local_snapshots(file, read_header))
+    (row,) = map(_local_snapshot_to_row, _read_local_snapshots(file, read_header))
     sentence = "saved cluster {cluster_id} up to entry {index}: {size_bytes:,} bytes in {file}".format_map(row)
     print_result(invocation.output, row, "file", sentence)
 
@@ -157,7 +157,7 @@ def save(
 )
 def list_(
     invocation: Invocation,
-    source: Annotated[str, _from_option("LIST")] = "",
+    source: Annotated[str, _declare_snapshot_source_option("LIST")] = "",
     data_dir: DataDir = None,
     config: Config = None,
     cluster: Cluster = "",
@@ -170,14 +170,14 @@ def list_(
     elif isinstance(place, Path):
         from garbagetruck.cluster.backup.recovery.snapshots import read_header
 
-        local = [_local_snapshot_row(each) for each in _read_local_snapshots(place, read_header)]
+        local = [_local_snapshot_to_row(each) for each in _read_local_snapshots(place, read_header)]
         print_list(invocation.output, "snapshots", local[: invocation.rows_max], DISK_COLUMNS, "file")
         return
     else:
         from garbagetruck.cluster.backup.recovery.snapshots import list_stored
 
         with _exit_on_error():
-            found = [_stored_snapshot_row(each) for each in list_stored(place)][: invocation.rows_max]
+            found = [_stored_snapshot_to_row(each) for each in list_stored(place)][: invocation.rows_max]
     print_list(invocation.output, "snapshots", found, STORAGE_COLUMNS, "snapshot_id", more)
 
 
@@ -201,7 +201,7 @@ def verify(
             help="Files of `snapshot save`, or ids of snapshots in the storage. Default: all in the storage.",
         ),
     ] = None,
-    source: Annotated[str, _from_option("VERIFY")] = "",
+    source: Annotated[str, _declare_snapshot_source_option("VERIFY")] = "",
     data_dir: Annotated[
         Path | None,
         typer.Option("--data-dir", metavar="DIR|FILE", help="Read a node's data folder, or one snapshot file."),
@@ -219,7 +219,7 @@ def verify(
     if paths := _paths_to_verify(names, place):
         from garbagetruck.cluster.backup.recovery.snapshots import verify as read_all
 
-        found = [_local_snapshot_row(each) for path in paths for each in _read_local_snapshots(path, read_all)]
+        found = [_local_snapshot_to_row(each) for path in paths for each in _read_local_snapshots(path, read_all)]
         print_list(invocation.output, "snapshots", found, DISK_VERIFIED_COLUMNS, "file")
     else:
         assert not isinstance(place, Path)
@@ -307,7 +307,7 @@ def _verify_through_node(invocation: Invocation, ids: list[str]) -> list[Fields]
     """Have a node verify these snapshots in the storage, or all of them if `ids` is empty. Return a row for each."""
     progress = Progress(PROGRESS_S)
 
-    async def verify_one(truck: Truck, snapshot_id: str) -> Fields:
+    async def verify_snapshot(truck: Truck, snapshot_id: str) -> Fields:
         row: Fields = {}
         async for step in truck.snapshots.verify(snapshot_id):
             row = to_json(step) | {"leases": None, "resources": None}  # a node does not decode the snapshot
@@ -317,7 +317,7 @@ def _verify_through_node(invocation: Invocation, ids: list[str]) -> list[Fields]
 
     async def verify_all(truck: Truck) -> list[Fields]:
         wanted = ids or [each.id async for each in truck.snapshots.list()]
-        return [await verify_one(truck, each) for each in wanted]
+        return [await verify_snapshot(truck, each) for each in wanted]
 
     return run_with_client(invocation, verify_all)
 
@@ -326,15 +326,15 @@ def _verify_storage_directly(place: "StorageLocation", ids: list[str]) -> list[F
     """Verify snapshots by reading the storage directly, without a cluster. Return a row for each."""
     from garbagetruck.cluster.backup.recovery.snapshots import verify_stored as read_all
 
-    def to_row(step: "OutsideSnapshot") -> Fields:
-        return {**_stored_snapshot_row(step), **to_json(step, VERIFIED)}
+    def verification_result_to_row(step: "OutsideSnapshot") -> Fields:
+        return {**_stored_snapshot_to_row(step), **to_json(step, VERIFIED)}
 
     def print_progress(step: "OutsideSnapshot") -> None:
-        progress.print_note(VERIFIED_SO_FAR.format_map(to_row(step)))
+        progress.print_note(VERIFIED_SO_FAR.format_map(verification_result_to_row(step)))
 
     progress = Progress(PROGRESS_S)
     with _exit_on_error():
-        return list(map(to_row, read_all(place, ids, print_progress)))
+        return list(map(verification_result_to_row, read_all(place, ids, print_progress)))
 
 
 def _resolve_snapshot_source(
@@ -436,12 +436,12 @@ IN_STORAGE = Shape(computed={"incarnation": attrgetter("incarnation.number")}, l
 VERIFIED = Shape(left_out="stored cluster_id")
 
 
-def _local_snapshot_row(snapshot: "LocalSnapshot") -> Fields:
+def _local_snapshot_to_row(snapshot: "LocalSnapshot") -> Fields:
     header = {key: snapshot.header and getattr(snapshot.header, key) for key in HEADER_KEYS}
     return header | to_json(snapshot, ON_DISK) | {"written_at": format_utc(int(snapshot.written_s * 1_000))}
 
 
-def _stored_snapshot_row(snapshot: "OutsideSnapshot") -> Fields:
+def _stored_snapshot_to_row(snapshot: "OutsideSnapshot") -> Fields:
     """Convert a snapshot in the storage into an output row with the same keys as for the client's `Snapshot`."""
     stored = snapshot.stored
     more = {"size_bytes": stored.size_bytes, "chunks": stored.chunks, "location": snapshot.location}
@@ -538,7 +538,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     with _exit_on_error():
         restored = restore_from(settings, wanted, data_dir)
     fields = report(restored, settings.node.feature_level)
-    _print_restore_report(invocation, fields | {"next": _commands_after_restore(fields, config, settings)})
+    _print_restore_report(invocation, fields | {"next": _build_post_restore_commands(fields, config, settings)})
 
 
 def _parse_restore_point(at: str | None) -> "Point":
@@ -572,12 +572,12 @@ def _print_restore_report(invocation: Invocation, fields: Fields) -> None:
         flat["wait"] = None if fields["wait_ms"] is None else format_remaining(fields["wait_ms"])
         rows = [{"what": key.replace("_", " "), "value": value} for key, value in flat.items() if value is not None]
         print_rows(invocation.output, rows, REPORT, "what")
-        print_note(*_advice_after_restore(fields))
+        print_note(*_format_advice_after_restore(fields))
     else:
         print_result(invocation.output, fields, "data_dir", "")
 
 
-def _advice_after_restore(restored: Fields) -> list[str]:
+def _format_advice_after_restore(restored: Fields) -> list[str]:
     """Return the lines to print after a restore: which data may be missing, and the numbered next steps.
 
     The steps are in the same order as on the manual's page about disaster recovery.
@@ -601,7 +601,7 @@ def _advice_after_restore(restored: Fields) -> list[str]:
     return [missing, restored["doubt"], *(f"{number}. {each}" for number, each in enumerate(steps, start=1))]
 
 
-def _commands_after_restore(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:
+def _build_post_restore_commands(restored: Fields, config: Path, settings: "NodeSettings") -> list[str]:
     """Return the shell commands that the operator should run after a restore.
 
     They start the node, check its state, resume cleanups and add the other nodes.

@@ -86,15 +86,20 @@ def status(
     else:
         has_access = any(node["access"] for node in shown["nodes"])
         if invocation.output is not Output.NAME:
-            access = _access_summary_lines(shown["nodes"], wide=invocation.output is Output.WIDE) if has_access else ()
-            lines = (_format_headline(shown, found), *_summary_lines(shown), *_space_and_quorum_lines(found), *access)
+            access = _format_access_summary(shown["nodes"], wide=invocation.output is Output.WIDE) if has_access else ()
+            lines = (
+                _format_headline(shown, found),
+                *_format_summary_lines(shown),
+                *_format_free_space_and_quorum(found),
+                *access,
+            )
             print_data("\n".join(map(printable, lines)))
         columns = (*COLUMNS, *ACCESS_COLUMNS) if has_access else COLUMNS
         print_rows(invocation.output, shown["nodes"], columns, "id")
     for warning in shown["warnings"]:
         mark = CRITICAL if warning in found.critical_warnings else ""
         print_note(f"Warning: {mark}{expand_commands(invocation, warning, found.warning_advice.get(warning, ''))}")
-    fails = not shown["healthy"] or (strict and _held_back_reasons(shown["cleanup"]))
+    fails = not shown["healthy"] or (strict and _list_blocked_cleanup_reasons(shown["cleanup"]))
     if safe_to_stop:
         fails = not shown["quorum"]["safe_to_stop"]
     raise typer.Exit(Exit.REFUSED if fails else Exit.DONE)
@@ -129,7 +134,7 @@ def _expand_notice_commands(notice: shapes.Fields, invocation: Invocation) -> No
         notice["keep_all"] = expand_pipeline_commands(there, notice["keep_all"])
 
 
-def _held_back_reasons(cleanup: shapes.Fields) -> list[str]:
+def _list_blocked_cleanup_reasons(cleanup: shapes.Fields) -> list[str]:
     """Return the distinct reasons, such as a pause or a brake, why cleanups are blocked until an operator acts.
 
     The reasons come from the `notices` list in the status. Older nodes do not send that list, so other fields are used
@@ -153,7 +158,7 @@ def _held_back_reasons(cleanup: shapes.Fields) -> list[str]:
 def _format_headline(shown: shapes.Fields, found: ClusterStatus) -> str:
     """Return the first line of `status`, with the cluster's id, health, leader and term."""
     health = "healthy" if shown["healthy"] else "degraded"
-    if causes := _held_back_reasons(shown["cleanup"]):
+    if causes := _list_blocked_cleanup_reasons(shown["cleanup"]):
         held = f"cleanups are held back ({', '.join(causes)})"
         up = "its only node is up" if len(shown["nodes"]) == 1 else "all nodes are up"
         health = f"{held}, {up}" if shown["healthy"] else f"degraded, {held}"
@@ -166,15 +171,15 @@ def _format_headline(shown: shapes.Fields, found: ClusterStatus) -> str:
     return f"{line}; there is a critical problem" if is_critical else line
 
 
-def _summary_lines(shown: shapes.Fields) -> Iterator[str]:
+def _format_summary_lines(shown: shapes.Fields) -> Iterator[str]:
     """Yield the lines of `status` that show why cleanups are blocked, the totals, and statistics on kept resources."""
     cleanup = shown["cleanup"]
     if cleanup["held_back"]:
-        yield from _notice_lines("held back", cleanup["held_back"])
+        yield from _format_notice_lines("held back", cleanup["held_back"])
     else:
-        yield from _held_back_lines_without_notices(cleanup)
-    yield from _notice_lines("finds nothing", cleanup["finds_nothing"])
-    yield from _overdue_cleanup_lines([each for each in cleanup["overdue"] if each["age_ms"] >= MINUTE_MS])
+        yield from _format_pauses_for_older_nodes(cleanup)
+    yield from _format_notice_lines("finds nothing", cleanup["finds_nothing"])
+    yield from _format_overdue_cleanups([each for each in cleanup["overdue"] if each["age_ms"] >= MINUTE_MS])
     yield ", ".join(counted(shown[f"{noun}s"], noun) for noun in ("lease", "session", "resource"))
     dead = counted(cleanup["dead_letter"], "dead letter")
     unfinished = ", ".join(f"{cleanup[key]} {words}" for key, words in UNFINISHED if cleanup[key])
@@ -192,10 +197,10 @@ def _summary_lines(shown: shapes.Fields) -> Iterator[str]:
         if unknown:
             sizes += f", {counted(unknown, 'cleanup')} of unknown size"
         yield f"removed: {sizes}"
-    yield f"keeps: {_describe_keeps(shown['keeps'])}"
+    yield f"keeps: {_describe_keep_statistics(shown['keeps'])}"
 
 
-def _space_and_quorum_lines(found: ClusterStatus) -> Iterator[str]:
+def _format_free_space_and_quorum(found: ClusterStatus) -> Iterator[str]:
     """Yield a line on the free space in each store, and a line on how many voter failures the cluster can tolerate."""
     for title, space in merge_space_reports(
         (node.id, each) for node in found.nodes if node.reachable for each in node.spaces
@@ -205,7 +210,7 @@ def _space_and_quorum_lines(found: ClusterStatus) -> Iterator[str]:
             f"{format_bytes(space.free_bytes)} of {format_bytes(space.total_bytes)} free",
             f"minimum free {format_bytes(space.floor_bytes)}" if space.floor_bytes else "",
             f"{counted(space.trash_entries, 'thing')} in the trash ({size})" if space.trash_entries else "",
-            _describe_early_purges(space) if space.purged_early else "",
+            _describe_early_trash_purges(space) if space.purged_early else "",
             counted(space.purges_failed, "failed purge") if space.purges_failed else "",
         )
         yield f"{title}: {', '.join(filter(None, parts))}"
@@ -215,12 +220,12 @@ def _space_and_quorum_lines(found: ClusterStatus) -> Iterator[str]:
         yield f"voters: {quorum.voters_ready} of {quorum.voters} ready, {tolerated} tolerated; {verdict}"
 
 
-def _describe_early_purges(space: Space) -> str:
+def _describe_early_trash_purges(space: Space) -> str:
     when = f" (last at {shapes.format_local(space.purged_early_wall_ms)})" if space.purged_early_wall_ms else ""
     return f"{counted(space.purged_early, 'thing')} purged early for lack of space{when}"
 
 
-def _describe_keeps(keeps: shapes.Fields) -> str:
+def _describe_keep_statistics(keeps: shapes.Fields) -> str:
     """Describe the cluster's records of kept resources: their number, their memory use, and how far back they go."""
     if not keeps["remembered"]:
         return "not remembered, so a later lease with the same cleanup makes a kept thing temporary again"
@@ -234,7 +239,7 @@ def _describe_keeps(keeps: shapes.Fields) -> str:
     return f"{used}; the record is complete since {since}{forgotten}"
 
 
-def _notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
+def _format_notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
     for each in notices[:NOTICES_SHOWN_MAX]:
         mark = CRITICAL if each["severity"] == "critical" else ""
         yield f"{title}: {mark}{each['description']}"
@@ -249,7 +254,7 @@ def _notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[str]:
         yield f"{title}: -o json shows {len(notices) - NOTICES_SHOWN_MAX} more"
 
 
-def _overdue_cleanup_lines(rows: list[shapes.Fields]) -> Iterator[str]:
+def _format_overdue_cleanups(rows: list[shapes.Fields]) -> Iterator[str]:
     for each in rows[:NOTICES_SHOWN_MAX]:
         age = format_remaining(each["age_ms"])
         yield f"overdue: in namespace {each['namespace']}, the oldest cleanup has been due for {age} ({each['reason']})"
@@ -257,7 +262,7 @@ def _overdue_cleanup_lines(rows: list[shapes.Fields]) -> Iterator[str]:
         yield f"overdue: -o json shows {len(rows) - NOTICES_SHOWN_MAX} more"
 
 
-def _held_back_lines_without_notices(cleanup: shapes.Fields) -> Iterator[str]:
+def _format_pauses_for_older_nodes(cleanup: shapes.Fields) -> Iterator[str]:
     """Yield a line for each pause, brake and open circuit breaker.
 
     This is the fallback for older nodes, whose status has no `notices` list that describes them.
@@ -274,7 +279,7 @@ def _held_back_lines_without_notices(cleanup: shapes.Fields) -> Iterator[str]:
         yield f"the breaker of handler {breaker['handler']} is open: {breaker['reason']}"
 
 
-def _access_summary_lines(nodes: list[shapes.Fields], *, wide: bool) -> Iterator[str]:
+def _format_access_summary(nodes: list[shapes.Fields], *, wide: bool) -> Iterator[str]:
     """Yield lines that summarize the denied requests and the expiring credentials of all nodes.
 
     Problems with a node's access settings are not included, because they appear among the cluster's warnings.

@@ -103,7 +103,7 @@ class Chosen(Invocation):
 def list_(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     """List what is in the trash, oldest first."""
     with _open_trash(root) as trash:
-        found = _find_entries(trash, invocation.build_selection(paths, everything=True))
+        found = _find_selected_entries(trash, invocation.build_selection(paths, everything=True))
         _print_entries(
             invocation.output, trash, [*found.entries, *dict.fromkeys(each for _, each in found.enclosed)], COLUMNS
         )
@@ -130,7 +130,7 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     selection = invocation.build_selection(paths)
     dry_run = invocation.dry_run
     with _open_trash(root) as trash:
-        found = _find_entries(trash, selection)
+        found = _find_selected_entries(trash, selection)
         plan = plan_restore(trash, found, dry_run=dry_run)
         for entry, folder in plan.outdated:
             print_note(
@@ -186,7 +186,7 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
         # A purge must not appear to succeed when the path is wrong or the disk is not mounted.
         if not trash.exists and not trash.is_marked():
             fail(f"{root} is not a root: no node or worker has marked it; check the path, and mount its disk")
-        found = _find_entries(trash, selection)
+        found = _find_selected_entries(trash, selection)
         if found.entries and not dry_run:
             invocation.confirm(
                 f"This deletes {_summarize_entries(found.entries)} from the trash of {trash.root.real} for good."
@@ -218,7 +218,7 @@ def _open_trash(root: str) -> Iterator[RootTrash]:
         fail(error)
 
 
-def _find_entries(trash: RootTrash, selection: Selection) -> Selected:
+def _find_selected_entries(trash: RootTrash, selection: Selection) -> Selected:
     """Find the selected entries, and print a note about each entry whose original path is unknown."""
     found = select_entries(trash, selection)
     for entry in found.pathless:

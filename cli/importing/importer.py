@@ -23,7 +23,7 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.kinds import LeaseKind, kind_after_renewal
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.targets import common_prefix
-from garbagetruck.cli.arguments.cleanups import cleanups_in
+from garbagetruck.cli.arguments.cleanups import get_record_cleanups
 from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_concurrently
 from garbagetruck.cli.exits import UsageError
@@ -123,7 +123,11 @@ class ImportReport:
 
 @dataclass(slots=True)
 class Importer:
-    """Runs one import. Call `check`, then `check_with_node` unless bad lines are to be skipped, and then `send`."""
+    """Runs one import.
+
+    Call `validate_lines_locally` first. Unless bad lines are to be skipped, call `validate_lines_on_node` next. Then
+    call `send_lines`.
+    """
 
     read: Callable[[], Iterator[ImportLine | BadLine]]
     """A function that returns a new iterator over the input, starting at the first line."""
@@ -132,7 +136,7 @@ class Importer:
     holder: str
     report: ImportReport
     _prefix: str | None = None
-    """The common prefix of all resource names, which `check` computes."""
+    """The common prefix of all resource names, which `validate_lines_locally` computes."""
     _unfinished: set[int] = field(default_factory=set)
     """The first line number of each batch that has been started but is not yet counted in the report."""
 
@@ -141,7 +145,7 @@ class Importer:
         """The line at which to resume the import after a failure."""
         return min(self._unfinished, default=self.from_line)
 
-    def check(self) -> None:
+    def validate_lines_locally(self) -> None:
         """Validate and count the lines locally, and add the bad ones to the report.
 
         Raise `UsageError` if --from-line is beyond the last line.
@@ -175,7 +179,7 @@ class Importer:
         if not self.report.lines:
             print_note("Warning: the input names no resource")
 
-    async def check_with_node(self, truck: Truck) -> None:
+    async def validate_lines_on_node(self, truck: Truck) -> None:
         """Have a node validate the lines, and report those with an invalid handler, path, labels or TTL.
 
         Permission errors are not reported here. Such a line is still sent later, because a denied acquire shows the
@@ -196,7 +200,7 @@ class Importer:
         except FeatureNotBuilt:
             print_note("Warning: the node is older than 0.3, so it checks each line only when it imports it")
 
-    async def send(self, truck: Truck) -> None:
+    async def send_lines(self, truck: Truck) -> None:
         """Send the valid lines to the cluster, and count their outcomes in the report."""
         holder = self.holder
         report = self.report
@@ -256,10 +260,10 @@ async def _list_trial_leases(truck: Truck, holder: str, prefix: str, lines: int)
 
     def record_lease(lease: Lease) -> None:
         name = hash(lease.resource)
-        ttls_ms[name] = max(ttls_ms.get(name, 0), _trial_ttl_ms(lease.record, holder))
+        ttls_ms[name] = max(ttls_ms.get(name, 0), _ttl_ms_if_import_lease(lease.record, holder))
 
     def record_resource(known: Resource) -> None:
-        trials[_fingerprint(known)] = ttls_ms.get(hash(known.name), 0)
+        trials[_hash_name_and_cleanups(known)] = ttls_ms.get(hash(known.name), 0)
 
     own = truck.list_leases(holder=holder, page_size=PAGE_ITEMS_MAX)
     live = truck.resources.list(states=[ResourceState.LIVE], name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
@@ -289,18 +293,20 @@ async def _look_up_trial_leases(truck: Truck, holder: str, batch: list[ImportLin
     semaphore = asyncio.Semaphore(CONCURRENT_READS_MAX)
     trials: Trials = {}
 
-    async def look_up_line(each: ImportLine) -> None:
+    async def look_up_resource_of_line(each: ImportLine) -> None:
         async with semaphore:
             # A missing resource is normal, and the acquire that follows reports the other errors.
             with suppress(ResourceNotFound, *DENIED, InvalidArgument):
                 known = await truck.resources.get(each.resource)
-                trials[_fingerprint(known)] = max((_trial_ttl_ms(lease, holder) for lease in known.leases), default=0)
+                trials[_hash_name_and_cleanups(known)] = max(
+                    (_ttl_ms_if_import_lease(lease, holder) for lease in known.leases), default=0
+                )
 
-    await run_concurrently(map(look_up_line, batch))
+    await run_concurrently(map(look_up_resource_of_line, batch))
     return trials
 
 
-def _trial_ttl_ms(lease: LeaseSummary, holder: str) -> int:
+def _ttl_ms_if_import_lease(lease: LeaseSummary, holder: str) -> int:
     """Return the lease's TTL if an import by this holder may have taken the lease, and otherwise 0.
 
     An import takes a timer lease, but a renewal may have turned it into a heartbeat lease.
@@ -309,8 +315,8 @@ def _trial_ttl_ms(lease: LeaseSummary, holder: str) -> int:
     return lease.ttl_ms if lease.holder == holder and may_be_trial else 0
 
 
-def _fingerprint(known: Resource) -> int:
-    return hash((known.name, *cleanups_in(known)))
+def _hash_name_and_cleanups(known: Resource) -> int:
+    return hash((known.name, *get_record_cleanups(known)))
 
 
 def derive_request_id(wanted: list[ImportLine], holder: str) -> str:

@@ -186,10 +186,10 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
     )
     if b"\\u" in raw and SURROGATE.search(json.dumps(fields, ensure_ascii=False)):
         raise InvalidLine("is not valid Unicode; remove the lone surrogates")
-    return _complete_listed_resource(line, fields) if is_listed else line
+    return _copy_listed_grace_and_holds(line, fields) if is_listed else line
 
 
-def _complete_listed_resource(line: ImportLine, fields: Fields) -> ImportLine:
+def _copy_listed_grace_and_holds(line: ImportLine, fields: Fields) -> ImportLine:
     """Complete a line that was printed by `resource list` or `resource get`, preserving its grace and its holds."""
     if fields["state"] == ResourceState.CLEANED:
         raise InvalidLine("was cleaned, so its target may be somebody else's by now; leave it out")

@@ -49,13 +49,13 @@ def read_json(text: Text, column: str | None, path: Path | None) -> Iterator[Row
                 column = columns.titles[columns.name]  # later entries must have their name under the same key
             row = columns.make_row(number, [_scalar_text(each) for each in entry.values()])
             if not row.name:
-                _check_empty(entry[keys[columns.name]], number)
+                _reject_non_string_name(entry[keys[columns.name]], number)
             elif not (row.name.endswith("/") and keys[columns.name] == "Key"):  # S3's folder markers are skipped
                 yield row
         elif name := _scalar_text(entry):
             yield Row(number, name)
         else:
-            _check_empty(entry, number)
+            _reject_non_string_name(entry, number)
     if document.partial:
         raise TextError("is only a part of a list", document.partial)
 
@@ -104,7 +104,7 @@ def _scalar_text(value: object) -> str:
     return str(value) if isinstance(value, int | float) and not isinstance(value, bool) else ""
 
 
-def _check_empty(value: object, number: int) -> None:
+def _reject_non_string_name(value: object, number: int) -> None:
     """Raise `TextError` if an entry's name is neither text nor empty, for example if it is a list."""
     if value not in ("", None):  # this is not a set, because `value` may be an unhashable list
         raise TextError(f"has a name that is not a string in entry {number}", "give each name an entry of its own")

@@ -71,7 +71,7 @@ def open_rows(file: IO[bytes], format: Format | None, column: str | None) -> tup
     found = Format(format) if format else _detect_format(text, column)
     if column and found not in {Format.CSV, Format.PSQL, Format.JSON} and column.lower() != "key":
         raise TextError(f"has the format {found}, which has no column {column!r}", "leave --column out")
-    rows = _read_in_format(text, found, column, file)
+    rows = _read_rows_in_format(text, found, column, file)
     if not format and found in {Format.LINES, Format.CSV}:
         rows = _reject_mangled_names(rows, found)
     return found, rows
@@ -94,12 +94,12 @@ def _detect_format(text: Text, column: str | None) -> Format:
         return Format.CSV
     if s3.is_inventory(text):
         return Format.S3_INVENTORY
-    if column or tables.common_delimiters(head):
+    if column or tables.find_common_delimiters(head):
         return Format.CSV
     return Format.LINES
 
 
-def _read_in_format(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Iterator[Row]:
+def _read_rows_in_format(text: Text, found: Format, column: str | None, file: IO[bytes]) -> Iterator[Row]:
     match found:
         case Format.LINES:
             names = (each.removesuffix("\r") for each in text.lines())

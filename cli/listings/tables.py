@@ -62,7 +62,7 @@ def find_header(head: Sequence[str], column: str | None) -> Layout | None:
     return None
 
 
-def common_delimiters(head: Sequence[str]) -> list[str]:
+def find_common_delimiters(head: Sequence[str]) -> list[str]:
     """Return the delimiters that split more than half of the non-empty lines."""
     lines = [each for each in head if each]
     return [each for each in DELIMITERS if sum(len(_split_cells(line, each)) > 1 for line in lines) * 2 > len(lines)]
@@ -84,7 +84,7 @@ def read_csv(text: Text, column: str | None) -> Iterator[Row]:
         if any(head[: layout.header_at]) or (len(header) == 1 and not column):
             print_note(f"Note: line {layout.header_at + 1} is read as the header, and the names begin after it")
     columns = Columns.from_header(header, column)
-    for line, cells in _data_records(found, header, has_header=layout.header_at is not None):
+    for line, cells in _yield_checked_data_records(found, header, has_header=layout.header_at is not None):
         if cells[columns.name]:
             yield columns.make_row(line, cells)
 
@@ -93,7 +93,7 @@ def read_records(text: Text, layout: Layout) -> Iterator[tuple[int, list[str]]]:
     """Yield each CSV record from the header onwards, with the number of its first line."""
     csv.field_size_limit(LINE_BYTES_MAX)
     skipped = layout.header_at or 0
-    lines = _csv_lines(islice(text.lines(), skipped, None), layout.delimiter)
+    lines = _yield_checked_csv_lines(islice(text.lines(), skipped, None), layout.delimiter)
     reader = csv.reader(lines, delimiter=layout.delimiter, skipinitialspace=layout.has_spaces, strict=True)
     line = skipped + 1
     try:
@@ -117,7 +117,7 @@ def _looks_like_separate_rows(cells: Sequence[str], delimiter: str) -> bool:
     return delimiter in "\t|" and all(each.count(delimiter) == len(cells) - 1 > 0 for each in lines)
 
 
-def _csv_lines(lines: Iterator[str], delimiter: str) -> Iterator[str]:
+def _yield_checked_csv_lines(lines: Iterator[str], delimiter: str) -> Iterator[str]:
     """Yield the lines for the CSV parser. Raise `TextError` if they are output of `psql -A` that contains quotes.
 
     `psql -A` does not quote values. Any quote in its output is therefore part of a name, and the CSV parser would
@@ -185,7 +185,7 @@ def _detect_layout(head: Sequence[str], column: str | None) -> Layout:
     """Determine the delimiter and the header's position. Raise `TextError` if they are ambiguous."""
     if not (column and column.isdecimal()) and (layout := find_header(head, column)):
         return layout
-    delimiters = common_delimiters(head)
+    delimiters = find_common_delimiters(head)
     lines = [each for each in head if each]
     if len(delimiters) > 1:
         delimiters = [each for each in delimiters if len({len(_split_cells(line, each)) for line in lines}) == 1]
@@ -209,7 +209,7 @@ def _detect_layout(head: Sequence[str], column: str | None) -> Layout:
     )
 
 
-def _data_records(
+def _yield_checked_data_records(
     found: Iterator[tuple[int, list[str]]], header: list[str], *, has_header: bool
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the data records, and raise `TextError` if one does not have the header's number of columns.

@@ -36,10 +36,10 @@ class Text:
 
     @classmethod
     def from_file(cls, file: IO[bytes], *, is_utf8: bool = False) -> Self:
-        start, rest = _split_off_start(_read_chunks(file))
+        start, rest = _split_off_first_bytes(_read_chunks(file))
         was_gzipped = start.startswith(b"\x1f\x8b")
         if was_gzipped:
-            start, rest = _split_off_start(_gunzip(chain([start], rest)))
+            start, rest = _split_off_first_bytes(_gunzip(chain([start], rest)))
         encoding = "utf-8" if is_utf8 else _detect_encoding(start)
         pieces = _decode_chunks(chain([start], rest), encoding)
         first = next(pieces, "").lstrip(_BOM)
@@ -104,7 +104,7 @@ def _read_chunks(file: IO[bytes]) -> Iterator[bytes]:
             return
 
 
-def _split_off_start(pieces: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
+def _split_off_first_bytes(pieces: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
     """Read at least `PIECE_BYTES` if there are that many, and return those bytes and the remaining chunks."""
     start = b""
     while len(start) < PIECE_BYTES and (piece := next(pieces, b"")):

@@ -55,7 +55,7 @@ def format_command(invocation: Invocation, words: str, *arguments: str) -> str:
     `words` is the subcommand with its flags, already quoted. `arguments` are positional arguments, which are quoted
     here.
     """
-    flags = " ".join(["garbagetruck", words, *_inherited_flags(invocation, words)])
+    flags = " ".join(["garbagetruck", words, *_flags_for_suggested_command(invocation, words)])
     dashes = ["--"] if any(each.startswith("-") for each in arguments) else []
     return " ".join([flags, *dashes, *map(shell_quote, arguments)])
 
@@ -117,19 +117,19 @@ def _escape_character(character: str) -> str:
     return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
 
 
-def _inherited_flags(invocation: Invocation, words: str) -> Iterator[str]:
+def _flags_for_suggested_command(invocation: Invocation, words: str) -> Iterator[str]:
     """Yield the flags that a suggested command needs to reach the same cluster and namespace, and --yes if needed."""
     has_namespace_flag = {"-n", "-A", "--all-namespaces"}.intersection(words.split())
-    is_default_namespace = invocation.namespace == Invocation.namespace == _value_if_omitted("namespace")
+    is_default_namespace = invocation.namespace == Invocation.namespace == _flag_value_if_omitted("namespace")
     if words.startswith(NAMESPACED) and not has_namespace_flag and not is_default_namespace:
         yield f"-n {shell_quote(invocation.namespace)}"
     for name in ("endpoints", *CREDENTIALS):
-        if (value := getattr(invocation, name)) != _value_if_omitted(name):
+        if (value := getattr(invocation, name)) != _flag_value_if_omitted(name):
             yield f"--{name.replace('_', '-')} {shell_quote(value)}"
     if words.startswith(NEEDS_CONFIRMATION) and not can_prompt():
         yield "--yes"
 
 
-def _value_if_omitted(name: str) -> str:
+def _flag_value_if_omitted(name: str) -> str:
     """Return the value that a shared flag has when it is omitted: its environment variable, or else its default."""
     return os.environ.get(f"{ENV_PREFIX}_{name.upper()}") or getattr(Invocation, name)

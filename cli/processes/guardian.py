@@ -221,7 +221,7 @@ class Guardian:
         for number in watched:
             signal.signal(number, lambda *_: None)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGCHLD, *watched})
-        while (has_children := self._reap()) or self._signal_command(0):
+        while (has_children := self._reap_exited_children()) or self._signal_command(0):
             until_alarm_s = max(0, self._alarm_ms - now_ms()) / 1_000
             poll_s = CLOCK_CHECK_S_MAX if has_children else POLL_S
             wait_s = min(until_alarm_s, poll_s)
@@ -233,12 +233,12 @@ class Guardian:
             if self._pipe in readable:
                 os.read(self._pipe, PIPE_BYTES_MAX)
             if self._socket_fd in readable:
-                if not self._execute_order(*self._next_order()):
+                if not self._execute_parent_order(*self._read_parent_order()):
                     return
             elif now_ms() >= self._alarm_ms:
                 self._on_alarm()
 
-    def _next_order(self) -> tuple[Order, int]:
+    def _read_parent_order(self) -> tuple[Order, int]:
         """Read the next message from the parent process.
 
         A closed socket is returned as `ABORT`, or as `END` if the parent has asked for a graceful stop with `LINGER`.
@@ -252,7 +252,7 @@ class Guardian:
         self._input = self._pipe
         return Order.END, 0
 
-    def _execute_order(self, order: Order, number: int) -> bool:
+    def _execute_parent_order(self, order: Order, number: int) -> bool:
         """Execute one order from the parent. Return False if the guardian should exit."""
         match order:
             case Order.SIGNAL:
@@ -265,7 +265,7 @@ class Guardian:
             case Order.ABORT:
                 while self._signal_all(signal.SIGKILL):  # repeat, because a process may have just forked
                     time.sleep(POLL_S)
-                    self._reap()
+                    self._reap_exited_children()
                 return False
             case Order.LINGER:
                 self._pipe = number
@@ -275,7 +275,7 @@ class Guardian:
                 self._alarm_ms = number
                 self._on_alarm = self._wait_for_new_deadline
             case Order.END:
-                self._terminate()
+                self._terminate_all_processes()
             case Order.DISMISS:
                 return False
         return True
@@ -287,34 +287,34 @@ class Guardian:
         the guardian.
         """
         self._alarm_ms = now_ms() + self._patience_ms
-        self._on_alarm = self._enforce_deadline
+        self._on_alarm = self._terminate_overdue_command
 
-    def _enforce_deadline(self) -> None:
+    def _terminate_overdue_command(self) -> None:
         _report_to_parent(self._socket_fd, GuardianReport.OVERDUE)
-        self._terminate()
+        self._terminate_all_processes()
 
-    def _terminate(self) -> None:
+    def _terminate_all_processes(self) -> None:
         self._ending = True
         self._signal_all(signal.SIGTERM)
         self._alarm_ms = now_ms() + self._kill_after_ms
-        self._on_alarm = self._begin_killing
+        self._on_alarm = self._escalate_to_sigkill
         if self._pipe is not None:
             self._alarm_ms = min(self._alarm_ms, self._kill_by_ms)
 
-    def _begin_killing(self) -> None:
+    def _escalate_to_sigkill(self) -> None:
         _report_to_parent(self._socket_fd, GuardianReport.KILLED)
-        self._kill()
+        self._kill_all_processes()
 
-    def _kill(self) -> None:
+    def _kill_all_processes(self) -> None:
         """Send SIGKILL to all of the command's processes, and schedule a repeat in case one has just forked.
 
         A process of another user cannot be killed, so the guardian waits for it to exit.
         """
         pause_s = POLL_S if self._signal_all(signal.SIGKILL) else CLOCK_CHECK_S_MAX
         self._alarm_ms = now_ms() + round(pause_s * 1_000)
-        self._on_alarm = self._kill
+        self._on_alarm = self._kill_all_processes
 
-    def _reap(self) -> bool:
+    def _reap_exited_children(self) -> bool:
         """Reap the children that have exited, and report the command's exit. Return True if any child remains."""
         try:
             if IS_LINUX and self._running:

@@ -76,7 +76,7 @@ class LeasedCommand(ExecCommand[Lease]):
         code = None
         try:
             if self.resume:
-                code = await self._run_with_resume()
+                code = await self._acquire_second_lease_and_run()
             else:
                 code = await self._run_command(lease, self._deadline_ms())
         finally:
@@ -90,7 +90,7 @@ class LeasedCommand(ExecCommand[Lease]):
                 task.result()
         return code if failed is None else failed
 
-    async def _run_with_resume(self) -> int:
+    async def _acquire_second_lease_and_run(self) -> int:
         """Acquire the extra lease that protects the resource during an outage, and then run the command.
 
         The command is not started if a signal has arrived, or if the main lease has been lost.
@@ -142,15 +142,15 @@ class LeasedCommand(ExecCommand[Lease]):
 
     def _on_lease_change(self) -> None:
         self._second.on_first_lease_change()
-        self._update_guardian()
+        self._send_deadline_or_terminate()
 
     def _send_deadline_periodically(self) -> None:
         """Send the current deadline to the guardian. With --resume, repeat this periodically while the command runs."""
-        self._update_guardian()
+        self._send_deadline_or_terminate()
         if self.resume and self._command is not None:
             asyncio.get_running_loop().call_later(SIGN_OF_LIFE_S, self._send_deadline_periodically)
 
-    def _update_guardian(self) -> None:
+    def _send_deadline_or_terminate(self) -> None:
         """Send the new deadline to the guardian or, if the lease is lost, have the guardian terminate the command."""
         if self._holding.loss:
             self._on_lease_lost(self._holding.loss)

@@ -98,14 +98,14 @@ class Holding:
         old = self.lease
         request = recovery.build_replacement_request(old, self.asked, end, recovery.is_after_restore(end, old))
         if not (self.resume and old.generation and request):
-            self._raise_final_loss(end.message, end)
+            self._mark_permanently_lost_and_raise(end.message, end)
         if await recovery.was_cleaned(self.truck.resources, old, request, None):
-            self._raise_final_loss(recovery.CLEANED_BEFORE, end)
+            self._mark_permanently_lost_and_raise(recovery.CLEANED_BEFORE, end)
         (answer,) = await self.truck.acquire_many([replace(request, holder=old.holder, ttl=old.ttl, renewed=True)])
         if isinstance(answer, GarbageTruckError):
             asked = recovery.decide_after_refusal(self.asked, answer, is_expiry=request.existing, resumes=True)
             if isinstance(asked, str):
-                self._raise_final_loss(asked, answer)
+                self._mark_permanently_lost_and_raise(asked, answer)
             self.asked = asked
             raise answer
         self.lease = answer
@@ -115,7 +115,7 @@ class Holding:
             what = "had expired" if request.existing else "was lost in a restore"
             print_note(f"the lease {what}; {answer.resource} is taken back as lease {answer.id}")
 
-    def _raise_final_loss(self, reason: str, error: GarbageTruckError) -> NoReturn:
+    def _mark_permanently_lost_and_raise(self, reason: str, error: GarbageTruckError) -> NoReturn:
         self._ended = True
         self.mark_lost(reason)
         raise error

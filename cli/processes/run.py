@@ -127,12 +127,12 @@ class FolderCommand(WrappedCommand[Lease | None]):
     @override
     async def _run_holding_lease(self, lease: Lease | None) -> int:
         self._in_foreground = _has_terminal()
-        polling = asyncio.create_task(self._poll_for_other_users())
+        polling = asyncio.create_task(self._poll_for_other_users_processes())
         try:
             code = await self._run_command(lease, NO_DEADLINE_MS)
         finally:
             polling.cancel()
-            _kill_orphans()
+            _kill_remaining_descendants()
         if 0 < code < guardian.NOT_EXECUTABLE and not self._loss:
             self._warnings.check_after_failure(self._exit_uid)
         if code > guardian.SIGNAL_BASE and not self._loss:
@@ -150,7 +150,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
                 raise
         return code
 
-    async def _poll_for_other_users(self) -> None:
+    async def _poll_for_other_users_processes(self) -> None:
         pause_s = USER_POLL_S_MIN
         while os.geteuid() == 0 and not self._warnings.has_warned_about_user:
             await asyncio.sleep(pause_s)
@@ -171,7 +171,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
         os.setsid()  # this comes after the start, because the command has to inherit the job's process group
         super()._on_start(command)
         if lease := self._block.lease:
-            self._watch_for_loss(lease)
+            self._terminate_when_lease_is_lost(lease)
 
     @override
     def _on_exit(self, command: Command, returncode: int) -> None:
@@ -224,7 +224,7 @@ def _report_remaining_process(command: Command) -> None:
                 return
 
 
-def _kill_orphans() -> None:
+def _kill_remaining_descendants() -> None:
     """Kill and reap any remaining descendants. There are some only if somebody killed the guardian."""
     while orphans := guardian.list_descendants():
         for pid in orphans:

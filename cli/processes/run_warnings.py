@@ -66,7 +66,7 @@ class Warnings:
         if re.search(r"TMPDIR\S*%C", line):
             self._check_socket_path_length(SSH_BYTES, "ssh's ControlPath")
         self._check_socket_path_length(CHROMIUM_BYTES, "it")
-        self._check_user_can_write(next(_find_target_users(words), 0))
+        self._check_user_can_write(next(_find_users_switched_to(words), 0))
         _warn_if_java_ignores_tmpdir(argv, variables)
 
     def check_running_processes(self) -> None:
@@ -74,7 +74,7 @@ class Warnings:
         for pid in guardian.list_descendants():
             with suppress(OSError):  # the process has just exited
                 uid = int(Path(f"/proc/{pid}/status").read_bytes().partition(b"\nUid:")[2].split()[1])
-                if uid and not self._has_dropped_tmpdir(pid):
+                if uid and not self._process_lacks_tmpdir(pid):
                     self._check_user_can_write(uid)
 
     def check_after_failure(self, uid: int) -> None:
@@ -114,7 +114,7 @@ class Warnings:
             self.has_warned_about_user = True
             print_note(f"Warning: user {name} cannot write to TMPDIR; if it needs to, {', and '.join(remedies)}")
 
-    def _has_dropped_tmpdir(self, pid: int) -> bool:
+    def _process_lacks_tmpdir(self, pid: int) -> bool:
         """Return True if the process did not inherit TMPDIR, as happens under sudo.
 
         A server that sets its process title overwrites the environment that /proc shows. That case is recognized by a
@@ -134,7 +134,7 @@ def _warn_if_java_ignores_tmpdir(argv: Sequence[str], variables: Mapping[str, st
         print_note(f"Warning: Java ignores TMPDIR, so its temporary files stay in /tmp; {remedy}")
 
 
-def _find_target_users(words: Sequence[str]) -> Iterator[int]:
+def _find_users_switched_to(words: Sequence[str]) -> Iterator[int]:
     """Yield the id of each user that the command line switches to, through a program such as `su`."""
     seen: set[str] = set()
     for before, word in pairwise(words):

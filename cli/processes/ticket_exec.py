@@ -52,17 +52,17 @@ class TicketCommand(ExecCommand[Lease | None]):
     @override
     async def _run_holding_lease(self, lease: Lease | None) -> int:
         try:
-            self._check_can_keep()
+            self._reject_impossible_keep()
             code = await self._run_with_lock(lease)
             if self.keep_resource and code == 0:
                 code = await self._keep()
         except BaseException as error:
             await self._block.__aexit__(type(error), error, error.__traceback__)
             raise
-        await self._exit_block()
+        await self._exit_ticket_use_block()
         return code
 
-    def _check_can_keep(self) -> None:
+    def _reject_impossible_keep(self) -> None:
         """Reject --keep-resource before the command runs, if it is already clear that the file cannot be kept."""
         held = blocks.protected_location(self._block)
         if self.keep_resource and held.is_part and not held.is_kept_part:
@@ -110,7 +110,7 @@ class TicketCommand(ExecCommand[Lease | None]):
             return exit_code(error)
         return Exit.DONE
 
-    async def _exit_block(self) -> None:
+    async def _exit_ticket_use_block(self) -> None:
         """Exit the `use` block. Raise `LeaseLost` if the lease was lost and that has not been reported yet."""
         try:
             await self._block.__aexit__(None, None, None)
@@ -128,4 +128,4 @@ class TicketCommand(ExecCommand[Lease | None]):
     def _on_start(self, command: Command) -> None:
         super()._on_start(command)
         if lease := self._block.lease:
-            self._watch_for_loss(lease)
+            self._terminate_when_lease_is_lost(lease)

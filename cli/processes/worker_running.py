@@ -51,7 +51,7 @@ def open_root(folder: str, handler: str) -> "HostRoot":
     return root
 
 
-def _connected_cluster(truck: Truck) -> str:
+def _connected_cluster_id(truck: Truck) -> str:
     return truck._caller.connection.worker_cluster_id  # noqa: SLF001  # the client has no public accessor
 
 
@@ -92,7 +92,7 @@ class RunningWorker:
 
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, on_stop_signal, number)
-        watching = asyncio.create_task(self._watch_root(truck, working))
+        watching = asyncio.create_task(self._verify_root_periodically(truck, working))
         await asyncio.wait([working])
         watching.cancel()
         if self.root is not None and self.root.cluster_id:
@@ -106,13 +106,13 @@ class RunningWorker:
                 raise ended
         return Exit.INTERRUPTED if signal.SIGINT in received else Exit.DONE
 
-    async def _watch_root(self, truck: Truck, working: asyncio.Task[None]) -> None:
+    async def _verify_root_periodically(self, truck: Truck, working: asyncio.Task[None]) -> None:
         try:
             while self.root is not None:
                 await asyncio.sleep(ROOT_CHECK_S)
                 await asyncio.to_thread(self.root.verify)
                 if self.root.cluster_id:
-                    await asyncio.to_thread(self.root.renew_reservation, _connected_cluster(truck))
+                    await asyncio.to_thread(self.root.renew_reservation, _connected_cluster_id(truck))
         except HostError:
             if not working.cancelling():
                 working.cancel()
@@ -129,18 +129,20 @@ class RunningWorker:
         clean = partial(self._clean_and_report, make_root_checker(self.root))
         if self.argv:
             uses = partial(postpone_if_in_use, self.root)
-            observe = partial(self._observe_and_report, lambda task: asyncio.to_thread(uses, task))
+            observe = partial(self._inspect_target_and_report, lambda task: asyncio.to_thread(uses, task))
             await work(partial(clean, command.clean), observe=observe)
             return
         async with file_cleaner(self.root, self.name, self.trash_ms, self.free_space_min) as files:
             await work(
-                partial(clean, files.clean), observe=partial(self._observe_and_report, files.observe), fences=True
+                partial(clean, files.clean),
+                observe=partial(self._inspect_target_and_report, files.observe),
+                fences=True,
             )
 
     def _on_ready(self, truck: Truck) -> None:
         if self.root is not None:
             self.root.bind_to_handler()
-            self.root.reserve_for_cluster(_connected_cluster(truck))  # no task may begin before this has returned
+            self.root.reserve_for_cluster(_connected_cluster_id(truck))  # no task may begin before this has returned
         where = "" if self.root is None else f" in {self.root.real}, as host {self.root.host}"
         print_note(f"ready: the cluster has accepted this worker for {self.name}{where}")
         if self.root is not None:
@@ -148,7 +150,9 @@ class RunningWorker:
 
             Notifier(os.environ).send("READY=1")
 
-    async def _observe_and_report(self, observe: Callable[[Task], Awaitable[str | None]], task: Task) -> str | None:
+    async def _inspect_target_and_report(
+        self, observe: Callable[[Task], Awaitable[str | None]], task: Task
+    ) -> str | None:
         identity = await observe(task)
         if task.answer is not None:
             self.on_answer(task)

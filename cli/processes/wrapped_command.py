@@ -208,9 +208,9 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                 case GuardianReport.KILLED, _:
                     print_note("the command did not exit after SIGTERM; sending SIGKILL")
                 case GuardianReport.SENT_TO_ALL, number:
-                    self._count_signal_copy(number, Receiver.ALL)
+                    self._count_received_signal(number, Receiver.ALL)
                 case GuardianReport.SENT_TO_JOB, number:
-                    self._count_signal_copy(number, Receiver.JOB)
+                    self._count_received_signal(number, Receiver.JOB)
         if returncode is None and pid is not None:  # somebody killed the guardian
             guardian.send_signal(pid if self._in_foreground else -pid, signal.SIGKILL)
         if returncode is None:
@@ -222,7 +222,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
         if self._first_signal.done():
             command.send_order(Order.SIGNAL, self._first_signal.result())
 
-    def _watch_for_loss(self, lease: Lease) -> None:
+    def _terminate_when_lease_is_lost(self, lease: Lease) -> None:
         """Terminate the command when this lease, which belongs to a `with` block, is lost."""
         self._watching = asyncio.create_task(lease.lost.wait())  # the task is cancelled when the event loop ends
         self._watching.add_done_callback(lambda _: self._on_lease_lost(lease.lost.reason))
@@ -244,9 +244,9 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                 self._stop_requests += 1
             if not self._first_signal.done():
                 self._first_signal.set_result(number)
-        self._count_signal_copy(number, receiver)
+        self._count_received_signal(number, receiver)
 
-    def _count_signal_copy(self, number: int, receiver: Receiver) -> None:
+    def _count_received_signal(self, number: int, receiver: Receiver) -> None:
         """Record that one of our processes (`receiver`) has received a signal.
 
         The first receipt starts a timer. When it fires, the signal is forwarded, unless the command has received it

@@ -30,7 +30,7 @@ from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass, parent_folders
 from garbagetruck.cli.scan.mentions import Mentions, needs_separate_search
 from garbagetruck.cli.scan.stores import LINK, ListedStore, ScanError, Skipped, Store
-from garbagetruck.cli.scan.trials import Trial, find_trials
+from garbagetruck.cli.scan.trials import Trial, find_pending_deletions_in_use
 from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
 
 T = TypeVar("T")
@@ -79,19 +79,19 @@ class Comparison:
         """List the store, ask the cluster about each thing's target, and add the things to the inventory."""
         await self._add_host_to_template(truck)
 
-        async def inspect_things(page: list[Row | Skipped]) -> Inspection:
+        async def inspect_page_of_targets(page: list[Row | Skipped]) -> Inspection:
             return await truck.inspect_targets([self._template.fill(each) for each in page if isinstance(each, Row)])
 
-        async with aclosing(_request_pages_pipelined(self.store.rows(), inspect_things)) as pages:
+        async with aclosing(_request_pages_pipelined(self.store.rows(), inspect_page_of_targets)) as pages:
             async for page, answers in pages:
-                await self._record_skipped(truck, [each for each in page if isinstance(each, Skipped)])
+                await self._record_skipped_entries(truck, [each for each in page if isinstance(each, Skipped)])
                 if answers and answers.keeps_since_ms >= self.keeps.keeps_since_ms:
                     self.keeps = answers
                 for row, found in zip((each for each in page if isinstance(each, Row)), answers, strict=True):
-                    self._add_thing(row, found)
+                    self._add_row_to_inventory(row, found)
                 advance(len(page))
         if self.example is None:
-            await self._probe_with_example_name(truck)
+            await self._check_cleanup_with_made_up_name(truck)
         if isinstance(self.store, ListedStore):
             self.inventory.skip_folders()
 
@@ -102,32 +102,32 @@ class Comparison:
         if hosting.per_host.get(template.handler):
             self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
 
-    async def _record_skipped(self, truck: Truck, skipped: list[Skipped]) -> None:
+    async def _record_skipped_entries(self, truck: Truck, skipped: list[Skipped]) -> None:
         """Record entries that cannot be cleaned, and find out which symbolic links the cluster tracks or keeps."""
         for each in skipped:
-            self.inventory.skip(*each)
+            self.inventory.record_skipped_entry(*each)
         links = [Row(0, each.name) for each in skipped if each.why == LINK]
         self._links += [each.name for each in links]
         answers = await truck.inspect_targets(list(map(self._template.fill, links)))
         self._known_links += [row.name for row, found in zip(links, answers, strict=True) if found.standing in KINDS]
 
-    def _add_thing(self, row: Row, found: TargetStanding) -> None:
+    def _add_row_to_inventory(self, row: Row, found: TargetStanding) -> None:
         if found.standing is Standing.INVALID:
-            self.inventory.skip(row.name, found.problem, row.size)
+            self.inventory.record_skipped_entry(row.name, found.problem, row.size)
             self._refusal = self._refusal or f"{row.name!r}: {found.problem}"
             return
         if self.example is None:
             self.example = (row.name, found.target)
             self._find_target_prefix(row, found.target)
-        key = self._key_of_thing(row, found.target)
+        key = self._inventory_key_for_scanned_row(row, found.target)
         kind = KINDS.get(found.standing, self.inventory.classify_by_age(row.modified_s))
         if kind is ThingClass.UNEXPLAINED and len(self._name.fill(row).encode(errors="replace")) > RESOURCE_BYTES_MAX:
-            self.inventory.skip(row.name, "too long for a resource's name", row.size)
+            self.inventory.record_skipped_entry(row.name, "too long for a resource's name", row.size)
             return
         line = self._format_import_line(row) if self._needs_fields and kind is ThingClass.UNEXPLAINED else b""
         self.inventory.add(key, Thing(row.name, row.size, kind, import_line=line))
 
-    async def _probe_with_example_name(self, truck: Truck) -> None:
+    async def _check_cleanup_with_made_up_name(self, truck: Truck) -> None:
         """Ask the cluster about a made-up name, to tell an empty store from a wrong --cleanup.
 
         This is called when no scanned thing had a valid target.
@@ -150,9 +150,9 @@ class Comparison:
             self.base = target.removesuffix(self.store.name_to_key(row.name))
             if remedy := self.store.describe_mismatch(self.base):
                 raise _wrong_target_error(row, target, remedy)
-            self._key_of_thing(row, target)
+            self._inventory_key_for_scanned_row(row, target)
 
-    def _key_of_thing(self, row: Row, target: str) -> str:
+    def _inventory_key_for_scanned_row(self, row: Row, target: str) -> str:
         """Return the key under which the inventory stores a scanned file: its target, without the common prefix `base`.
 
         Raise `ScanError` if the target names a different file than the row does.
@@ -187,7 +187,7 @@ class Comparison:
 
     def _record_reference(self, row: Row, found: TargetStanding) -> None:
         if found.standing is not Standing.INVALID:
-            self.inventory.add_reference(self._key_of_reference(found.target), row.name)
+            self.inventory.add_reference(self._inventory_key_for_reference(found.target), row.name)
         elif row.name.startswith(self.store.prefix):
             self.inventory.add_refused_reference(row.name, found.problem)
         else:  # this is no error, because the handler may accept only names within the scanned prefix
@@ -208,7 +208,7 @@ class Comparison:
         self.inventory.add_reference(key, row.name)
         return True
 
-    def _key_of_reference(self, target: str) -> str:
+    def _inventory_key_for_reference(self, target: str) -> str:
         if target.startswith(self.base):
             return target.removeprefix(self.base)
         if self.base.startswith(f"{target}/"):
@@ -232,7 +232,7 @@ class Comparison:
             inventory.mark_parent_folders_used()
         else:
             self._recheck_store()
-        inventory.count_unmatched(lambda key, written: self._name_if_within_scan(key, written) is not None)
+        inventory.count_unmatched_references(lambda key, written: self._name_if_within_scan(key, written) is not None)
 
     def search_for_mentions(self, texts: Iterable[tuple[str, Iterator[str]]]) -> None:
         """Search the raw text of the reference lists for the names of files that seem unused, and mark those found.
@@ -252,16 +252,16 @@ class Comparison:
         mentions.search_references("the references", whole)
         for thing in inventory.unused_things():
             if place := mentions.find_mention(thing.name):
-                inventory.mark_mentioned(thing, place)
+                inventory.mark_found_by_text_search(thing, place)
         links = list(filter(mentions.find_mention, self._links))
         linked = self.store.follow_links(links, ()) if links else None
         if linked:
             self._unlisted += [*links, *linked]
             for key, thing in inventory.things.items():
                 if not linked.isdisjoint([key, *parent_folders(key)]):
-                    inventory.mark_mentioned(thing, "a list, through a symbolic link")
+                    inventory.mark_found_by_text_search(thing, "a list, through a symbolic link")
 
-    async def find_referenced_trials(self, truck: Truck, invocation: Invocation) -> list[Trial]:
+    async def find_referenced_pending_deletions(self, truck: Truck, invocation: Invocation) -> list[Trial]:
         """Return the resources that the cluster is going to delete, although the application still refers to them."""
         things = self.inventory.things.items()
         keys = (key for key, thing in things if thing.kind is ThingClass.TRACKED and thing.is_used)
@@ -270,14 +270,14 @@ class Comparison:
         above = {each for key in unlisted for each in parent_folders(key)}
 
         def is_used(target: str, in_doubt: bool) -> bool:
-            key = self._key_of_reference(target)
+            key = self._inventory_key_for_reference(target)
             if key in used:
                 return True
             return in_doubt and (key in above or not unlisted.isdisjoint((key, *parent_folders(key))))
 
         if not used and not unlisted:
             return []
-        return await find_trials(truck, invocation, self._template.handler, is_used)
+        return await find_pending_deletions_in_use(truck, invocation, self._template.handler, is_used)
 
     def _name_if_within_scan(self, key: str, written: str) -> str | None:
         """Return the name that a reference has in the store, or None if it is outside the scanned folder or prefix."""
@@ -293,14 +293,14 @@ class Comparison:
         inventory = self.inventory
         suspects = iter([*(key for key, _ in inventory.unexplained_things()), *inventory.unmatched])
         for some in batched(suspects, self.store.recheck_batch_max):
-            keys = {name: key for key in some if (name := self._name_in_store(key)) is not None}
+            keys = {name: key for key in some if (name := self._key_to_store_name(key)) is not None}
             for name, modified_s in self.store.fetch_change_times(list(keys)):
                 if name in keys:
-                    inventory.record_recheck(keys.pop(name), modified_s)
+                    inventory.record_second_store_check(keys.pop(name), modified_s)
             for key in keys.values():
                 inventory.things.pop(key, None)
 
-    def _name_in_store(self, key: str) -> str | None:
+    def _key_to_store_name(self, key: str) -> str | None:
         thing = self.inventory.things.get(key)
         return thing.name if thing else self._name_if_within_scan(key, self.inventory.unmatched[key])
 

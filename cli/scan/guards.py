@@ -23,7 +23,7 @@ class Doubt(StrEnum):
     UNVERIFIED = "unverified"
 
 
-def find_doubts(inventory: Inventory) -> dict[Doubt, str]:
+def find_reasons_to_distrust_scan(inventory: Inventory) -> dict[Doubt, str]:
     """Return each sign that the application's list of references is incomplete or misread, with a warning to print."""
     found = {}
     unexplained = sum(1 for _ in inventory.unexplained_things())
@@ -31,7 +31,9 @@ def find_doubts(inventory: Inventory) -> dict[Doubt, str]:
     if empty := [each.title for each in inventory.lists if not each.count]:
         found[Doubt.EMPTY] = f"{empty[0]} has no references; did its query fail?"
     example = next((each.name for each in inventory.things.values()), None)
-    if example and (problems := [text for each in inventory.lists if (text := _describe_unmatched(each, example))]):
+    if example and (
+        problems := [text for each in inventory.lists if (text := _describe_unmatched_references(each, example))]
+    ):
         found[Doubt.UNMATCHED] = ". And ".join(problems)
     mentioned = sum(1 for each in inventory.things.values() if each.kind is ThingClass.MENTIONED)
     if mentioned:
@@ -47,7 +49,7 @@ def find_doubts(inventory: Inventory) -> dict[Doubt, str]:
     return found
 
 
-def _describe_unmatched(references: ReferenceList, example_name: str) -> str:
+def _describe_unmatched_references(references: ReferenceList, example_name: str) -> str:
     """Return a warning if too many references of one list match nothing in the store, and otherwise "".
 
     Each list is checked separately, so that a long list cannot hide a short one that was misread.

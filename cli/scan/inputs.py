@@ -49,7 +49,7 @@ class Reading:
             hint = self.hint if "--column" in remedy else ""
             raise ScanError(f"{self.title} {error.problem}; {remedy}{hint}") from error
 
-    def open(self, file: IO[bytes]) -> "Opened":
+    def start_parsing(self, file: IO[bytes]) -> "Opened":
         """Start parsing the file.
 
         The first row is read immediately, so that a wrong format fails before a long scan.
@@ -156,7 +156,7 @@ def open_references(
     readings = [Reading(title, form, next(chosen) or None, hint=hint) for title in titles]
     for path, reading in zip(paths, readings, strict=False):
         file = Input(path, stack)
-        yield References(reading, file, reading.open(file.file))
+        yield References(reading, file, reading.start_parsing(file.file))
     if argv:
         if shutil.which(argv[0]) is None:
             raise ScanError(f"{argv[0]!r} is not a program; after --, name a command that prints the references")

@@ -143,15 +143,15 @@ class Inventory:
         known = self.things.setdefault(key, thing)
         known.kind = min(known.kind, thing.kind)
 
-    def skip(self, name: str, why: str, size: int | None = None) -> None:
+    def record_skipped_entry(self, name: str, why: str, size: int | None = None) -> None:
         self.skipped.add(printable(f"{name}: {why}"), size)
 
     def skip_folders(self) -> None:
         """Skip each listed thing that contains other listed things, because its cleanup would delete them too."""
         for key in sorted({above for each in self.things for above in parent_folders(each) if above in self.things}):
-            self.skip(self.things.pop(key).name, "other listed things lie within it")
+            self.record_skipped_entry(self.things.pop(key).name, "other listed things lie within it")
 
-    def begin_list(self, references: ReferenceList) -> None:
+    def begin_reference_list(self, references: ReferenceList) -> None:
         self.lists.append(references)
         self._unmatched_by_list.append(set())
 
@@ -209,7 +209,7 @@ class Inventory:
             if is_referenced or is_in_referenced_folder:
                 thing.mark_used()
         for key in matched:
-            self._mark_matched(key)
+            self._mark_reference_matched(key)
 
     def mark_parent_folders_used(self) -> None:
         """Mark a listed entry such as `a/b` as used if a reference such as `a/b/c` shows that it may be a used
@@ -218,19 +218,19 @@ class Inventory:
         for key in list(self.unmatched):
             for thing in filter(None, map(self.things.get, parent_folders(key))):
                 thing.mark_used()
-                self._mark_matched(key)
+                self._mark_reference_matched(key)
 
-    def _mark_matched(self, key: str) -> None:
+    def _mark_reference_matched(self, key: str) -> None:
         """Remove this key from the unmatched references, because it names something that exists."""
         self.unmatched.pop(key, None)
 
-    def record_recheck(self, key: str, modified_s: float | None) -> None:
+    def record_second_store_check(self, key: str, modified_s: float | None) -> None:
         """Record that a second lookup in the store found the file with this key, with the given modification time."""
         if thing := self.things.get(key):
             thing.kind = min(thing.kind, self.classify_by_age(modified_s))
-        self._mark_matched(key)
+        self._mark_reference_matched(key)
 
-    def mark_mentioned(self, thing: Thing, place: str) -> None:
+    def mark_found_by_text_search(self, thing: Thing, place: str) -> None:
         if thing.kind is ThingClass.UNEXPLAINED and len(self.mentions) < MENTIONS_MAX:
             self.mentions.append({"name": thing.name, "place": place})
         thing.mark_used(ThingClass.MENTIONED)
@@ -247,7 +247,7 @@ class Inventory:
     def unexplained_things(self) -> Iterator[tuple[str, Thing]]:
         return ((key, thing) for key, thing in self.things.items() if thing.kind is ThingClass.UNEXPLAINED)
 
-    def count_unmatched(self, is_inside: Callable[[str, str], bool]) -> None:
+    def count_unmatched_references(self, is_inside: Callable[[str, str], bool]) -> None:
         """Count the unmatched references as missing, outside or refused. This is the last step.
 
         `is_inside` takes a reference's key and spelling, and returns True if it is within the scanned folder or prefix.

@@ -92,7 +92,7 @@ class Mentions:
         `used` has the names of the things that are already known to be referenced.
         """
         # Each round adds one more parent folder to the path suffixes that too many names share.
-        while common := self._new_common_endings(chain(names, used)):
+        while common := self._find_overused_path_suffixes(chain(names, used)):
             self._common |= common
         self._with_delimiters = {
             hash(each) for name in used if not _CELL.fullmatch(name) for each in _normalized_paths(name)
@@ -104,7 +104,7 @@ class Mentions:
             self._used_lengths.add(len(text_words))
         latest_folder = ""
         for path in chain.from_iterable(map(_normalized_paths, names)):
-            marks, cells = self._search_terms(path)
+            marks, cells = self._build_search_terms(path)
             folder = path.rpartition("/")[0]
             if folder != latest_folder:
                 cells = cells + _folder_and_parents(folder)
@@ -131,7 +131,7 @@ class Mentions:
                 self._search_cells({*_CELL.findall(text), *_PART_OF_CELL.findall(text)}, place)
             # The undecoded line is searched too, because an apparent escape may really be the start of a name.
             if line != texts[0]:
-                for key, _ in self._find_new_terms(split_words(normalize_text(line))):
+                for key, _ in self._find_unseen_search_terms(split_words(normalize_text(line))):
                     if key not in explained:
                         self._record_match(key, place)
 
@@ -149,7 +149,7 @@ class Mentions:
     def find_mention(self, name: str) -> str:
         """Return a description of where an indexed name is mentioned, or "" if it is not mentioned."""
         for path in _normalized_paths(name):
-            marks, cells = self._search_terms(path)
+            marks, cells = self._build_search_terms(path)
             if not marks[0]:
                 return "any list, because it has no letter or digit"
             for each in (*marks, *cells, *_folder_and_parents(path.rpartition("/")[0])):
@@ -160,36 +160,36 @@ class Mentions:
         is_damaged = self._damaged and hash(mask_non_ascii(name)) in self._damaged
         return "a reference that has lost letters" if is_damaged else ""
 
-    def _new_common_endings(self, names: Iterable[str]) -> set[int]:
-        counts = Counter(hash(self._short_endings(normalize_text(each))[-1]) for each in names)
+    def _find_overused_path_suffixes(self, names: Iterable[str]) -> set[int]:
+        counts = Counter(hash(self._path_suffixes_until_distinctive(normalize_text(each))[-1]) for each in names)
         return {each for each, sharing in counts.items() if sharing > NAMESAKES_MAX} - self._common
 
-    def _short_endings(self, path: str) -> list[str]:
+    def _path_suffixes_until_distinctive(self, path: str) -> list[str]:
         """Return ever longer suffixes of the path, such as `index.html` and `7/index.html`.
 
         The list ends with the first suffix that is distinctive enough to identify the file, or with the whole path.
         """
         base = path.rpartition("/")[2]
-        if self._is_distinctive(base):
+        if self._is_distinctive_suffix(base):
             return [base]
         found = []
-        for ending in _path_endings(path):
+        for ending in _path_suffixes(path):
             found.append(ending)
-            if self._is_distinctive(ending):
+            if self._is_distinctive_suffix(ending):
                 break
         return found
 
-    def _is_distinctive(self, ending: str) -> bool:
+    def _is_distinctive_suffix(self, ending: str) -> bool:
         return hash(ending) not in self._common and not _SHORT.fullmatch(ending)
 
-    def _search_terms(self, path: str) -> tuple[list[Words], list[str]]:
+    def _build_search_terms(self, path: str) -> tuple[list[Words], list[str]]:
         """Return two lists of search terms for a path.
 
         The first has word sequences, which may match anywhere in a line. The second has shorter suffixes of the path,
         which match only as a whole table cell. If the path ends with the name of another file that is referenced, a
         word sequence that is one word longer than that name is added.
         """
-        *shorter, ending = self._short_endings(path)
+        *shorter, ending = self._path_suffixes_until_distinctive(path)
         marks = [split_words(ending)[-MARK_WORDS_MAX:]]
         if self._used:
             whole = split_words(path)
@@ -212,7 +212,7 @@ class Mentions:
         """
         text_words = split_words(text)
         explained = set()
-        marks = list(self._find_new_terms(text_words))
+        marks = list(self._find_unseen_search_terms(text_words))
         used_from = self._locate_referenced_names(text, text_words) if marks and self._used else {}
         for key, span in marks:
             if span.start < used_from.get(span[-1], span.stop):
@@ -221,7 +221,7 @@ class Mentions:
                 explained.add(key)
         return explained
 
-    def _find_new_terms(self, text_words: Words) -> Iterator[tuple[int, range]]:
+    def _find_unseen_search_terms(self, text_words: Words) -> Iterator[tuple[int, range]]:
         """Yield the hash and word positions of each search term that occurs in these words and was not found before."""
         may_end_mark = map(self._mark_lengths.__contains__, map(itemgetter(_TAIL), text_words))
         for end in compress(count(1), may_end_mark):
@@ -253,7 +253,7 @@ class Mentions:
 
     def _search_cell(self, path: str, place: str) -> None:
         path = path.removeprefix("./")
-        for key in map(hash, [path, *(f"{each}/" for each in _path_endings(path))]):
+        for key in map(hash, [path, *(f"{each}/" for each in _path_suffixes(path))]):
             if self._places.get(key) == "" and hash(split_words(path)) not in self._used:
                 self._record_match(key, place)
 
@@ -278,7 +278,7 @@ def _folder_and_parents(folder: str) -> list[str]:
     return list(accumulate(f"{each}/" for each in folder.split("/") if each))
 
 
-def _path_endings(path: str) -> Iterator[str]:
+def _path_suffixes(path: str) -> Iterator[str]:
     """Yield the path's endings from the shortest to the longest, such as `c`, `b/c` and `a/b/c`."""
     ending = ""
     for part in reversed(path.rsplit("/", PATH_PARTS_MAX)):

@@ -81,7 +81,7 @@ def _flags_to_arguments(flags: _Flags) -> list[str]:
     return arguments
 
 
-def _in_one_transaction(flags: _Flags) -> _Flags:
+def _wrap_queries_in_transaction(flags: _Flags) -> _Flags:
     """Return psql flags that run the user's queries in one transaction, with row security turned off.
 
     If an ignored error aborts the transaction, the later queries are skipped. A final statement is appended that fails
@@ -94,12 +94,12 @@ def _in_one_transaction(flags: _Flags) -> _Flags:
     return [*before, *flags, _QUIET, ("-c", _SET_LOCAL)]
 
 
-def _with_set_local(flags: _Flags, connection: _Connection) -> _Flags:
+def _add_set_local_to_flags(flags: _Flags, connection: _Connection) -> _Flags:
     """Put `SET LOCAL` into the same transaction as the user's queries."""
     if not any(flag in _INPUT_FLAGS for flag, _ in flags):
         flags = [*flags, ("-f", "-")]
     if connection.allows_transactions:
-        return _in_one_transaction(flags)
+        return _wrap_queries_in_transaction(flags)
     guarded = [_QUIET]
     for flag, value in flags:
         if flag in _COMMAND_FLAGS and not value.startswith("\\"):
@@ -124,7 +124,7 @@ def _prepare_psql_call(program: str, arguments: list[str]) -> tuple[list[str], M
         sys.stderr.write(f"{UNCHECKED}\n")
         return [*stop, *arguments], os.environ
     if not connection.is_settled:
-        arguments = [*_flags_to_arguments(_with_set_local(flags, connection)), *operands]
+        arguments = [*_flags_to_arguments(_add_set_local_to_flags(flags, connection)), *operands]
     return [*stop, *arguments], connection.environment
 
 

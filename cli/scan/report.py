@@ -23,7 +23,7 @@ LIST_COLUMNS = (
 )
 
 
-def build_fields(inventory: Inventory) -> dict[str, object]:
+def build_report_fields(inventory: Inventory) -> dict[str, object]:
     """Return the fields of the scan's report, as they appear in the JSON output."""
     totals = {each: Tally() for each in ThingClass}
     for thing in inventory.things.values():
@@ -58,11 +58,11 @@ def _group_by_prefix(things: Collection[Thing]) -> list[Fields]:
             groups.setdefault(prefix, defaultdict(Tally))
         groups[prefix][thing.kind].add(thing.name, thing.size)
 
-    def most_unexplained_first(prefix: str) -> tuple[int, int, str]:
+    def sort_key_by_unexplained_size(prefix: str) -> tuple[int, int, str]:
         unexplained = groups[prefix][ThingClass.UNEXPLAINED]
         return -unexplained.bytes, -unexplained.count, prefix
 
-    ranked = sorted(groups, key=most_unexplained_first)
+    ranked = sorted(groups, key=sort_key_by_unexplained_size)
     return [{"prefix": each, **{name: asdict(groups[each][kind]) for kind, name in CLASSES.items()}} for each in ranked]
 
 
@@ -86,7 +86,7 @@ def print_report(output: Output, fields: Fields) -> None:
     if len(prefixes) > 1:
         by_prefix = [
             Column("PREFIX", lambda row: row["prefix"] or "(top)"),
-            *map(_amount_column, classes),
+            *map(_build_count_and_size_column, classes),
             Column("SAMPLE", lambda row: next(iter(row["unexplained"]["samples"]), None)),
         ]
         print_data("")
@@ -98,7 +98,7 @@ def print_report(output: Output, fields: Fields) -> None:
         print_rows(output, fields["lists"], LIST_COLUMNS, "")
 
 
-def _amount_column(name: str) -> Column:
+def _build_count_and_size_column(name: str) -> Column:
     return Column(name.upper(), lambda row: _format_count_and_size(row[name]))
 
 

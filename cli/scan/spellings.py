@@ -79,7 +79,9 @@ def normalize_text(text: str) -> str:
 
 def split_words(folded_text: str) -> Words:
     """Split normalized text into words. Punctuation is dropped, so that a doubled quote, for example, has no effect."""
-    return tuple(_map_non_ascii_runs(_separate_letters, folded_text).encode().translate(_SIGNS_TO_SPACES).split())
+    return tuple(
+        _map_non_ascii_runs(_split_non_ascii_letters, folded_text).encode().translate(_SIGNS_TO_SPACES).split()
+    )
 
 
 def mask_non_ascii(path: str) -> str:
@@ -104,7 +106,7 @@ def _map_non_ascii_runs(change: Callable[[str], str], text: str) -> str:
 
 
 @lru_cache(maxsize=CACHED_MAX)
-def _separate_letters(run: str) -> str:
+def _split_non_ascii_letters(run: str) -> str:
     """Make each non-ASCII letter a separate word, because many scripts put no spaces around a name."""
     return f" {' '.join(filter(str.isalnum, run))} "
 

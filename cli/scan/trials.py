@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from garbagetruck.base.batching import batched
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import KEEP_LEASES, LEASE_TO_KEEP
-from garbagetruck.cli.arguments.cleanups import cleanups_in
+from garbagetruck.cli.arguments.cleanups import get_record_cleanups
 from garbagetruck.cli.arguments.flags import Invocation, can_prompt
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX
 from garbagetruck.cli.output.advice import format_command
@@ -46,7 +46,9 @@ class Trial:
     """
 
 
-async def find_trials(truck: Truck, invocation: Invocation, handler: str, is_used: IsUsed) -> list[Trial]:
+async def find_pending_deletions_in_use(
+    truck: Truck, invocation: Invocation, handler: str, is_used: IsUsed
+) -> list[Trial]:
     """Return the referenced resources that are going to be deleted, in all namespaces that the caller may read."""
     found: list[Trial] = []
     for namespace in [each.name async for each in truck.namespaces.list()]:
@@ -61,7 +63,7 @@ async def find_trials(truck: Truck, invocation: Invocation, handler: str, is_use
                     others.append(each.name)
             leases = await _find_trial_leases(within, others)
             found += (
-                Trial(namespace, name, _cancel_deletion_command(there, name, lease_id))
+                Trial(namespace, name, _format_cancel_deletion_command(there, name, lease_id))
                 for name, lease_id in leases.items()
             )
     return found
@@ -96,7 +98,7 @@ async def _find_referenced_resources(truck: Truck, handler: str, is_used: IsUsed
     while True:
         page = await listing.page(token)
         doomed = [each for each in page.items if not each.kept_by]
-        steps = [(each, step) for each in doomed for step in cleanups_in(each) if step.handler == handler]
+        steps = [(each, step) for each in doomed for step in get_record_cleanups(each) if step.handler == handler]
         answers = await truck.inspect_targets([step for _, step in steps], names_only=True)
         targets = [(each, answer.target) for (each, _), answer in zip(steps, answers, strict=True)]
         # For resources in doubt, the targets of all handlers are checked, because several may clean the same store.
@@ -108,7 +110,7 @@ async def _find_referenced_resources(truck: Truck, handler: str, is_used: IsUsed
             return
 
 
-def _cancel_deletion_command(invocation: Invocation, resource: str, lease_id: str) -> str:
+def _format_cancel_deletion_command(invocation: Invocation, resource: str, lease_id: str) -> str:
     """Return the command line that cancels a resource's planned deletion.
 
     It releases the lease and keeps the resource. If the resource has no lease, it forgets the resource instead.
@@ -124,7 +126,7 @@ def _describe_resource_in_doubt(invocation: Invocation, resource: Resource) -> T
     command = format_command(invocation, "lease exec --existing --ttl 30s --keep-resource", resource.name, "true")
     attempted = bool(resource.attempts or resource.step_outcomes)
     if attempted:
-        command += f" || {_cancel_deletion_command(invocation, resource.name, '')}"
+        command += f" || {_format_cancel_deletion_command(invocation, resource.name, '')}"
     return Trial(resource.namespace, resource.name, command, in_doubt=True, attempted=attempted)
 
 

@@ -157,7 +157,7 @@ def render_storage_table(dsn: str) -> str:
     return _STORAGE.format(dsn=_format_toml(dsn))
 
 
-def initial_grants(roots: Sequence[str], **proofs: str) -> str:
+def render_initial_grants_file(roots: Sequence[str], **proofs: str) -> str:
     """Return the initial text of grants.toml for machines. `proofs` has the token hash for each grant, by its name."""
     after_a_change = " After a change, run the script `send`."
     template = _GRANTS + _WORKER_GRANT

@@ -77,15 +77,15 @@ class Folder(OperatorFolder):
 
     # -- Sources -------------------------------------------------------------------------------------------------------
 
-    def create(self, roots: Sequence[str], scratch: str) -> None:
-        """Prepare the source files of a new cluster in memory. `write` saves them."""
+    def prepare_new_cluster(self, roots: Sequence[str], scratch: str) -> None:
+        """Prepare the source files of a new cluster in memory. `write_files` saves them."""
         for root in roots:
             check_new_root(root, "--root", REPEAT_ROOT)
         cluster_id = self._create_cluster_identity(self.path.resolve().name)
-        self._append_to_source(CLUSTER, choices.render_cluster_toml(cluster_id, roots, has_scratch=bool(scratch)))
+        self._append_to_source_file(CLUSTER, choices.render_cluster_toml(cluster_id, roots, has_scratch=bool(scratch)))
         proofs = {each: self._ensure_token(each) for each in ("admin", "app", "worker")}
         all_roots = [*roots, scratch] if scratch else roots
-        self._append_to_source(GRANTS, choices.initial_grants(all_roots, **proofs))
+        self._append_to_source_file(GRANTS, choices.render_initial_grants_file(all_roots, **proofs))
 
     def require_roots(self, roots: Sequence[str]) -> None:
         """Raise `UsageError` if one of these roots is not configured, because only the first run can set roots."""
@@ -107,15 +107,15 @@ class Folder(OperatorFolder):
             remedy = f"edit {self.path / CLUSTER} and {self.path / GRANTS}"
             raise UsageError(f"there is a handler `tmp` or a grant `scratch` already; {remedy}", "--scratch")
         if grant is None:
-            self._append_to_source(GRANTS, choices.render_scratch_grant(root, self._ensure_token(SCRATCH)))
-        self._append_to_source(CLUSTER, choices.render_scratch_handler(root))
+            self._append_to_source_file(GRANTS, choices.render_scratch_grant(root, self._ensure_token(SCRATCH)))
+        self._append_to_source_file(CLUSTER, choices.render_scratch_handler(root))
         return True
 
     def add_storage(self, dsn: str) -> bool:
         """Configure PostgreSQL as the backup storage. Return False if this DSN is already configured."""
         storage = self._read_toml(CLUSTER).get("storage")
         if storage is None:
-            self._append_to_source(CLUSTER, choices.render_storage_table(dsn))
+            self._append_to_source_file(CLUSTER, choices.render_storage_table(dsn))
         elif not isinstance(storage, dict) or storage.get("dsn") != dsn:
             raise UsageError(f"the cluster has another storage; change it in {self.path / CLUSTER}", "--postgres")
         return storage is None
@@ -129,7 +129,7 @@ class Folder(OperatorFolder):
             raise UsageError(f"{problem}; use names that all machines resolve alike", "--node")
         self.hosts.append(host)
         if self.is_new and not self.founder:
-            self._append_to_source(
+            self._append_to_source_file(
                 f"{host}/{FOUNDER}", "This machine has yet to found the cluster. `send` removes this file.\n"
             )
         node_id = node_id_for_host(host)
@@ -152,7 +152,7 @@ class Folder(OperatorFolder):
         """
         shared = self._read_toml(CLUSTER)
         members = [host] if host == self.founder else self.hosts
-        tables = machine.node_settings(shared, host, members)
+        tables = machine.build_node_settings(shared, host, members)
         if self._has_file(f"secrets/{DATABASE_PASSWORD}") and "storage" in tables:
             tables = machine.merge_tables({"storage": {"password_file": DATABASE_PASSWORD}}, tables)
         load_settings(self.path / CLUSTER, {}, table=machine.without_handlers(tables))
@@ -161,7 +161,7 @@ class Folder(OperatorFolder):
     @override
     def _generate_files(self) -> Iterator[tuple[str, bytes]]:
         self._check_grants(("admin", *_ENVIRONMENTS))
-        self.warnings += self._admin_warnings()
+        self.warnings += self._check_admin_grant_for_warnings()
         texts = self._render_env_files(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", SCRATCH))
         texts["machines"] = "".join(f"{each}\n" for each in self.hosts)
         texts["send"] = machine.render_script(self._templates / "systemd/send", programs=sysconfig.get_path("scripts"))
@@ -169,7 +169,7 @@ class Folder(OperatorFolder):
         for host in self.hosts:
             yield from ((f"{host}/{name}", content) for name, content in self._generate_machine_files(host).items())
 
-    def _admin_warnings(self) -> Iterator[str]:
+    def _check_admin_grant_for_warnings(self) -> Iterator[str]:
         """Yield a warning if the admin's grant lacks `holders` or `cleanups`, which version 0.5 did not write.
 
         Any value for these keys is accepted as the operator's choice.

@@ -19,7 +19,7 @@ PORTS = {"api": 7601, "http": 7201, "raft": 7301, "peer": 7501}
 PLAIN_PORT = 7101
 
 
-def node_settings(shared: Mapping[str, Any], host: str, members: Sequence[str]) -> dict[str, Any]:
+def build_node_settings(shared: Mapping[str, Any], host: str, members: Sequence[str]) -> dict[str, Any]:
     """Return the tables of a machine's node.toml.
 
     The settings in `shared` override the defaults, but cannot override the node's id or the member list.

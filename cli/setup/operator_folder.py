@@ -60,7 +60,7 @@ def _damaged_record_error(path: Path) -> SetupError:
     return SetupError(f"{path / RECORD} is damaged; restore it from a backup")
 
 
-def shell_path(folder: Path, name: str) -> str:
+def format_path_for_shell(folder: Path, name: str) -> str:
     """Return the shell-quoted path of a file in the folder, for use in a printed command.
 
     `./` is prepended where needed, so that the path is neither mistaken for a flag nor looked up on `PATH`.
@@ -72,9 +72,10 @@ def shell_path(folder: Path, name: str) -> str:
 
 
 class OperatorFolder(ABC):
-    """A folder of deployment files. Call `open`, then the subclass's methods that add to it, and finally `write`.
+    """A folder of deployment files.
 
-    The methods raise `SetupError`, `UsageError`, and the errors of reading and parsing the files.
+    Call `load_saved_state`, then the subclass's methods that add to the folder, and finally `write_files`. The methods
+    raise `SetupError`, `UsageError`, and the errors of reading and parsing the files.
     """
 
     def __init__(self, path: Path, templates: Path) -> None:
@@ -89,7 +90,7 @@ class OperatorFolder(ABC):
         """The names in `_sources` whose files already exist on disk."""
         self._signed: dict[str, issuing.Signed] = {}
 
-    def open(self) -> None:
+    def load_saved_state(self) -> None:
         """Load the state that an earlier run of `init` saved in the folder, or set `is_new` if there is none."""
         record = read_record(self.path)
         self.is_new = record is None
@@ -124,7 +125,7 @@ class OperatorFolder(ABC):
         """
         prefix = re.sub(r"[^A-Za-z0-9]+", "-", name)[:40].strip("-") or "cluster"
         cluster_id = f"{prefix}-{secrets.token_hex(4)}"
-        self._append_to_source(".gitignore", "# This folder holds keys and tokens.\n*\n")
+        self._append_to_source_file(".gitignore", "# This folder holds keys and tokens.\n*\n")
         for each in AUTHORITIES:
             self._stage_certificate(each, issuing.new_authority(each, cluster_id, dt.datetime.now(dt.UTC)))
         return cluster_id
@@ -146,13 +147,13 @@ class OperatorFolder(ABC):
     def _ensure_token(self, name: str) -> str:
         """Create the token file unless it exists, and return the token's proof, which is its hash for grants.toml."""
         if not self._has_file(f"{name}.token"):
-            self._append_to_source(f"{name}.token", grants.new_token() + "\n")
-        return self._token_proof(name)
+            self._append_to_source_file(f"{name}.token", grants.new_token() + "\n")
+        return self._hash_token_file(name)
 
     def _read_token(self, name: str) -> str:
         return self._read_text(f"{name}.token").strip()
 
-    def _token_proof(self, name: str) -> str:
+    def _hash_token_file(self, name: str) -> str:
         return grants.token_proof(self._read_token(name))
 
     def _check_grants(self, token_names: Iterable[str]) -> None:
@@ -163,7 +164,7 @@ class OperatorFolder(ABC):
             raise SetupError(f"{self.path / GRANTS}: {error}") from error
         for name in token_names:
             file = f"{name}.token"
-            if self._has_file(file) and self._token_proof(name) not in self._read_text(GRANTS).lower():
+            if self._has_file(file) and self._hash_token_file(name) not in self._read_text(GRANTS).lower():
                 self.warnings.append(
                     f"no grant has the proof of {self.path / file}, so the cluster will refuse that token"
                 )
@@ -194,12 +195,12 @@ class OperatorFolder(ABC):
     def _load_ca(self, name: str) -> issuing.Signed:
         return self._signed.get(name) or issuing.read(self.path / "tls", name)
 
-    def _append_to_source(self, name: str, text: str) -> None:
+    def _append_to_source_file(self, name: str, text: str) -> None:
         before = self._read_text(name) if self._has_file(name) else ""
-        self._stage_source(name, (before + text).encode())
+        self._stage_source_file(name, (before + text).encode())
 
-    def _stage_source(self, name: str, content: bytes) -> None:
-        """Set the new content of an operator-editable (source) file in memory. `write` saves it."""
+    def _stage_source_file(self, name: str, content: bytes) -> None:
+        """Set the new content of an operator-editable (source) file in memory. `write_files` saves it."""
         if not self.is_new and path_exists(self.path / name):
             self._changed.add(name)
         self._sources[name] = content
@@ -220,7 +221,7 @@ class OperatorFolder(ABC):
 
     # -- Writing -------------------------------------------------------------------------------------------------------
 
-    def write(self) -> None:
+    def write_files(self) -> None:
         """Generate the derived files, validate everything, and then write all new and changed files to disk."""
         derived = dict(self._generate_files())
         present = {name: self._read_bytes(name) for name in (*derived, *self._digests) if self._has_file(name)}
@@ -232,7 +233,9 @@ class OperatorFolder(ABC):
             raise SetupError(
                 f"{self.path / keys[0]} is not the key in {self.path / 'tls'}; delete it, and run `init` again"
             )
-        unedited = {name: present[name] for name in outdated if _digest(present[name]) in self._digests.get(name, ())}
+        unedited = {
+            name: present[name] for name in outdated if _sha256_hex(present[name]) in self._digests.get(name, ())
+        }
         for name in (each for each in outdated if each not in unedited):
             self.warnings.append(f"{self.path / name} was edited by hand, so `init` does not update it; {_REMAKE}")
         for folder in sorted({Path(), Path("tls"), Path("secrets"), *(Path(name).parent for name in derived)}):
@@ -242,20 +245,20 @@ class OperatorFolder(ABC):
             write = replace_file if name in self._changed else create_file
             write((self.path / name).resolve(), content, mode=PRIVATE)
         # The old and new hashes are both saved first, so that an interrupted run is not mistaken for a manual edit.
-        self._write_record(derived, unedited)
+        self._save_state_and_file_hashes(derived, unedited)
         for name in unedited.keys() - derived.keys():  # these files are no longer derived from any source
             (self.path / name).unlink()
         for name, content in derived.items():
             if name in unedited or name not in present:
                 replace_file(self.path / name, content, mode=PRIVATE)
-        self._write_record(derived)
+        self._save_state_and_file_hashes(derived)
 
-    def _write_record(self, *versions: dict[str, bytes]) -> None:
+    def _save_state_and_file_hashes(self, *versions: dict[str, bytes]) -> None:
         names = sorted({name for files in versions for name in files})
-        digests = {name: [_digest(files[name]) for files in versions if name in files] for name in names}
+        digests = {name: [_sha256_hex(files[name]) for files in versions if name in files] for name in names}
         record = json.dumps({**self._state_to_save(), "digests": digests}, indent=1)
         replace_file(self.path / RECORD, record + "\n", mode=PRIVATE)
 
 
-def _digest(content: bytes) -> str:
+def _sha256_hex(content: bytes) -> str:
     return hashlib.sha256(content).hexdigest()

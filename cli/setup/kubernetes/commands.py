@@ -10,11 +10,11 @@ from functools import partial
 
 from garbagetruck.base.printing import printable
 from garbagetruck.cli.setup.kubernetes.folder import CHART, EXAMPLE, SECRETS, VALUES, KubernetesFolder
-from garbagetruck.cli.setup.operator_folder import shell_path
+from garbagetruck.cli.setup.operator_folder import format_path_for_shell
 
 
-def next_commands(folder: KubernetesFolder) -> Iterator[str]:
-    file = partial(shell_path, folder.path)
+def generate_next_step_commands(folder: KubernetesFolder) -> Iterator[str]:
+    file = partial(format_path_for_shell, folder.path)
     release = folder.release
     values = folder.values
     # The cluster id is kubectl's field manager, so that applying this folder cannot overwrite another's Secrets.

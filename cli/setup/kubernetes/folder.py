@@ -52,7 +52,7 @@ class KubernetesFolder(OperatorFolder):
 
     release: Release
     cluster_id: str
-    """The id of the cluster. Like `release`, it is set by `open` or `create`."""
+    """The id of the cluster. Like `release`, it is set by `load_saved_state` or `prepare_new_cluster`."""
 
     def __init__(self, path: Path, templates: Path) -> None:
         super().__init__(path, templates)
@@ -82,14 +82,16 @@ class KubernetesFolder(OperatorFolder):
 
     # -- Sources -------------------------------------------------------------------------------------------------------
 
-    def create(self, release: Release, image: Image, claim: str, user: User, root: str) -> None:
-        """Prepare the source files of a new cluster in memory. `write` saves them."""
+    def prepare_new_cluster(self, release: Release, image: Image, claim: str, user: User, root: str) -> None:
+        """Prepare the source files of a new cluster in memory. `write_files` saves them."""
         check_new_root(root, "--root", f"name one folder, and add more roots in {VALUES}")
         self.release = release
         self._choices = values.values_set_by_options(image, claim, user)
         self.cluster_id = self._create_cluster_identity(release.name)
-        self._append_to_source(VALUES, values.initial_text(self.cluster_id, image, claim, user, root))
-        self._append_to_source(
+        self._append_to_source_file(
+            VALUES, values.render_initial_values_yaml(self.cluster_id, image, claim, user, root)
+        )
+        self._append_to_source_file(
             GRANTS, choices.kubernetes_grants(root, self._ensure_token("admin"), self._ensure_token("app"))
         )
 
@@ -112,7 +114,7 @@ class KubernetesFolder(OperatorFolder):
             self.warnings.append(f"{flag} has no effect, because you have edited {where}")
         elif before is not None and values.contains_values(text, before):
             with reading.convert_to_file_error(self.path / VALUES):
-                self._stage_source(VALUES, values.replace_values(text, choice).encode())
+                self._stage_source_file(VALUES, values.replace_values(text, choice).encode())
             self._choices[flag] = choice
             changes = [f"{key} from {before[key]} to {new}" for key, new in choice.items() if new != before[key]]
             self.changes.append(f"{flag} changes {', and '.join(changes)} in {self.path / VALUES}")
@@ -124,7 +126,7 @@ class KubernetesFolder(OperatorFolder):
         if storage is None:
             table = {"kind": "postgres", "dsn": dsn, "password_file": f"{SECRETS_FOLDER}/{DATABASE_PASSWORD}"}
             with reading.convert_to_file_error(self.path / VALUES):
-                self._stage_source(
+                self._stage_source_file(
                     VALUES, values.append_config_table(self._read_text(VALUES), "storage", table).encode()
                 )
         elif not isinstance(storage, dict) or storage.get("dsn") != dsn:
@@ -170,7 +172,7 @@ class KubernetesFolder(OperatorFolder):
         signer = self._load_ca(issuing.API_AUTHORITY) if has_signing_key else None
         if signer is not None and issuing.is_issued_by(certificate, signer.certificate):
             now = dt.datetime.now(dt.UTC)
-            self._stage_source(
+            self._stage_source_file(
                 file, issuing.reissue_with_hosts(signer, certificate, missing, now=now, days=CERTIFICATE_DAYS)
             )
         else:
@@ -184,7 +186,7 @@ class KubernetesFolder(OperatorFolder):
         self._check_values()
         node_config.validate_settings(self._parse_node_config(), self.values, self.path / VALUES)
         self._warn_of_missing_files()
-        yield SECRETS, manifests.render_secrets(self.release, self._kubernetes_secrets()).encode()
+        yield SECRETS, manifests.render_secrets(self.release, self._build_kubernetes_secrets()).encode()
         if mount := self._mount_of_default_root():
             template = (self._templates / "application/example.yaml.in").read_text(encoding="utf-8")
             yield EXAMPLE, manifests.render_example(template, self.release, self.values, mount).encode()
@@ -206,7 +208,7 @@ class KubernetesFolder(OperatorFolder):
         with reading.convert_to_file_error(self.path / VALUES):
             values.check_against_chart(self._read_text(VALUES), defaults)
 
-    def _kubernetes_secrets(self) -> dict[str, dict[str, bytes]]:
+    def _build_kubernetes_secrets(self) -> dict[str, dict[str, bytes]]:
         """Return the files of the nodes' Secret and of the applications' Secret, keyed by the Secret's name."""
         nodes = {GRANTS: self._read_bytes(GRANTS), "ca.pem": self._read_bytes("tls/ca.pem")}
         for name in self._issue_certificates():
@@ -231,7 +233,7 @@ class KubernetesFolder(OperatorFolder):
         for root in self._configured_roots():
             if self._find_mount(root) is None:
                 self.warnings.append(f"the root {root} is in none of the `volumeMounts` in {self.path / VALUES}")
-        for name in node_config.secret_files(self.values.config):
+        for name in node_config.find_secret_file_names(self.values.config):
             is_ours = name == GRANTS or self._has_file(f"tls/{name}")
             if not is_ours and not self._has_file(f"secrets/{name}"):
                 remedy = f"save it as {self.path / 'secrets' / name}, and run `init` again"

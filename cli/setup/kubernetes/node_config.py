@@ -43,7 +43,7 @@ def validate_settings(tables: Mapping[str, Any], values: Values, file: Path) -> 
     has_settings_in_env = any(str(each.get("name")).startswith(VARIABLE_PREFIX) for each in values.env)
     if not has_settings_in_env:  # variables could supply missing settings, with values that are unknown here
         shared = {**tables, "cluster": {"id": "check"}, "access": {"mode": "enforce"}}
-        load_settings(file, {}, table=machine.without_handlers(machine.node_settings(shared, "pod", ["pod"])))
+        load_settings(file, {}, table=machine.without_handlers(machine.build_node_settings(shared, "pod", ["pod"])))
 
 
 def parse_roots(tables: Mapping[str, Any]) -> list[str]:
@@ -59,7 +59,7 @@ def default_root(tables: Mapping[str, Any]) -> str | None:
     return next(iter(configured_roots(defaults)), None)
 
 
-def secret_files(text: str) -> list[str]:
+def find_secret_file_names(text: str) -> list[str]:
     """Return the names of the files that the settings expect to find in the nodes' Secret."""
     settings = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
     return list(dict.fromkeys(_SECRET_FILE.findall("\n".join(settings))))

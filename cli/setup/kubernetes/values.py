@@ -80,7 +80,7 @@ config: |
 """
 
 
-def initial_text(cluster_id: str, image: Image, claim: str, user: User, root: str) -> str:
+def render_initial_values_yaml(cluster_id: str, image: Image, claim: str, user: User, root: str) -> str:
     return _INITIAL_VALUES.format(
         cluster_id=_format_scalar(cluster_id),
         repository=_format_scalar(image.repository),
@@ -220,11 +220,11 @@ def contains_values(text: str, choice: Choice) -> bool:
 def _find_scalar_node(text: str, dotted_key: str) -> yaml.ScalarNode | None:
     node: yaml.Node | None = yaml.compose(text, yaml.SafeLoader)
     for part in dotted_key.split("."):
-        node = _children(node).get(part)
+        node = _yaml_children_by_key(node).get(part)
     return node if isinstance(node, yaml.ScalarNode) else None
 
 
-def _children(node: yaml.Node | None) -> Mapping[str, yaml.Node]:
+def _yaml_children_by_key(node: yaml.Node | None) -> Mapping[str, yaml.Node]:
     if isinstance(node, yaml.MappingNode):
         return {key.value: value for key, value in node.value}
     if isinstance(node, yaml.SequenceNode):
