@@ -218,7 +218,7 @@ class History:
     stall_check_due_ns: int | None = None
     """When the task that detects freezes of the test process should next wake up, or None if it has not started."""
 
-    def longest_standstill_ms(self, since_ns: int, now_ns: int) -> int:
+    def longest_process_stall_ms(self, since_ns: int, now_ns: int) -> int:
         """Return the length of the longest freeze of the test process that ended after `since_ns`, or 0 if there was
         none.
 

@@ -102,6 +102,6 @@ def _sample_usage(node: Node, history: History, now_ns: Callable[[], int]) -> No
                 resident_bytes=used["memory_info"].rss,
                 descriptors=used["num_fds"],
                 threads=used["num_threads"],
-                journal_bytes=proc.folder_bytes(node.data_dir),
+                journal_bytes=proc.measure_folder_bytes(node.data_dir),
             )
         )

@@ -71,10 +71,10 @@ async def run_scenario(
             )
             try:
                 async with run_clients(clients):
-                    await _warm_up(history)
+                    await _wait_for_initial_leases(history)
                     await scenario.play(stage)
                 if scenario.ends_serving:
-                    await _drain(cluster, context, clients, object_folder, plan.seed)
+                    await _finish_run_and_await_cleanups(cluster, context, clients, object_folder, plan.seed)
                 history.add(_check_no_node_exited(cluster))
             # `except*` is needed because task groups wrap their exceptions in groups.
             except* FaultUnavailable:
@@ -123,7 +123,7 @@ async def _run_observers(cluster: Cluster, history: History) -> AsyncIterator[Ob
         object_folder.put_foreign(key)
     async with asyncio.TaskGroup() as observers:
         tasks = [
-            observers.create_task(object_folder.watch(), name="chaos-shelf"),
+            observers.create_task(object_folder.scan_periodically(), name="chaos-shelf"),
             observers.create_task(sample_nodes(cluster, history, boottime_ns), name="chaos-observer"),
             observers.create_task(record_standstills(history, boottime_ns), name="chaos-standstills"),
         ]
@@ -133,7 +133,7 @@ async def _run_observers(cluster: Cluster, history: History) -> AsyncIterator[Ob
     object_folder.close()
 
 
-async def _warm_up(history: History) -> None:
+async def _wait_for_initial_leases(history: History) -> None:
     """Wait until the clients have acquired enough leases for a fault to put some at risk.
 
     Raises `ClusterFailed` on timeout.
@@ -146,7 +146,7 @@ async def _warm_up(history: History) -> None:
         raise ClusterFailed(f"the clients acquired fewer than {WARM_UP_LEASES} leases in {WARM_UP_TIMEOUT_S:g} s")
 
 
-async def _drain(
+async def _finish_run_and_await_cleanups(
     cluster: Cluster, context: RunContext, clients: Sequence[Holder], object_folder: ObjectFolder, seed: int
 ) -> None:
     """Finish the run: verify the leases, release the long-lived ones, and wait until all orphans are deleted.

@@ -177,7 +177,7 @@ class Stage:
         """Poll until `holds` returns True or `seconds` have passed. Return False on timeout."""
         return await poll_until(seconds, holds, poll_s=POLL_S)
 
-    async def require_within(self, what: str, seconds: float, holds: Callable[[], bool]) -> None:
+    async def require_condition_within(self, what: str, seconds: float, holds: Callable[[], bool]) -> None:
         """Poll until `holds` returns True. On timeout, record `what` as a failed check and raise `ClusterFailed`."""
         if not await self.poll_until(seconds, holds):
             self.fail(f"{what} within {seconds:g} s")
@@ -215,7 +215,7 @@ class Stage:
         now_ns = self._now_ns()
         self._starts_timing = True
         if stalled_ms is None:
-            stalled_ms = self._history.longest_standstill_ms(self._timed_from_ns, now_ns)
+            stalled_ms = self._history.longest_process_stall_ms(self._timed_from_ns, now_ns)
         self._record_finding(Finding(what=what, holds=holds, at_ns=now_ns, stalled_ms=stalled_ms))
 
     def _record_finding(self, finding: Finding) -> None:
@@ -223,7 +223,7 @@ class Stage:
         result = "holds" if finding.holds else "DOES NOT HOLD"
         self._say(f"  {result}: {finding.what}")
 
-    def add_figures(self, **figures: int) -> None:
+    def add_measurements_to_report(self, **figures: int) -> None:
         """Add named measurements to the run's report."""
         self._history.figures.update(figures)
 

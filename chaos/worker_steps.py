@@ -61,7 +61,7 @@ class StepReader:
         if isinstance(request, worker_pb2.BeginRequest):
             yield from ((Step.OFFERED, self._tasks[each]) for each in request.task_ids)
         elif isinstance(request, worker_pb2.AnswerRequest):
-            yield from self._steps_for_outcome(request, worker_pb2.TASK_OUTCOME_DONE, Step.DELETED)
+            yield from self._steps_for_reported_outcome(request, worker_pb2.TASK_OUTCOME_DONE, Step.DELETED)
 
     def steps_after_response(self, request: object, response: object) -> Reached:
         """Yield the steps that the worker has reached when it receives `response`."""
@@ -80,8 +80,8 @@ class StepReader:
                     self._held.discard(task_id)
         elif isinstance(request, worker_pb2.AnswerRequest):
             self._held -= {each.task_id for each in request.answers}
-            yield from self._steps_for_outcome(request, worker_pb2.TASK_OUTCOME_OBSERVED, Step.OBSERVED)
+            yield from self._steps_for_reported_outcome(request, worker_pb2.TASK_OUTCOME_OBSERVED, Step.OBSERVED)
 
-    def _steps_for_outcome(self, request: worker_pb2.AnswerRequest, outcome: int, step: Step) -> Reached:
+    def _steps_for_reported_outcome(self, request: worker_pb2.AnswerRequest, outcome: int, step: Step) -> Reached:
         """Yield (`step`, task) for each task for which the worker's request reports the given outcome."""
         return ((step, self._tasks[each.task_id]) for each in request.answers if each.outcome == outcome)

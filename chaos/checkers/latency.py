@@ -65,12 +65,12 @@ def measure_latency(history: History, from_ns: int, to_ns: int) -> Latency:
     return Latency(
         samples=len(took_ms),
         failed=sum(not each.ok for each in counted),
-        p50_ms=_quantile(took_ms, 50),
-        p99_ms=_quantile(took_ms, 99),
+        p50_ms=_compute_percentile(took_ms, 50),
+        p99_ms=_compute_percentile(took_ms, 99),
     )
 
 
-def _quantile(ascending: list[float], percent: int) -> float:
+def _compute_percentile(ascending: list[float], percent: int) -> float:
     """Return a percentile of the sorted samples, or 0 if there are no samples."""
     if not ascending:
         return 0.0

@@ -65,7 +65,7 @@ def group_calls_by_resource(history: History) -> dict[str, Calls]:
     for promise in promises.by_lease.values():
         leases_by_session[promise.session_id].append(promise)
     for attempt in history.records_of(Attempt):
-        for key, call in _derive_calls(attempt, promises, leases_by_session):
+        for key, call in _derive_calls_from_response(attempt, promises, leases_by_session):
             resources[key].answered.append(call)
     return dict(resources)
 
@@ -114,7 +114,7 @@ def _add_possible_end_times(history: History, promises: Promises, resources: dic
         ends_ns[promise.request_id] = min(ends_ns[promise.request_id], closed_ns.get(promise.session_id, NEVER_NS))
 
 
-def _derive_calls(
+def _derive_calls_from_response(
     attempt: Attempt, promises: Promises, leases_by_session: Mapping[str, Sequence[Promise]]
 ) -> Iterable[tuple[str, Call]]:
     """Yield (key, call) for each fact that a response reveals about a resource.
@@ -122,25 +122,25 @@ def _derive_calls(
     Granted acquires are not included, because `_add_acquires` adds them.
     """
     if attempt.verb is Verb.LOOK and attempt.ok:
-        yield attempt.key, _build_call(attempt, Act.HOLDS, frozenset(attempt.seen))
+        yield attempt.key, _build_search_call(attempt, Act.HOLDS, frozenset(attempt.seen))
     elif attempt.outcome is Outcome.REFUSED and NO_LEASE_REASONS.get(attempt.verb) == attempt.reason:
-        yield attempt.key, _build_call(attempt, Act.HOLDS, frozenset())
+        yield attempt.key, _build_search_call(attempt, Act.HOLDS, frozenset())
     elif attempt.verb is Verb.CLOSE_SESSION and attempt.ok:
         for each in leases_by_session.get(attempt.session_id, ()):
-            yield each.key, _build_call(attempt, Act.ENDS, frozenset({each.request_id}))
+            yield each.key, _build_search_call(attempt, Act.ENDS, frozenset({each.request_id}))
     promise = promises.by_lease.get(attempt.lease_id)
     if promise is None:
         return
     lease = frozenset({promise.request_id})
     if attempt.verb in ENDING_VERBS and attempt.ok:
-        yield promise.key, _build_call(attempt, Act.ENDS, lease)
+        yield promise.key, _build_search_call(attempt, Act.ENDS, lease)
     elif attempt.verb in {Verb.READ, Verb.RENEW} and attempt.ok:
-        yield promise.key, _build_call(attempt, Act.IS_LIVE, lease)
+        yield promise.key, _build_search_call(attempt, Act.IS_LIVE, lease)
     elif attempt.outcome is Outcome.REFUSED and attempt.reason in ENDED_REASONS:
-        yield promise.key, _build_call(attempt, Act.IS_OVER, lease)
+        yield promise.key, _build_search_call(attempt, Act.IS_OVER, lease)
 
 
-def _build_call(attempt: Attempt, act: Act, leases: frozenset[str]) -> Call:
+def _build_search_call(attempt: Attempt, act: Act, leases: frozenset[str]) -> Call:
     """Convert a recorded request into a `Call` for the linearizability search, with a description for error reports."""
     caller = f"{attempt.verb} by {attempt.client} at {attempt.node}"
     if attempt.lease_id:

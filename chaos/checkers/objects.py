@@ -119,7 +119,7 @@ def lateness_ms(history: History) -> list[float]:
     found = []
     for gone in history.records_of(Gone):
         made = written.get(gone.object_id)
-        if made is None or gone.key in history.foreign or _time_under_faults_ns(faults, made.at_ns, gone.absent_ns):
+        if made is None or gone.key in history.foreign or _sum_fault_durations_ns(faults, made.at_ns, gone.absent_ns):
             continue
         ends_ns = _list_lease_ends(promises, gone.key, before_ns=gone.absent_ns)
         found.append(max(0.0, _min_lateness_ns(ends_ns, gone.absent_ns, ()) / NS_PER_MS - history.grace_ms))
@@ -133,7 +133,9 @@ def _list_lease_ends(promises: Promises, key: str, *, before_ns: int) -> list[tu
     included, because it may have created a lease.
     """
     known = [
-        promises.latest_end(promise) for promise in promises.by_key.get(key, ()) if promise.first_sent_ns < before_ns
+        promises.latest_possible_lease_end(promise)
+        for promise in promises.by_key.get(key, ())
+        if promise.first_sent_ns < before_ns
     ]
     return [*known, *promises.possible_ends_ns.get(key, ())]
 
@@ -148,7 +150,7 @@ def _min_lateness_ns(ends_ns: Sequence[tuple[int, int]], at_ns: int, faults: Seq
     if late_ns <= LATENESS_MS_MAX * NS_PER_MS:
         return late_ns  # Nearly all objects are on time, so this saves the slower calculation below.
     return min(
-        (at_ns - until_ns - _time_under_faults_ns(faults, asked_ns, at_ns) for asked_ns, until_ns in ends_ns),
+        (at_ns - until_ns - _sum_fault_durations_ns(faults, asked_ns, at_ns) for asked_ns, until_ns in ends_ns),
         default=late_ns,
     )
 
@@ -163,6 +165,6 @@ def _list_fault_spans(history: History) -> list[_Span]:
     return [*disturbed, *((each.began_ns, each.ended_ns) for each in history.records_of(Standstill))]
 
 
-def _time_under_faults_ns(faults: Sequence[_Span], from_ns: int, to_ns: int) -> int:
+def _sum_fault_durations_ns(faults: Sequence[_Span], from_ns: int, to_ns: int) -> int:
     """Return how long faults were active between `from_ns` and `to_ns`. Overlapping faults are each counted in full."""
     return sum(max(0, min(to_ns, ended_ns) - max(from_ns, began_ns)) for began_ns, ended_ns in faults)

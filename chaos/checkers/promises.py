@@ -40,7 +40,7 @@ class Promises(LeaseModel):
     ended_ns: dict[str, int] = field(default_factory=dict)
     """When the release of each lease, or the closing of each session, was first acknowledged."""
 
-    def latest_end(self, promise: Promise) -> End:
+    def latest_possible_lease_end(self, promise: Promise) -> End:
         """Return the latest time at which a lease can have ended.
 
         A release may never reach the cluster, so only an acknowledged release or the expiry ends a lease for certain.
@@ -60,7 +60,7 @@ def build_lease_model(history: History) -> Promises:
     _record_acquires(promises, [each for each in attempts if each.verb is Verb.ACQUIRE])
     for attempt in attempts:
         if attempt.verb in EXTENDING:
-            _record_extension(promises, attempt)
+            _record_lifetime_extension(promises, attempt)
         else:
             _record_release(promises, attempt)
     for attempt in promises.possible:
@@ -95,7 +95,7 @@ def _record_acquires(promises: Promises, acquires: list[Attempt]) -> None:
     ]
 
 
-def _record_extension(promises: Promises, attempt: Attempt) -> None:
+def _record_lifetime_extension(promises: Promises, attempt: Attempt) -> None:
     """Update the lifetime of the lease or session that an attempt opened or renewed."""
     if attempt.session_id:
         lifetime = promises.sessions[attempt.session_id]

@@ -141,12 +141,12 @@ class _Search:
     def _expand_node(self, node: _Node) -> list[_Node]:
         """Return the nodes that result from letting one more call take effect."""
         children: list[_Node] = []
-        chosen, horizon_ns = self._find_candidates(node)
+        chosen, horizon_ns = self._find_possible_next_calls(node)
         for position in chosen:
             state = self._apply_call(node.state, self.ordered[position], horizon_ns)
             if state is None:
                 continue
-            child = self._make_child(node, position, state)
+            child = self._make_child_node(node, position, state)
             if state == node.state:
                 # The call fits here and leaves the state unchanged, so there is no need to try other calls first.
                 return [child]
@@ -154,7 +154,7 @@ class _Search:
         children.reverse()  # The stack then pops the call that was sent first.
         return children
 
-    def _find_candidates(self, node: _Node) -> tuple[list[int], int]:
+    def _find_possible_next_calls(self, node: _Node) -> tuple[list[int], int]:
         """Return the positions of the calls that can come next in the order, and the time by which one of them must
         come.
 
@@ -163,7 +163,7 @@ class _Search:
         """
         chosen: list[int] = []
         horizon_ns: int | None = None
-        for position in self._pending_positions(node):
+        for position in self._iter_pending_call_positions(node):
             call = self.ordered[position]
             if horizon_ns is not None and call.sent_ns > horizon_ns:
                 break
@@ -172,11 +172,11 @@ class _Search:
         assert horizon_ns is not None, "at least one call must be pending"
         return [each for each in chosen if self.ordered[each].sent_ns <= horizon_ns], horizon_ns
 
-    def _pending_positions(self, node: _Node) -> Iterator[int]:
+    def _iter_pending_call_positions(self, node: _Node) -> Iterator[int]:
         """Yield the positions of the calls that have not taken effect yet."""
         return (each for each in range(node.first, len(self.ordered)) if not node.done >> each & 1)
 
-    def _make_child(self, node: _Node, position: int, state: _State) -> _Node:
+    def _make_child_node(self, node: _Node, position: int, state: _State) -> _Node:
         """Return the child node in which the call at `position` has taken effect and has led to `state`."""
         done = node.done | 1 << position
         first = node.first
@@ -186,7 +186,9 @@ class _Search:
 
     def _earliest_pending_call(self, node: _Node) -> Call:
         """Return the pending call whose response came first."""
-        return min((self.ordered[each] for each in self._pending_positions(node)), key=lambda each: each.ended_ns)
+        return min(
+            (self.ordered[each] for each in self._iter_pending_call_positions(node)), key=lambda each: each.ended_ns
+        )
 
     # -- The model of leases -------------------------------------------------------------------------------------------
 
@@ -202,32 +204,32 @@ class _Search:
                     return None
                 return _State(state.live - call.leases, state.over | call.leases, state.started)
             case Act.IS_LIVE:
-                return self._assume_live(state, call.leases, horizon_ns)
+                return self._assume_leases_are_live(state, call.leases, horizon_ns)
             case Act.IS_OVER:
-                return self._assume_ended(state, call.leases, horizon_ns)
+                return self._assume_leases_have_ended(state, call.leases, horizon_ns)
             case Act.HOLDS:
-                ended = self._assume_ended(state, state.live - call.leases, horizon_ns)
-                return None if ended is None else self._assume_live(ended, call.leases, horizon_ns)
+                ended = self._assume_leases_have_ended(state, state.live - call.leases, horizon_ns)
+                return None if ended is None else self._assume_leases_are_live(ended, call.leases, horizon_ns)
 
-    def _assume_live(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
+    def _assume_leases_are_live(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
         """Return the state with all `leases` live, assuming that acquires without a response created the missing ones.
 
         Return None if no such acquire can have done so by `horizon_ns`.
         """
         absent = leases - state.live
-        if absent & state.over or not self._are_possible_by(self.calls.may_start_ns, absent, horizon_ns):
+        if absent & state.over or not self._can_all_have_happened_by(self.calls.may_start_ns, absent, horizon_ns):
             return None
         return _State(state.live | absent, state.over, state.started) if absent else state
 
-    def _assume_ended(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
+    def _assume_leases_have_ended(self, state: _State, leases: frozenset[str], horizon_ns: int) -> _State | None:
         """Return the state in which none of `leases` is live, or None if one of them cannot have ended yet."""
         ending = leases & state.live
-        if not self._are_possible_by(self.calls.may_end_ns, ending, horizon_ns):
+        if not self._can_all_have_happened_by(self.calls.may_end_ns, ending, horizon_ns):
             return None
         return _State(state.live - ending, state.over | ending, state.started) if ending else state
 
     @staticmethod
-    def _are_possible_by(since_ns: Mapping[str, int], leases: frozenset[str], horizon_ns: int) -> bool:
+    def _can_all_have_happened_by(since_ns: Mapping[str, int], leases: frozenset[str], horizon_ns: int) -> bool:
         """Return True if each lease can have started (or ended) by `horizon_ns`. `since_ns` has each one's earliest
         time.
         """

@@ -17,7 +17,7 @@ from garbagetruck.v1.access_pb2 import AccessStatus
 NOTICED_S_MAX = 30.0
 
 
-def get_access(cluster: Cluster) -> Access:
+def get_access_control(cluster: Cluster) -> Access:
     """Return the grants and certificates of a cluster that enforces access control."""
     assert cluster.access is not None, "the scenario must set enforce=True"
     return cluster.access
@@ -54,7 +54,7 @@ class GrantsUnusable(Fault):
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        grants = get_access(cluster).grants
+        grants = get_access_control(cluster).grants
         if self._readable:
             grants.write_bytes(b"")
         else:
@@ -66,8 +66,8 @@ class GrantsUnusable(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         if not self._readable:
-            get_access(cluster).grants.rmdir()
-        get_access(cluster).write_grants()
+            get_access_control(cluster).grants.rmdir()
+        get_access_control(cluster).write_grants()
         await _wait_until_all_nodes_report(cluster, lambda each: not each.grants_problem)
 
 
@@ -83,13 +83,13 @@ class GrantsWrong(Fault):
     async def inject(self, cluster: Cluster) -> None:
         if before := await _wait_until_all_nodes_report(cluster, lambda each: bool(each.grants_digest)):
             self._digest = before.grants_digest
-            get_access(cluster).write_grants(**self._mistake)
+            get_access_control(cluster).write_grants(**self._mistake)
             if seen := await _wait_until_all_nodes_report(cluster, lambda each: each.grants_digest != self._digest):
                 self.proof = f"every node's grants digest changed from {self._digest} to {seen.grants_digest}"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        get_access(cluster).write_grants()
+        get_access_control(cluster).write_grants()
         await _wait_until_all_nodes_report(cluster, lambda each: each.grants_digest == self._digest)
 
 
@@ -106,8 +106,8 @@ class CertificatesReplaced(Fault):
     @override
     async def inject(self, cluster: Cluster) -> None:
         # The expiry times differ, so that the two certificates can be distinguished in the status.
-        get_access(cluster).issue(SERVICE, self._valid_s - 2)
-        end_ms = get_access(cluster).issue(API, self._valid_s).timestamp() * 1_000
+        get_access_control(cluster).issue_certificate(SERVICE, self._valid_s - 2)
+        end_ms = get_access_control(cluster).issue_certificate(API, self._valid_s).timestamp() * 1_000
         if await _wait_until_all_nodes_report(
             cluster, lambda each: any(one.expires_wall_ms == end_ms for one in each.expiries)
         ):

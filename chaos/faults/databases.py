@@ -130,14 +130,14 @@ class DatabaseCutOff(DatabaseFault):
 
     @override
     async def break_database(self, database: Database, cluster: Cluster) -> None:
-        self._before = _count_held_back(database)
+        self._before = _count_blocked_traffic(database)
         database.wire.block(*Direction)
         if self._noticed:
             await database.execute_sql(END_SESSIONS)
 
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
-        if (held := _count_held_back(database) - self._before) > 0:
+        if (held := _count_blocked_traffic(database) - self._before) > 0:
             self.proof = f"{held} bytes and connections were held back"
         database.wire.unblock()
 
@@ -178,7 +178,7 @@ class DatabaseFull(DatabaseFault):
         location = disk.path / SPACE
         location.mkdir(mode=0o700)
         owner.give(location)
-        await database.execute_sql(f"CREATE TABLESPACE {SPACE} LOCATION '{location}'", *_move_tables_statements(SPACE))
+        await database.execute_sql(f"CREATE TABLESPACE {SPACE} LOCATION '{location}'", *_build_move_tables_sql(SPACE))
         self._before = _count_log_lines(database, "No space left on device")
         await asyncio.to_thread(disk.fill)
 
@@ -190,7 +190,7 @@ class DatabaseFull(DatabaseFault):
         if (failed := _count_log_lines(database, "No space left on device") - self._before) > 0:
             self.proof = f"{failed} statements failed for lack of disk space"
         disk.free_space()
-        await database.execute_sql(*_move_tables_statements("pg_default"), f"DROP TABLESPACE {SPACE}")
+        await database.execute_sql(*_build_move_tables_sql("pg_default"), f"DROP TABLESPACE {SPACE}")
         disk.unmount()
 
 
@@ -206,15 +206,15 @@ class UnknownSchema(DatabaseFault):
     @override
     async def break_database(self, database: Database, cluster: Cluster) -> None:
         self._before = self._count_version_errors(cluster)
-        await database.execute_sql(*self._version_statements(undo=False), END_SESSIONS)
+        await database.execute_sql(*self._build_schema_version_sql(undo=False), END_SESSIONS)
 
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if (times := self._count_version_errors(cluster) - self._before) > 0:
             self.proof = f"the nodes logged {times} times that the schema has version {self._version}"
-        await database.execute_sql(*self._version_statements(undo=True))
+        await database.execute_sql(*self._build_schema_version_sql(undo=True))
 
-    def _version_statements(self, *, undo: bool) -> list[str]:
+    def _build_schema_version_sql(self, *, undo: bool) -> list[str]:
         """Return the SQL that changes the recorded schema version, or that restores it if `undo` is true."""
         newest = max(self._version, KNOWN_VERSION)
         delete_row = f"DELETE FROM {SCHEMA}.schema_migrations WHERE version = {newest}"  # noqa: S608  # no user input
@@ -240,7 +240,7 @@ def _fail_run_on_error(doing: str) -> Iterator[None]:
         raise ClusterFailed(f"{doing}: {error}") from error
 
 
-def _move_tables_statements(space: str) -> list[str]:
+def _build_move_tables_sql(space: str) -> list[str]:
     return [f"ALTER TABLE {SCHEMA}.{table} SET TABLESPACE {space}" for table in TABLES]
 
 
@@ -252,6 +252,6 @@ def _count_delayed_bytes(database: Database) -> int:
     return sum(each.delayed_bytes for each in database.wire.conditions.values())
 
 
-def _count_held_back(database: Database) -> int:
+def _count_blocked_traffic(database: Database) -> int:
     """Return the number of connections plus the number of bytes that the database's proxy has held back."""
     return database.wire.kept_out + sum(each.held_bytes for each in database.wire.conditions.values())

@@ -183,7 +183,7 @@ class Watchers(Load):
         self._bytes: Counter[int] = Counter()
 
     @property
-    def all_watching(self) -> bool:
+    def are_all_watchers_connected(self) -> bool:
         """True once every watcher has received a response."""
         return len(self._bytes) == self._callers
 
@@ -195,7 +195,7 @@ class Watchers(Load):
 
     @override
     def describe_effect(self) -> str:
-        least = min(self._bytes.values()) if self.all_watching else 0
+        least = min(self._bytes.values()) if self.are_all_watchers_connected else 0
         return f"each watcher received at least {least >> 10} KiB" if least >= self._bytes_min else ""
 
 

@@ -68,7 +68,7 @@ class Replace(Fault):
             await cluster.kill([self._node_id])
         cluster.remove_from_members(self._node_id)
         await operating.remove_member(cluster, self._node_id)
-        await node.wipe()
+        await node.delete_data_folder()
         add_node = AddNode(self._node_id)
         await add_node.inject(cluster)
         record = await operating.fetch_member(cluster, self._node_id)

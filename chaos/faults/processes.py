@@ -77,9 +77,9 @@ class Starve(Stop):
     @override
     async def inject(self, cluster: Cluster) -> None:
         await super().inject(cluster)
-        self._throttling = asyncio.create_task(self._throttle(cluster))
+        self._throttling = asyncio.create_task(self._pause_and_resume_repeatedly(cluster))
 
-    async def _throttle(self, cluster: Cluster) -> None:
+    async def _pause_and_resume_repeatedly(self, cluster: Cluster) -> None:
         while True:
             await asyncio.sleep(0.95)
             await super().heal(cluster)
@@ -131,7 +131,7 @@ class Wipe(Fault):
         self._others = tuple(node_id for node_id in cluster.ids if node_id not in self._nodes)
         await cluster.kill(self._nodes)
         for node_id in self._nodes:
-            await cluster.nodes[node_id].wipe()
+            await cluster.nodes[node_id].delete_data_folder()
             await cluster.start(node_id)
         for node_id in self._nodes:
             try:

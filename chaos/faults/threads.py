@@ -23,16 +23,16 @@ class Stall(Fault):
     async def inject(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         node.threads.write_order(self._thread)
-        await self._wait_for_effects(node, 1)
+        await self._wait_for_stall_reports(node, 1)
 
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
         if node.threads.remove_order():
-            await self._wait_for_effects(node, 2)
+            await self._wait_for_stall_reports(node, 2)
         self.proof = "; ".join(each for each in node.threads.effects() if each != HELD)
 
-    async def _wait_for_effects(self, node: Node, lines: int) -> None:
+    async def _wait_for_stall_reports(self, node: Node, lines: int) -> None:
         """Wait until the node has written `lines` reports. It writes one when its thread stalls, and one when it
         resumes.
         """

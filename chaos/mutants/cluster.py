@@ -84,16 +84,18 @@ def leases_end_before_their_deadline(patch: Patch) -> None:
     deadline_of = State.deadline_of
     schedule_all = Timers.schedule_all
 
-    def early_by_ms(kind: TimerKind) -> int:
+    def get_premature_expiry_ms(kind: TimerKind) -> int:
         return 40 if kind in (TimerKind.LEASE, TimerKind.SESSION) else 0
 
-    def early_deadline_of(self: State, kind: TimerKind, key: Any) -> int | None:
+    def get_too_early_deadline(self: State, kind: TimerKind, key: Any) -> int | None:
         deadline_ms = deadline_of(self, kind, key)
-        return None if deadline_ms is None else deadline_ms - early_by_ms(kind)
+        return None if deadline_ms is None else deadline_ms - get_premature_expiry_ms(kind)
 
-    patch.setattr(State, "deadline_of", early_deadline_of)
+    patch.setattr(State, "deadline_of", get_too_early_deadline)
     patch.setattr(
-        Timers, "schedule_all", lambda self, at_ms, kind, *of: schedule_all(self, at_ms - early_by_ms(kind), kind, *of)
+        Timers,
+        "schedule_all",
+        lambda self, at_ms, kind, *of: schedule_all(self, at_ms - get_premature_expiry_ms(kind), kind, *of),
     )
 
 
@@ -238,7 +240,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
     """After the first step of a multi-step cleanup, the remaining steps run in reverse order."""
     complete = cleanups._complete_current_cleanup
 
-    def complete_and_reorder(state: State, *given: Any, **options: Any) -> Any:
+    def complete_step_and_reverse_rest(state: State, *given: Any, **options: Any) -> Any:
         rest = complete(state, *given, **options)
         if rest is None or rest.steps is None or rest.steps.done > 1:
             return rest
@@ -247,7 +249,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
             state, rest, replace(rest.steps, cleanups=(first, *reversed(later))), rest.outcomes, rest.trash
         )
 
-    patch.setattr(cleanups, "_complete_current_cleanup", complete_and_reorder)
+    patch.setattr(cleanups, "_complete_current_cleanup", complete_step_and_reverse_rest)
 
 
 @mutant(
@@ -302,10 +304,10 @@ def reconnect_is_mistaken_for_a_clone(patch: Patch) -> None:
     """Healthy nodes conclude that they are copies of other nodes, and exit."""
     seen_runs = set[str]()
 
-    def is_second(_: PeerRuns, disk_id: str, run: str) -> bool:
+    def mistake_reconnect_for_duplicate(_: PeerRuns, disk_id: str, run: str) -> bool:
         del disk_id
         known = run in seen_runs
         seen_runs.add(run)
         return bool(run) and known
 
-    patch.setattr(PeerRuns, "detect_duplicate_process", is_second)
+    patch.setattr(PeerRuns, "detect_duplicate_process", mistake_reconnect_for_duplicate)

@@ -100,9 +100,9 @@ def cluster_catcher(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS
     return Catcher(CLUSTER, faults, names, seeds)
 
 
-def programs_catcher(*kinds: str, names: str) -> Catcher:
+def make_programs_catcher(*kinds: str, names: str) -> Catcher:
     return Catcher(PROGRAMS, kinds, names)
 
 
-def raft_catcher(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
+def make_raft_catcher(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
     return Catcher(RAFT, faults, names, seeds)

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 from typing import Any
 
-from garbagetruck.chaos.mutants.mutant import mutant, programs_catcher
+from garbagetruck.chaos.mutants.mutant import make_programs_catcher, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client.session import Session, recovery
 from garbagetruck.client.session.holdings import Holdings
@@ -26,7 +26,7 @@ LEFT_BEHIND = "I4: .* gone"
 @mutant(
     guard="the memory of keeps",
     breaks="I14",
-    catcher=programs_catcher("upload", "scratch", "slow", names=DELETED_THOUGH_KEPT),
+    catcher=make_programs_catcher("upload", "scratch", "slow", names=DELETED_THOUGH_KEPT),
 )
 def keeps_are_not_remembered(patch: Patch) -> None:
     """The cluster forgets keeps, so a retried job that fails deletes the file that its first run kept."""
@@ -36,14 +36,16 @@ def keeps_are_not_remembered(patch: Patch) -> None:
 @mutant(
     guard="keeps: a folder that contains a kept file is not cleaned",
     breaks="I14",
-    catcher=programs_catcher("photo", "folder", "slow", names=DELETED_THOUGH_KEPT),
+    catcher=make_programs_catcher("photo", "folder", "slow", names=DELETED_THOUGH_KEPT),
 )
 def a_folder_around_a_keep_is_cleaned(patch: Patch) -> None:
     """A folder is cleaned although a file in it was kept."""
     patch.setattr(keeps, "contains_kept", lambda *_, **__: False)
 
 
-@mutant(guard="keeps: unkeep", breaks="I4", catcher=programs_catcher("upload", "erase", "crash", names=LEFT_BEHIND))
+@mutant(
+    guard="keeps: unkeep", breaks="I4", catcher=make_programs_catcher("upload", "erase", "crash", names=LEFT_BEHIND)
+)
 def a_keep_cannot_be_taken_back(patch: Patch) -> None:
     """A kept file stays although it was erased with `unkeep`."""
     patch.setattr(keeps, "unkeep", lambda state, resource: None)
@@ -52,7 +54,7 @@ def a_keep_cannot_be_taken_back(patch: Patch) -> None:
 @mutant(
     guard="keeps: readers",
     breaks="I15",
-    catcher=programs_catcher("photo", "view", "erase", "slow", names=DELETED_IN_USE),
+    catcher=make_programs_catcher("photo", "view", "erase", "slow", names=DELETED_IN_USE),
 )
 def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
     """A kept folder is deleted while a `with` block reads one of its files under another resource name."""
@@ -62,7 +64,7 @@ def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
 @mutant(
     guard="client: heartbeats for open blocks",
     breaks="I15",
-    catcher=programs_catcher("scratch", "no_majority", names=DELETED_IN_USE),
+    catcher=make_programs_catcher("scratch", "no_majority", names=DELETED_IN_USE),
 )
 def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     """The client stops its heartbeats during a cluster outage, so the files of running blocks are deleted
@@ -71,7 +73,7 @@ def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     patch.setattr(SessionState, "needs_heartbeat", lambda self: not self.check_loss())
 
 
-@mutant(guard="the silence wait", breaks="I18", catcher=programs_catcher("temp", "silence", names=DELETED_IN_USE))
+@mutant(guard="the silence wait", breaks="I18", catcher=make_programs_catcher("temp", "silence", names=DELETED_IN_USE))
 def silence_counts_as_an_exit(patch: Patch) -> None:
     """A program that is suspended for longer than its TTL and grace is treated as exited, and its files are deleted."""
     patch.setattr(overdue, "extend_for_silence_wait", lambda state, session: False)
@@ -80,7 +82,7 @@ def silence_counts_as_an_exit(patch: Patch) -> None:
 @mutant(
     guard="client: a lost lease stays with its block",
     breaks="I15",
-    catcher=programs_catcher("scratch", "no_majority", names=DELETED_IN_USE),
+    catcher=make_programs_catcher("scratch", "no_majority", names=DELETED_IN_USE),
 )
 def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
     """A heartbeat releases the lost lease of a block that is still running."""
@@ -88,7 +90,9 @@ def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
 
 
 @mutant(
-    guard="client: abandoned acquires", breaks="I4", catcher=programs_catcher("preview", "cancel", names=LEFT_BEHIND)
+    guard="client: abandoned acquires",
+    breaks="I4",
+    catcher=make_programs_catcher("preview", "cancel", names=LEFT_BEHIND),
 )
 def a_cancelled_acquire_leaves_its_lease(patch: Patch) -> None:
     """A cancelled acquire leaves a lease that the program never received, and the session keeps renewing it."""
@@ -96,7 +100,9 @@ def a_cancelled_acquire_leaves_its_lease(patch: Patch) -> None:
 
 
 @mutant(
-    guard="client: unknown acquires", breaks="I4", catcher=programs_catcher("preview", "cut_off", names=LEFT_BEHIND)
+    guard="client: unknown acquires",
+    breaks="I4",
+    catcher=make_programs_catcher("preview", "cut_off", names=LEFT_BEHIND),
 )
 def a_failed_acquire_leaves_its_lease(patch: Patch) -> None:
     """An acquire whose response was lost leaves a lease behind for as long as its session lives."""
@@ -106,7 +112,7 @@ def a_failed_acquire_leaves_its_lease(patch: Patch) -> None:
 @mutant(
     guard="client: closing a session while blocks are running",
     breaks="I15",
-    catcher=programs_catcher("scratch", "close", names=DELETED_IN_USE),
+    catcher=make_programs_catcher("scratch", "close", names=DELETED_IN_USE),
 )
 def closing_releases_open_blocks_at_once(patch: Patch) -> None:
     """Closing the session on SIGTERM deletes the files of running blocks, without notifying those blocks."""
@@ -123,7 +129,7 @@ def closing_releases_open_blocks_at_once(patch: Patch) -> None:
 @mutant(
     guard="client: a lost lease is acquired again only for the same generation",
     breaks="I14",
-    catcher=programs_catcher("duplicate", "reset_client", names="I14: .* then confirmed"),
+    catcher=make_programs_catcher("duplicate", "reset_client", names="I14: .* then confirmed"),
 )
 def taking_back_ignores_the_generation(patch: Patch) -> None:
     """A program that was cut off leases its resource again, and keeps a file that was deleted in the meantime."""
@@ -139,7 +145,7 @@ def taking_back_ignores_the_generation(patch: Patch) -> None:
 @mutant(
     guard="a denied heartbeat is a sign of life",
     breaks="I12",
-    catcher=programs_catcher("scratch", "refuse", names=f"I12: |{DELETED_IN_USE}"),
+    catcher=make_programs_catcher("scratch", "refuse", names=f"I12: |{DELETED_IN_USE}"),
 )
 def a_refused_program_counts_as_dead(patch: Patch) -> None:
     """While a program's token is refused, the files of its running blocks are deleted."""
@@ -147,13 +153,15 @@ def a_refused_program_counts_as_dead(patch: Patch) -> None:
     patch.setattr(lockouts, "_find_expired_leases", lambda state, refusal: ())
 
 
-@mutant(guard="comebacks", breaks="I12", catcher=programs_catcher("disk_alarm", "scratch", names=DELETED_IN_USE))
+@mutant(guard="comebacks", breaks="I12", catcher=make_programs_catcher("disk_alarm", "scratch", names=DELETED_IN_USE))
 def a_comeback_is_a_new_request(patch: Patch) -> None:
     """An active alarm rejects a holder that returns within the grace, as if it were asking for a new lease."""
     patch.setattr(comebacks, "is_comeback", lambda state, operation: False)
 
 
-@mutant(guard="the record of stores", breaks="I16", catcher=programs_catcher("reconfigure", "scratch", names="I16: "))
+@mutant(
+    guard="the record of stores", breaks="I16", catcher=make_programs_catcher("reconfigure", "scratch", names="I16: ")
+)
 def stores_are_not_compared(patch: Patch) -> None:
     """A node that restarts with a handler that points to the wrong store deletes things in that store."""
     compare = vars(store_watch)["compare_with_record"]
@@ -161,7 +169,9 @@ def stores_are_not_compared(patch: Patch) -> None:
 
 
 @mutant(
-    guard="keeps: other names", breaks="I14", catcher=programs_catcher("retract", "slow", names=DELETED_THOUGH_KEPT)
+    guard="keeps: other names",
+    breaks="I14",
+    catcher=make_programs_catcher("retract", "slow", names=DELETED_THOUGH_KEPT),
 )
 def an_unkeep_ends_the_keeps_of_others(patch: Patch) -> None:
     """An `unkeep` under one resource name deletes a file that is also kept under another name."""
@@ -171,7 +181,7 @@ def an_unkeep_ends_the_keeps_of_others(patch: Patch) -> None:
 @mutant(
     guard="keeps: embargoes",
     breaks="I14",
-    catcher=programs_catcher("workers", "record", "slow", names="cannot be read"),
+    catcher=make_programs_catcher("workers", "record", "slow", names="cannot be read"),
 )
 def a_keep_leaves_its_embargo(patch: Patch) -> None:
     """The embargo is not lifted when a worker keeps a thing, so no program can read that thing."""
@@ -179,7 +189,9 @@ def a_keep_leaves_its_embargo(patch: Patch) -> None:
 
 
 @mutant(
-    guard="lost answers", breaks="I13", catcher=programs_catcher("restarts", "scratch", names="called already gone")
+    guard="lost answers",
+    breaks="I13",
+    catcher=make_programs_catcher("restarts", "scratch", names="called already gone"),
 )
 def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
     """If the report of a deletion is lost, the history wrongly records that the file was already gone."""
@@ -187,7 +199,9 @@ def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
 
 
 @mutant(
-    guard="tickets: failed blocks", breaks="I1", catcher=programs_catcher("temp", "take_over", "slow", names="a ticket")
+    guard="tickets: failed blocks",
+    breaks="I1",
+    catcher=make_programs_catcher("temp", "take_over", "slow", names="a ticket"),
 )
 def a_block_that_raised_ends_its_ticket(patch: Patch) -> None:
     """A failed job ends its ticket, so its file is gone when the queue delivers the ticket again."""
@@ -196,20 +210,24 @@ def a_block_that_raised_ends_its_ticket(patch: Patch) -> None:
 
 
 @mutant(
-    guard="tickets: their end", breaks="I4", catcher=programs_catcher("temp", "take_over", "slow", names=LEFT_BEHIND)
+    guard="tickets: their end",
+    breaks="I4",
+    catcher=make_programs_catcher("temp", "take_over", "slow", names=LEFT_BEHIND),
 )
 def a_completed_block_leaves_its_ticket(patch: Patch) -> None:
     """A successful job does not end its ticket, so its file stays until the ticket expires."""
     patch.setattr(Leasing, "end_ticket", lambda *_: asyncio.sleep(0))
 
 
-@mutant(guard="tickets: timers", breaks="I4", catcher=programs_catcher("temp", "slow", names="towards the brake"))
+@mutant(guard="tickets: timers", breaks="I4", catcher=make_programs_catcher("temp", "slow", names="towards the brake"))
 def tickets_count_for_the_brake(patch: Patch) -> None:
     """An expired ticket counts towards the brake, as if it were a holder that was cut off."""
     patch.setattr(brakes, "is_timer", lambda state, lease: False)
 
 
-@mutant(guard="owners by target", breaks="I15", catcher=programs_catcher("temp", "use", "slow", names=DELETED_IN_USE))
+@mutant(
+    guard="owners by target", breaks="I15", catcher=make_programs_catcher("temp", "use", "slow", names=DELETED_IN_USE)
+)
 def use_takes_no_lease_for_a_part(patch: Patch) -> None:
     """A folder is deleted while a block uses a file in it."""
 
@@ -221,14 +239,16 @@ def use_takes_no_lease_for_a_part(patch: Patch) -> None:
 
 
 @mutant(
-    guard="tickets: limits", breaks="I12", catcher=programs_catcher("disk_alarm", "temp", "take_over", names="I12: ")
+    guard="tickets: limits",
+    breaks="I12",
+    catcher=make_programs_catcher("disk_alarm", "temp", "take_over", names="I12: "),
 )
 def an_alarm_refuses_a_ticket(patch: Patch) -> None:
     """An active alarm stops consumers from taking over their uploads, until the tickets have expired."""
     patch.setattr(comebacks, "ticket_admits", lambda *_: False)
 
 
-@mutant(guard="tickets: lost answers", breaks="I15", catcher=programs_catcher("temp", "cancel", names=LEFT_BEHIND))
+@mutant(guard="tickets: lost answers", breaks="I15", catcher=make_programs_catcher("temp", "cancel", names=LEFT_BEHIND))
 def a_failed_hand_over_leaves_its_ticket(patch: Patch) -> None:
     """A ticket that was never delivered protects its file until the ticket expires."""
     patch.setattr(Leasing, "end_undelivered_ticket", lambda *_: asyncio.sleep(0))
@@ -237,7 +257,7 @@ def a_failed_hand_over_leaves_its_ticket(patch: Patch) -> None:
 @mutant(
     guard="keeps by target",
     breaks="I14",
-    catcher=programs_catcher("keep_found", "folder", "slow", names=DELETED_THOUGH_KEPT),
+    catcher=make_programs_catcher("keep_found", "folder", "slow", names=DELETED_THOUGH_KEPT),
 )
 def a_keep_without_a_lease_is_not_recorded(patch: Patch) -> None:
     """`keep` records nothing for an untracked file, so the cleanup of the enclosing folder deletes the file."""
@@ -247,7 +267,7 @@ def a_keep_without_a_lease_is_not_recorded(patch: Patch) -> None:
 @mutant(
     guard="a node rejects keys for which it has no handler",
     breaks="I17",
-    catcher=programs_catcher("no_handler", "hand_over", "temp", "use", names="I15: "),
+    catcher=make_programs_catcher("no_handler", "hand_over", "temp", "use", names="I15: "),
 )
 def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
     """A node that lacks the bucket's handler treats its objects as permanent, so `use` takes no lease."""
@@ -258,7 +278,7 @@ def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
 @mutant(
     guard="a new thing is where its cleanup points",
     breaks="I4",
-    catcher=programs_catcher("temp", "slow", names=LEFT_BEHIND),
+    catcher=make_programs_catcher("temp", "slow", names=LEFT_BEHIND),
 )
 def a_place_is_derived_twice(patch: Patch) -> None:
     """A new key uses the folder as typed, but its cleanup uses the node's spelling, so the cleanup misses it."""

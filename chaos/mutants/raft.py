@@ -7,7 +7,7 @@ Two guards have no mutant, because no seed triggers them: the guard against ackn
 from operator import itemgetter
 from typing import Any
 
-from garbagetruck.chaos.mutants.mutant import mutant, raft_catcher
+from garbagetruck.chaos.mutants.mutant import make_raft_catcher, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.chaos.simulator.disk import SimulatedFile
 from garbagetruck.chaos.simulator.raft.node import SimulatedReplica
@@ -27,7 +27,7 @@ FEW_BYTES = 512
 @mutant(
     guard="hazard 1: entries are not sent twice, and matching entries are not truncated",
     breaks="I2",
-    catcher=raft_catcher("slow", "reset", "lossy", "power_of_many", names="I2|I3|LogDiverged"),
+    catcher=make_raft_catcher("slow", "reset", "lossy", "power_of_many", names="I2|I3|LogDiverged"),
 )
 def repeated_append_truncates_log(patch: Patch) -> None:
     """A follower that receives a repeated append message truncates the later entries from its log."""
@@ -38,7 +38,7 @@ def repeated_append_truncates_log(patch: Patch) -> None:
 @mutant(
     guard="hazard 4: acknowledgements wait for the disk",
     breaks="I2",
-    catcher=raft_catcher("power_of_slow"),
+    catcher=make_raft_catcher("power_of_slow"),
 )
 def acknowledgements_do_not_wait_for_the_disk(patch: Patch) -> None:
     """A follower acknowledges entries before they are on its disk."""
@@ -48,7 +48,7 @@ def acknowledgements_do_not_wait_for_the_disk(patch: Patch) -> None:
 @mutant(
     guard="hazard 5: a leader counts its own disk",
     breaks="I2",
-    catcher=raft_catcher("power_of_slow", names="I3"),
+    catcher=make_raft_catcher("power_of_slow", names="I3"),
 )
 def leader_counts_unsynced_entries(patch: Patch) -> None:
     """A leader counts itself in the majority for entries that it has not written yet."""
@@ -58,14 +58,14 @@ def leader_counts_unsynced_entries(patch: Patch) -> None:
 @mutant(
     guard="hazard 4: votes wait for the disk",
     breaks="I3",
-    catcher=raft_catcher("power_in_election"),
+    catcher=make_raft_catcher("power_in_election"),
 )
 def votes_do_not_wait_for_the_disk(patch: Patch) -> None:
     """A node that lost power votes a second time in the same term."""
     patch.setattr(GuardedTransport, "send_when_durable", GuardedTransport.send_now)
 
 
-@mutant(guard="hazard 11: an entry is never split across messages", breaks="I4", catcher=raft_catcher(names="I4"))
+@mutant(guard="hazard 11: an entry is never split across messages", breaks="I4", catcher=make_raft_catcher(names="I4"))
 def proposal_exceeds_message_size(patch: Patch) -> None:
     """A proposal does not fit into one pysyncobj message, so replication stalls."""
     original = pysyncobj.to_wire_message
@@ -79,7 +79,7 @@ def proposal_exceeds_message_size(patch: Patch) -> None:
 @mutant(
     guard="hazard 13: PreVote and stickiness",
     breaks="I8",
-    catcher=raft_catcher("cut", "pause", "one_way", names="terms"),
+    catcher=make_raft_catcher("cut", "pause", "one_way", names="terms"),
 )
 def election_skips_prevote(patch: Patch) -> None:
     """A node that was cut off raises its term by itself, and deposes a healthy leader when it is back."""
@@ -87,24 +87,24 @@ def election_skips_prevote(patch: Patch) -> None:
 
     due: set[Election] = set()
 
-    def ask(self: Election, now: ElectionState, reachable: frozenset[str]) -> None:
+    def mark_election_due_without_prevote(self: Election, now: ElectionState, reachable: frozenset[str]) -> None:
         if now.role is not Role.LEADER and self._monotonic_ns() >= self._deadline_ns:
             self._reset_timer(self._monotonic_ns())
             due.add(self)
 
-    def stands(self: Election, now: ElectionState) -> bool:
+    def pop_election_due(self: Election, now: ElectionState) -> bool:
         stands = self in due
         due.discard(self)
         return stands
 
-    patch.setattr(Election, "start_prevote_if_due", ask)
-    patch.setattr(Election, "pop_prevote_win", stands)
+    patch.setattr(Election, "start_prevote_if_due", mark_election_due_without_prevote)
+    patch.setattr(Election, "pop_prevote_win", pop_election_due)
 
 
 @mutant(
     guard="hazard 17: one change of the voters at a time",
     breaks="I3",
-    catcher=raft_catcher("members", "slow", names="I3"),
+    catcher=make_raft_catcher("members", "slow", names="I3"),
 )
 def voter_changes_overlap(patch: Patch) -> None:
     """Two membership changes run concurrently, so two majorities can exist that have no voter in common."""
@@ -115,7 +115,7 @@ def voter_changes_overlap(patch: Patch) -> None:
 @mutant(
     guard="hazard 17: the restart rule",
     breaks="I3",
-    catcher=raft_catcher("members", "kill_many", "split", "power_of_many"),
+    catcher=make_raft_catcher("members", "kill_many", "split", "power_of_many"),
 )
 def restart_uses_outdated_voters(patch: Patch) -> None:
     """A restarted node counts votes using an outdated list of voters."""
@@ -126,7 +126,7 @@ def restart_uses_outdated_voters(patch: Patch) -> None:
 @mutant(
     guard="hazard 4: the journal is synced",
     breaks="I2",
-    catcher=raft_catcher("power_of_many", "power", names="damaged"),
+    catcher=make_raft_catcher("power_of_many", "power", names="damaged"),
 )
 def the_journal_does_not_sync(patch: Patch) -> None:
     """Entries are reported as durable while they are only in the kernel's memory."""
@@ -142,7 +142,7 @@ def the_journal_does_not_sync(patch: Patch) -> None:
 @mutant(
     guard="hazard 4: recovered entries are written to disk again",
     breaks="I2",
-    catcher=raft_catcher("disk_error", "power", "power_of_many", names="damaged"),
+    catcher=make_raft_catcher("disk_error", "power", "power_of_many", names="damaged"),
 )
 def restart_trusts_unsynced_entries(patch: Patch) -> None:
     """A restarted node trusts entries that were never synced, and then loses power."""
@@ -157,7 +157,7 @@ def restart_trusts_unsynced_entries(patch: Patch) -> None:
 @mutant(
     guard="members that no longer know each other",
     breaks="I4",
-    catcher=raft_catcher("absentee", "reset", names="I4"),
+    catcher=make_raft_catcher("absentee", "reset", names="I4"),
 )
 def returning_node_never_dials(patch: Patch) -> None:
     """A node never reconnects if all members that it knew were replaced while it was away."""
@@ -172,7 +172,7 @@ def returning_node_never_dials(patch: Patch) -> None:
 @mutant(
     guard="disk identity: a node that joined later does not count as a founder",
     breaks="I2",
-    catcher=raft_catcher("latecomer", names="I3"),
+    catcher=make_raft_catcher("latecomer", names="I3"),
 )
 def empty_node_counts_as_founder(patch: Patch) -> None:
     """A node that joined with an empty disk counts as a founder, and forms a majority with a late-starting founder."""
@@ -188,7 +188,7 @@ def empty_node_counts_as_founder(patch: Patch) -> None:
 @mutant(
     guard="origin: a founder bootstraps only once",
     breaks="I2",
-    catcher=raft_catcher("refounded"),
+    catcher=make_raft_catcher("refounded"),
 )
 def founder_bootstraps_twice(patch: Patch) -> None:
     """A founder that was bootstrapped again on a new disk keeps running, although a peer knows its old disk."""
@@ -198,7 +198,7 @@ def founder_bootstraps_twice(patch: Patch) -> None:
 @mutant(
     guard="reads and cluster time: a majority confirms the leader",
     breaks="I8",
-    catcher=raft_catcher("stall_leader", names="I8"),
+    catcher=make_raft_catcher("stall_leader", names="I8"),
 )
 def leader_skips_quorum_check(patch: Patch) -> None:
     """A leader assumes that it is still the leader, without confirming that with a majority."""

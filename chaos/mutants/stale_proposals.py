@@ -24,11 +24,11 @@ def plant_stale_proposal_bug(patch: Patcher) -> list[bytes]:
     take = Exchange._handle_request
     between = Exchange.process_requests
 
-    def reset_and_run(self: Simulation) -> object:
+    def clear_dropped_proposals_and_run(self: Simulation) -> object:
         dropped.clear()
         return run(self)
 
-    def take_and_remember_dropped(self: Exchange, request: Request, *log: object) -> None:
+    def take_request_and_record_dropped(self: Exchange, request: Request, *log: object) -> None:
         before = self.dropped_proposals
         take(self, request, *log)  # type: ignore[arg-type]  # The arguments are passed on unchanged.
         if isinstance(request, Propose) and self.dropped_proposals > before:
@@ -40,7 +40,7 @@ def plant_stale_proposal_bug(patch: Patcher) -> list[bytes]:
             consensus.propose(strayed[-1])  # type: ignore[attr-defined]  # pysyncobj has no types
         between(self, consensus, transport)  # type: ignore[arg-type]  # pysyncobj has no types
 
-    patch.setattr(Simulation, "run", reset_and_run)
-    patch.setattr(Exchange, "_handle_request", take_and_remember_dropped)
+    patch.setattr(Simulation, "run", clear_dropped_proposals_and_run)
+    patch.setattr(Exchange, "_handle_request", take_request_and_record_dropped)
     patch.setattr(Exchange, "process_requests", append_dropped_proposals)
     return strayed

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from garbagetruck.chaos.mutants.mutant import mutant, programs_catcher
+from garbagetruck.chaos.mutants.mutant import make_programs_catcher, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.client.worker import protocol
 from garbagetruck.client.worker.tasks import Task
@@ -11,7 +11,7 @@ from garbagetruck.cluster.cleanup.reports import Unanswered
 from garbagetruck.cluster.cleanup.workers.assignment import Assignment
 from garbagetruck.cluster.handlers.interface import CleanupResult
 
-AFTER_ITS_CLAIM = programs_catcher("workers", "scratch", "slow", names="I5: .* after its claim")
+AFTER_ITS_CLAIM = make_programs_catcher("workers", "scratch", "slow", names="I5: .* after its claim")
 SECOND_NS = 1_000_000_000
 
 
@@ -32,7 +32,9 @@ def a_worker_ignores_its_deadline(patch: Patch) -> None:
     patch.setattr(Task, "may_proceed", lambda self: True)
 
 
-@mutant(guard="workers: silence", breaks="I13", catcher=programs_catcher("workers", "scratch", "slow", names="I13"))
+@mutant(
+    guard="workers: silence", breaks="I13", catcher=make_programs_catcher("workers", "scratch", "slow", names="I13")
+)
 def a_missing_answer_counts_as_done(patch: Patch) -> None:
     """A cleanup that a worker began, but never reported on, is recorded as done."""
     clean = Assignment.clean
@@ -46,7 +48,9 @@ def a_missing_answer_counts_as_done(patch: Patch) -> None:
     patch.setattr(Assignment, "clean", clean_or_assume_done)
 
 
-@mutant(guard="workers: the embargo", breaks="I1", catcher=programs_catcher("workers", "rerun", "slow", names="I1: "))
+@mutant(
+    guard="workers: the embargo", breaks="I1", catcher=make_programs_catcher("workers", "rerun", "slow", names="I1: ")
+)
 def worker_cleanup_skips_embargo(patch: Patch) -> None:
     """Without an embargo, a name is leased again immediately, and a delayed delete request removes the new file."""
     patch.setattr(Registered, "embargo_ms", lambda self, parameters, identity="": 0)

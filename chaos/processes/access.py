@@ -35,11 +35,11 @@ class Access:
         self.admin_token = new_token()
         self.service_token = new_token()
 
-    def prepare(self) -> None:
+    def create_certificates_and_grants(self) -> None:
         """Create the CA, both certificates and the grants file."""
         self._authority = issuing.ensure_authority(self.folder, issuing.API_AUTHORITY, "chaos", dt.datetime.now(dt.UTC))
         for name in (API, SERVICE):
-            self.issue(name, DAY_S)
+            self.issue_certificate(name, DAY_S)
         self.write_grants()
 
     def settings(self, api: str) -> Settings:
@@ -56,7 +56,7 @@ class Access:
         names = {"authority": f"{issuing.API_AUTHORITY}.pem", "certificate": f"{name}.pem", "key": f"{name}.key"}
         return {kind: str(self.folder / file) for kind, file in names.items()}
 
-    def issue(self, name: str, valid_s: float) -> dt.datetime:
+    def issue_certificate(self, name: str, valid_s: float) -> dt.datetime:
         """Issue a certificate that expires in `valid_s`, and return its expiry time.
 
         The key file and the certificate file are replaced one after the other, not atomically.
@@ -90,7 +90,7 @@ def tls_address(api: str) -> str:
     return join_address(host, port + TLS_PORT_OFFSETS["api_certificates"])
 
 
-def with_token(channel: grpc.aio.Channel, token: str) -> grpc.aio.Channel:
+def wrap_channel_with_token(channel: grpc.aio.Channel, token: str) -> grpc.aio.Channel:
     """Wrap a channel so that every call carries the token. The wrapper supports only the creation of stubs."""
 
     def create_method_with_token(kind: str, *arguments: Any, **options: Any) -> Any:

@@ -38,7 +38,7 @@ def make_cgroup(limit_bytes: int) -> Path:
     return folder
 
 
-def oom_kills(cgroup: Path) -> int:
+def count_oom_kills(cgroup: Path) -> int:
     """Return how many processes in the cgroup, including a node's children, the kernel's OOM killer has killed."""
     events = next(filter(Path.exists, (cgroup / "memory.events", cgroup / "memory.oom_control")))
     lines = events.read_text(encoding="utf-8").splitlines()

@@ -38,7 +38,7 @@ class Oscillator:
     def read_ns(self) -> int:
         return self._reading_ns + (self._real_ns() - self._since_ns) * self._rate_ppm // PPM
 
-    def gained_ns(self) -> int:
+    def ns_ahead_of_real_clock(self) -> int:
         """Return how far this clock is ahead of the real clock."""
         return self.read_ns() - self._real_ns()
 
@@ -83,22 +83,22 @@ class UnreliableClocks:
 
     def _monotonic_ns(self) -> int:
         with self._lock:
-            self._apply_current_order()
+            self._apply_requested_clock_fault()
             return self._monotonic.read_ns()
 
     def _boottime_ns(self) -> int:
         with self._lock:
-            self._apply_current_order()
+            self._apply_requested_clock_fault()
             return self._boottime.read_ns()
 
     def _wall_ns(self) -> int:
         with self._lock:
-            self._apply_current_order()
+            self._apply_requested_clock_fault()
             if self._off_ns:
                 self._orders.record_effect(f"{WALL}: it was read {self._off_ns / NS_PER_S:g} s off")
             return self._system.wall_ns() + self._off_ns
 
-    def _apply_current_order(self) -> None:
+    def _apply_requested_clock_fault(self) -> None:
         """Read the file that requests a clock fault, unless it was just read, and apply the requested offset or
         drift.
         """
@@ -107,7 +107,7 @@ class UnreliableClocks:
             return
         self._order_read_ns = now_ns
         off_ppm = off_ns = 0
-        match self._orders.read_words():
+        match self._orders.read_requested_fault():
             case [order, seconds] if order == WALL:
                 off_ns = round(float(seconds) * NS_PER_S)
             case [order, ppm] if order == RATE:
@@ -118,7 +118,7 @@ class UnreliableClocks:
         if has_changed and (off_ppm or off_ns):
             self._orders.record_effect(FOLLOWED)
         elif off_ppm:
-            self._orders.record_effect(f"{RATE}: {self._monotonic.gained_ns() / NS_PER_MS:+.3f} ms")
+            self._orders.record_effect(f"{RATE}: {self._monotonic.ns_ahead_of_real_clock() / NS_PER_MS:+.3f} ms")
         if off_ppm != self._off_ppm:
             self._monotonic.set_drift(off_ppm)
             self._boottime.set_drift(off_ppm)

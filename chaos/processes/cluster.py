@@ -20,14 +20,14 @@ import grpc.aio
 import tomlkit
 
 from garbagetruck.chaos.processes import proc, vault_handler
-from garbagetruck.chaos.processes.access import Access, with_token
+from garbagetruck.chaos.processes.access import Access, wrap_channel_with_token
 from garbagetruck.chaos.processes.cgroup import remove_cgroup
 from garbagetruck.chaos.processes.database import Database, DatabaseFailed
 from garbagetruck.chaos.processes.network import Network
 from garbagetruck.chaos.processes.node_proxies import ConnectionKind
-from garbagetruck.chaos.processes.orders import Orders, build_node_command, order_file_paths
+from garbagetruck.chaos.processes.orders import Orders, build_node_command, fault_request_file_paths
 from garbagetruck.chaos.processes.proc import read_log_tail
-from garbagetruck.chaos.processes.settings import Settings, reconfigure
+from garbagetruck.chaos.processes.settings import Settings, rewrite_node_config
 from garbagetruck.chaos.processes.vault import Vault
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
@@ -127,7 +127,7 @@ class Node:
         """Return the latest of the last `LOG_LINES` log lines that has this event, or an empty string if none has."""
         return next((line for line in reversed(read_log_tail(self.log, LOG_LINES)) if f'"{event}"' in line), "")
 
-    async def wipe(self) -> None:
+    async def delete_data_folder(self) -> None:
         """Delete the node's data folder. The node's process must have exited."""
         assert not self.alive, f"{self.id} is still running"
         await asyncio.to_thread(shutil.rmtree, self.data_dir)
@@ -238,12 +238,12 @@ class Cluster:
         except DatabaseFailed as error:
             raise ClusterFailed(str(error)) from error
         if self.access is not None:
-            self.access.prepare()
+            self.access.create_certificates_and_grants()
         for node in planned.nodes:
             access = self.access.settings(node.api) if self.access else {}
             own = {**self._settings, "storage": storage, **access}
             others = [each.id for each in planned.nodes if each.id != node.id]
-            reconfigure(node, self.network, others=others, founders=self._size, vault=self.vault, settings=own)
+            rewrite_node_config(node, self.network, others=others, founders=self._size, vault=self.vault, settings=own)
             self.nodes[node.id] = self._build_node(node)
         for node_id in list(self.nodes)[: self._size]:
             self.add_to_members(node_id)
@@ -267,10 +267,10 @@ class Cluster:
         """
         channel = grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
         self._channels.append(channel)
-        return channel if self.access is None else with_token(channel, token or self.access.admin_token)
+        return channel if self.access is None else wrap_channel_with_token(channel, token or self.access.admin_token)
 
     def _build_node(self, node: layout.LocalNode) -> Node:
-        disk, clocks, threads = order_file_paths(self.folder, node.id)
+        disk, clocks, threads = fault_request_file_paths(self.folder, node.id)
         return Node(
             id=node.id,
             api=node.api,
@@ -368,11 +368,11 @@ class Cluster:
         """
         index = max(each.applied_index for each in (await self.wait_until_healthy(timeout_s=timeout_s)).nodes)
 
-        def have_all_applied(status: cluster_pb2.ClusterStatus) -> bool:
+        def have_all_nodes_caught_up(status: cluster_pb2.ClusterStatus) -> bool:
             return self._are_all_serving(status) and all(each.applied_index >= index for each in status.nodes)
 
         await self._wait_for_status(
-            have_all_applied, f"not all nodes had applied entry {index} within {timeout_s:g} s", timeout_s
+            have_all_nodes_caught_up, f"not all nodes had applied entry {index} within {timeout_s:g} s", timeout_s
         )
 
     def _are_all_serving(self, status: cluster_pb2.ClusterStatus) -> bool:

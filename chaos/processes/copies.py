@@ -52,7 +52,7 @@ class Lag:
     warning: str = ""
 
 
-async def list_copies(storage: Storage) -> Copies:
+async def list_backup_contents(storage: Storage) -> Copies:
     """List the archived ranges and the snapshots without reading their contents. Raises `StorageError`."""
     spans = tuple((each.first_index, each.last_index) for each in await storage.archive.spans(FIRST_INCARNATION))
     whole = await storage.snapshots.list_complete()
@@ -61,7 +61,7 @@ async def list_copies(storage: Storage) -> Copies:
     return Copies(spans, snapshot_index=whole[0].header.index, oldest_index=whole[-1].header.index)
 
 
-async def verify_copies(storage: Storage) -> int:
+async def verify_backup_contents(storage: Storage) -> int:
     """Verify the whole archive and the latest snapshot, and return the number of entries. Raises StorageError."""
     entries = 0
     for span in await storage.archive.spans(FIRST_INCARNATION):

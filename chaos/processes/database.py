@@ -16,7 +16,7 @@ from typing import Any, Self
 
 from garbagetruck.base.children import python
 from garbagetruck.chaos.processes import proc
-from garbagetruck.chaos.processes.database_process import resume
+from garbagetruck.chaos.processes.database_process import resume_server_processes
 from garbagetruck.chaos.processes.node_proxies import HOST
 from garbagetruck.chaos.processes.proxy import Wire
 from garbagetruck.chaos.processes.small_disk import SmallDisk
@@ -223,7 +223,7 @@ class Database:
 
     def resume_processes(self) -> None:
         """Resume the server's processes after `stop`."""
-        resume(next(iter(self.processes()), None))
+        resume_server_processes(next(iter(self.processes()), None))
 
 
 def is_alive(pid: int) -> bool:

@@ -43,14 +43,14 @@ def main() -> int:
     finally:
         SmallDisk(folder).free_space()
         if server is not None:
-            resume(server.pid)
+            resume_server_processes(server.pid)
             server.stop()
         SmallDisk(folder).unmount()
         shutil.rmtree(folder, ignore_errors=True)
     return 0
 
 
-def resume(pid: int | None) -> None:
+def resume_server_processes(pid: int | None) -> None:
     """Send SIGCONT to the server's main process and its children. Suspended processes would otherwise never exit."""
     if pid is None:
         return

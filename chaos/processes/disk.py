@@ -39,17 +39,17 @@ class DiskOrders:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 
     def is_full(self) -> bool:
-        return self._orders.read_words()[:1] == [FULL]
+        return self._orders.read_requested_fault()[:1] == [FULL]
 
     def apply_sync_fault(self, path: Path) -> None:
         """Block, sleep or raise `OSError` if the current disk fault affects syncs. Call this before every sync."""
-        match self._orders.read_words():
+        match self._orders.read_requested_fault():
             case [order] if order in SYNC_ERRORS:
                 self._orders.record_effect(f"{order}: {path}")
                 raise OSError(SYNC_ERRORS[order], os.strerror(SYNC_ERRORS[order]), path)
             case [order] if order == HUNG:
                 self._orders.record_effect(f"{HUNG}: {path}")
-                while self._orders.read_words() == [HUNG]:
+                while self._orders.read_requested_fault() == [HUNG]:
                     time.sleep(0.05)
             case [order, seconds] if order == SLOW:
                 self._orders.record_effect(f"{SLOW}: {path}")

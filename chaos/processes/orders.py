@@ -13,7 +13,7 @@ from garbagetruck.base.children import python
 NODE = "garbagetruck.chaos.processes.node"
 
 
-def order_file_paths(folder: Path, node_id: str) -> tuple[Path, Path, Path]:
+def fault_request_file_paths(folder: Path, node_id: str) -> tuple[Path, Path, Path]:
     """Return the paths of the three files through which a test requests a node's disk, clock and thread faults."""
     return folder / f"{node_id}.disk", folder / f"{node_id}.clocks", folder / f"{node_id}.threads"
 
@@ -23,7 +23,7 @@ def build_node_command(folder: Path, node_id: str, plug_ins: Path, config: Path)
 
     The node reads fault requests from files in `folder`.
     """
-    orders = map(str, order_file_paths(folder, node_id))
+    orders = map(str, fault_request_file_paths(folder, node_id))
     return (*python(), "-m", NODE, *orders, str(plug_ins), "--config", str(config))
 
 
@@ -56,7 +56,7 @@ class Orders:
 
     # -- the node's side -----------------------------------------------------------------------------------------------
 
-    def read_words(self) -> list[str]:
+    def read_requested_fault(self) -> list[str]:
         """Return the requested fault split into words, such as `["slow", "0.1"]`, or an empty list if there is none."""
         try:
             return self._path.read_text(encoding="utf-8").split()

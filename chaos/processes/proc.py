@@ -39,7 +39,7 @@ def send_signal(pid: int, number: int) -> None:
         os.kill(pid, number)
 
 
-def folder_bytes(folder: Path) -> int:
+def measure_folder_bytes(folder: Path) -> int:
     """Return the disk space used by all files below a folder. Files that vanish during the scan are skipped."""
     total = 0
     for parent, _, names in os.walk(folder):

@@ -35,7 +35,7 @@ PRODUCTION: Settings = {
 """Settings for scenarios that measure performance: the default sizes, and no proxies between the nodes."""
 
 
-def reconfigure(
+def rewrite_node_config(
     node: layout.LocalNode, network: Network, *, others: Sequence[str], founders: int, vault: Path, settings: Settings
 ) -> None:
     """Rewrite a node's configuration file for a chaos run. The node's listen addresses are not changed.

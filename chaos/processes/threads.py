@@ -36,22 +36,22 @@ class UnreliableThreads:
 
         def monotonic_ns() -> int:
             now_ns = clocks.monotonic_ns()
-            self._stall_if_ordered()
+            self._stall_thread_if_requested()
             return now_ns
 
         return replace(clocks, monotonic_ns=monotonic_ns)
 
-    def _stall_if_ordered(self) -> None:
+    def _stall_thread_if_requested(self) -> None:
         """Block the calling thread for as long as the test requests a stall of this thread."""
         name = _current_thread_name()
         now_ns = time.monotonic_ns()
         if not name or now_ns - self._order_read_ns[name] < ORDER_POLL_NS:
             return
         self._order_read_ns[name] = now_ns
-        if self._orders.read_words() != [name]:
+        if self._orders.read_requested_fault() != [name]:
             return
         self._orders.record_effect(HELD)
-        while self._orders.read_words() == [name]:
+        while self._orders.read_requested_fault() == [name]:
             time.sleep(POLL_S)
         self._orders.record_effect(f"{name} stood still for {(time.monotonic_ns() - now_ns) // NS_PER_MS} ms")
 

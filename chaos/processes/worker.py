@@ -44,11 +44,11 @@ class Trap(aio.UnaryUnaryClientInterceptor):
         self._reader = StepReader()
         self._is_ready = self._has_stopped = False
 
-    def suspend_if_ordered(self, step: Step, *path: str) -> None:
+    def suspend_if_at_requested_step(self, step: Step, *path: str) -> None:
         """Suspend this process with SIGSTOP if the test chose this cleanup step and file path. This happens at most
         once.
         """
-        if not self._has_stopped and self._orders.read_words() == [step, *path]:
+        if not self._has_stopped and self._orders.read_requested_fault() == [step, *path]:
             self._has_stopped = True
             self._orders.record_effect(step)
             # The signal goes to this thread, because after `os.kill` the thread might keep running for a moment.
@@ -56,10 +56,10 @@ class Trap(aio.UnaryUnaryClientInterceptor):
 
     @override
     async def intercept_unary_unary(self, continuation: Any, client_call_details: Any, request: Any) -> Any:
-        self._suspend_at_any(self._reader.steps_before_request(request))
+        self._suspend_if_any_step_requested(self._reader.steps_before_request(request))
         call = await continuation(client_call_details, request)
         is_poll = isinstance(request, worker_pb2.PollRequest) and self._is_ready
-        idling = asyncio.create_task(self._watch_for_idle_step()) if is_poll else None
+        idling = asyncio.create_task(self._suspend_when_idle_if_requested()) if is_poll else None
         try:
             response = await call
         except aio.AioRpcError:
@@ -70,21 +70,21 @@ class Trap(aio.UnaryUnaryClientInterceptor):
         if isinstance(response, worker_pb2.PollResponse) and not self._is_ready:
             self._is_ready = True
             self._orders.record_effect(READY)
-        self._suspend_at_any(self._reader.steps_after_response(request, response))
+        self._suspend_if_any_step_requested(self._reader.steps_after_response(request, response))
         return call
 
-    def _suspend_at_any(self, reached: Reached) -> None:
+    def _suspend_if_any_step_requested(self, reached: Reached) -> None:
         for step, task in reached:
-            self.suspend_if_ordered(step, task.path)
+            self.suspend_if_at_requested_step(step, task.path)
 
-    async def _watch_for_idle_step(self) -> None:
+    async def _suspend_when_idle_if_requested(self) -> None:
         while True:
             await asyncio.sleep(IDLE_S)
             if self._reader.holds_no_task:
-                self.suspend_if_ordered(Step.IDLE)
+                self.suspend_if_at_requested_step(Step.IDLE)
 
 
-def _install_trap(orders: str) -> Trap:
+def _install_suspending_interceptor(orders: str) -> Trap:
     """Route the worker's gRPC channels through the proxies and a new `Trap`, and return that trap."""
     end_with_parent(signal.SIGKILL)
     trap = Trap(Orders(Path(orders)))
@@ -98,12 +98,12 @@ def _install_trap(orders: str) -> Trap:
     return trap
 
 
-def run_function(orders: str, handler: str, root: str) -> None:
+def run_custom_function_worker(orders: str, handler: str, root: str) -> None:
     """Run a worker whose delete function is unsafe: it checks neither fencing tokens nor its deadline."""
-    trap = _install_trap(orders)
+    trap = _install_suspending_interceptor(orders)
 
     def delete(task: Task) -> None:
-        trap.suspend_if_ordered(Step.DELETING, task.path)
+        trap.suspend_if_at_requested_step(Step.DELETING, task.path)
         try:
             Path(root, task.path).unlink()
         except FileNotFoundError:
@@ -113,17 +113,17 @@ def run_function(orders: str, handler: str, root: str) -> None:
         truck.work(handler, delete)
 
 
-def run_on_host(main: Callable[[], None], orders: str, handler: str, root: str) -> None:
+def run_builtin_file_worker(main: Callable[[], None], orders: str, handler: str, root: str) -> None:
     """Run the built-in file worker, `garbagetruck worker HANDLER --root ROOT`.
 
     A test that chooses the DELETING step suspends the worker just before it renames the file, which is its first change
     to the file.
     """
-    trap = _install_trap(orders)
+    trap = _install_suspending_interceptor(orders)
     rename = vars(removal)["rename_no_replace"]
 
     def suspend_then_rename(directory: int, old: bytes, new: bytes) -> None:
-        trap.suspend_if_ordered(Step.DELETING, os.fsdecode(old))
+        trap.suspend_if_at_requested_step(Step.DELETING, os.fsdecode(old))
         rename(directory, old, new)
 
     mock.patch.object(removal, "rename_no_replace", suspend_then_rename).start()

@@ -18,9 +18,9 @@ from garbagetruck.chaos.processes.worker import PROXIES, READY
 from garbagetruck.cluster.local.supervisor import start_logged
 
 _BEGINNING = "import sys; from garbagetruck.chaos.processes import worker; "
-FUNCTION = _BEGINNING + "worker.run_function(*sys.argv[1:])"
+FUNCTION = _BEGINNING + "worker.run_custom_function_worker(*sys.argv[1:])"
 """The Python program for a worker that deletes with a custom function."""
-ON_HOST = _BEGINNING + "from garbagetruck.cli.main import main; worker.run_on_host(main, *sys.argv[1:])"
+ON_HOST = _BEGINNING + "from garbagetruck.cli.main import main; worker.run_builtin_file_worker(main, *sys.argv[1:])"
 """The Python program for the built-in file worker, `garbagetruck worker --root`."""
 
 

@@ -13,7 +13,7 @@ import grpc.aio
 from typing_extensions import override
 
 from garbagetruck.base.units import DAY_S
-from garbagetruck.chaos.faults.access import CertificatesReplaced, GrantsUnusable, GrantsWrong, get_access
+from garbagetruck.chaos.faults.access import CertificatesReplaced, GrantsUnusable, GrantsWrong, get_access_control
 from garbagetruck.chaos.faults.fault import Fault
 from garbagetruck.chaos.history import Attempt, History
 from garbagetruck.chaos.model import Lifetime
@@ -44,12 +44,12 @@ access_scenario = partial(scenario, covers=(28,), enforce=True, settings=CALM)
 async def grants_broken(stage: Stage) -> None:
     """The grants file becomes empty, unreadable, then wrong: no file is deleted, for TTLs from a second to a day."""
     cluster = stage.cluster
-    token = get_access(cluster).service_token
+    token = get_access_control(cluster).service_token
     nodes = {each: Stubs(cluster.channel(cluster.nodes[each].api, token)) for each in cluster.ids}
     async with _run_holders(stage, "unusable", nodes) as holders:
         for readable in (True, False):
             async with stage.with_fault(GrantsUnusable(readable=readable)):
-                await _check_files(stage, holders)
+                await _check_running_holders_keep_files(stage, holders)
         stage.check("the last good grants stayed in force", holds=not any(each.denials for each in holders))
     for key, value in MISTAKES.items():
         async with _run_holders(stage, key, nodes) as holders:
@@ -63,7 +63,7 @@ async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_
     """
     long = [each for each in holders if each.ttl_ms > SHORT_MS]
     async with stage.with_fault(fault):
-        await _check_files(stage, holders)
+        await _check_running_holders_keep_files(stage, holders)
         stage.check(f"renewals fail with {DENIED}", holds=all(each.denials for each in holders))
         request = event_pb2.ListEventsRequest(namespace=NAMESPACE, types=[event_pb2.EVENT_TYPE_HOLDER_REFUSED])
         stubs = stage.cluster.apis[await stage.leader()]
@@ -82,12 +82,12 @@ async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_
 @access_scenario("certificates-replaced", times=6, size=100)
 async def certificates_replaced(stage: Stage) -> None:
     """The certificates of the API and of 100 sessions (--size) are replaced under load: no heartbeat fails."""
-    access = get_access(stage.cluster)
+    access = get_access_control(stage.cluster)
     # The short certificates expire during the run, so the clients are forced to load their replacements.
-    access.issue(SERVICE, 2 * CERTIFICATE_S)
+    access.issue_certificate(SERVICE, 2 * CERTIFICATE_S)
     endpoints = [tls_address(each) for each in stage.cluster.endpoints]
     await set_up_namespace(stage.cluster, sessions.NAMESPACE)
-    async with sessions.session_process(
+    async with sessions.run_session_process(
         endpoints, stage.plan.size, ttl_s=sessions.TTL_S, **access.files(SERVICE)
     ) as process:
         for _ in range(stage.plan.times):
@@ -95,8 +95,8 @@ async def certificates_replaced(stage: Stage) -> None:
         await stage.run_fault(CertificatesReplaced(DAY_S), CERTIFICATE_S)
         refused = await process.acquire()
         stage.check(f"all sessions acquire with their new certificate; refused: {refused}", holds=not refused)
-        seen = await process.heartbeats()
-    stage.add_figures(**asdict(seen))
+        seen = await process.fetch_heartbeat_stats()
+    stage.add_measurements_to_report(**asdict(seen))
     stage.check_timing(
         f"no heartbeat is missed: {seen.renewals} succeeded, {seen.renewals_failed} failed, {seen.sessions_lost} lost",
         holds=bool(seen.renewals) and not seen.renewals_failed and not seen.sessions_lost,
@@ -112,7 +112,7 @@ async def certificate_expires(stage: Stage) -> None:
             _run_holders(stage, "new" if reconnects else "open", fault.nodes) as fault.holders,
             stage.with_fault(fault),
         ):
-            await _check_files(stage, fault.holders)
+            await _check_running_holders_keep_files(stage, fault.holders)
 
 
 @dataclass(slots=True)
@@ -193,7 +193,7 @@ async def _run_holders(stage: Stage, name: str, nodes: dict[str, Stubs]) -> Asyn
             task.cancel()
 
 
-async def _check_files(stage: Stage, holders: Sequence[_Holder]) -> None:
+async def _check_running_holders_keep_files(stage: Stage, holders: Sequence[_Holder]) -> None:
     """Wait until the file of a crashed holder is deleted, and then check that the running holders' files remain.
 
     The crashed holder's lease ends after all the short leases. So once its file is gone, any wrong deletion of the
@@ -224,8 +224,8 @@ class _CertificateExpires(Fault):
         self.name = f"the service's certificate expires, with {'new' if reconnects else 'open'} connections"
         self.holders: Sequence[_Holder] = ()
         self._reconnects = reconnects
-        self._end_s = get_access(cluster).issue(SERVICE, CERTIFICATE_S / 2).timestamp()
-        pem = {kind: Path(path).read_bytes() for kind, path in get_access(cluster).files(SERVICE).items()}
+        self._end_s = get_access_control(cluster).issue_certificate(SERVICE, CERTIFICATE_S / 2).timestamp()
+        pem = {kind: Path(path).read_bytes() for kind, path in get_access_control(cluster).files(SERVICE).items()}
         self._credentials = grpc.ssl_channel_credentials(pem["authority"], pem["key"], pem["certificate"])
         self._channels: list[grpc.aio.Channel] = []
         self.nodes: dict[str, Stubs] = {}

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from garbagetruck.chaos.processes.copies import list_copies, verify_copies
+from garbagetruck.chaos.processes.copies import list_backup_contents, verify_backup_contents
 from garbagetruck.chaos.processes.secrecy import find_secret
 from garbagetruck.chaos.stage import Stage
 from garbagetruck.storage.errors import StorageError
@@ -26,11 +26,11 @@ async def check_backup_catches_up(stage: Stage) -> None:
     index = max((each.applied_index for each in status.nodes), default=0) if status is not None else 0
     try:
         async with asyncio.timeout(CAUGHT_UP_S_MAX), database.storage() as storage:
-            copies = await list_copies(storage)
+            copies = await list_backup_contents(storage)
             while min(copies.last_index, copies.snapshot_index) < index:
                 await asyncio.sleep(POLL_S)
-                copies = await list_copies(storage)
-            entries = await verify_copies(storage)
+                copies = await list_backup_contents(storage)
+            entries = await verify_backup_contents(storage)
     except (StorageError, TimeoutError) as error:
         stage.fail(f"entry {index} is archived and in a snapshot within {CAUGHT_UP_S_MAX:g} s: {error!r}")
     ranges = ", ".join(f"from {first} to {last}" for first, last in copies.spans)

@@ -29,7 +29,9 @@ async def corrupt_journal(stage: Stage) -> None:
     for _ in range(stage.plan.times):
         await stage.run_workload(LOAD_S)
         node_id = await stage.pick_follower()
-        await _check_refusal_and_replace(stage, node_id, Damage(node_id, "the journal", newest_segment, refuses=True))
+        await _check_damaged_node_exits_then_replace(
+            stage, node_id, Damage(node_id, "the journal", newest_segment, refuses=True)
+        )
     await stage.run_workload(LOAD_S)
 
 
@@ -42,7 +44,7 @@ async def corrupt_snapshot(stage: Stage) -> None:
         await _wait_for_snapshots(stage, data_dir)
         await stage.run_fault(Damage(node_id, "the newest snapshot", newest_snapshot, refuses=False), 0.0)
         await stage.run_workload(LOAD_S)
-        await _check_refusal_and_replace(
+        await _check_damaged_node_exits_then_replace(
             stage, node_id, Damage(node_id, "every snapshot", list_snapshots, refuses=True)
         )
     await stage.run_workload(LOAD_S)
@@ -54,14 +56,14 @@ async def _wait_for_snapshots(stage: Stage, data_dir: Path) -> None:
     def depends_on_snapshots() -> bool:
         return len(list_snapshots(data_dir)) >= SNAPSHOTS and is_first_segment_deleted(data_dir)
 
-    await stage.require_within(
+    await stage.require_condition_within(
         f"{SNAPSHOTS} snapshots are taken, and the start of the journal is deleted,",
         SNAPSHOTS_S_MAX,
         depends_on_snapshots,
     )
 
 
-async def _check_refusal_and_replace(stage: Stage, node_id: str, damage: Damage) -> None:
+async def _check_damaged_node_exits_then_replace(stage: Stage, node_id: str, damage: Damage) -> None:
     """Inject the damage, check that the node exits with the code for damaged data, and then replace the node."""
     async with stage.with_fault(damage, recovers=False):
         await stage.wait_for_progress()

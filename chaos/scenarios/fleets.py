@@ -43,11 +43,11 @@ async def cut_fleet(stage: Stage) -> None:
     """One of twenty services crashes and is cleaned up; the rest are cut off beyond their TTLs, and lose nothing."""
     async with _run_fleet(stage) as fleet:
         crashed, *others = fleet.services
-        await _check_eventually(
+        await _check_condition_becomes_true(
             stage, "every service has its lease", lambda: all(each.holds for each in fleet.services)
         )
         crashed.has_crashed = True
-        await _check_eventually(
+        await _check_condition_becomes_true(
             stage, "I4: the file of a crashed service is cleaned without an operator", lambda: not crashed.file_exists
         )
         fleet.check_files_exist(others, "while one service has crashed")
@@ -58,7 +58,9 @@ async def cut_fleet(stage: Stage) -> None:
             stage.check(f"the fleet's brake is engaged: {brake.reason}", holds=brake.engaged)
             for each in others:
                 each.holds = False  # The service sets this again after its next successful call.
-        await _check_eventually(stage, "every service has its lease again", lambda: all(each.holds for each in others))
+        await _check_condition_becomes_true(
+            stage, "every service has its lease again", lambda: all(each.holds for each in others)
+        )
         fleet.check_files_exist(others, "when the network is back")
         await fleet.wait_for_brake_release()
         fleet.check_files_exist(others, "when the fleet's brake is released")
@@ -214,7 +216,7 @@ async def _set_namespace_grace(stage: Stage, namespace: str) -> None:
     await leader.stubs.namespace.Set(request, timeout=CALL_S)
 
 
-async def _check_eventually(stage: Stage, what: str, holds: Callable[[], bool]) -> None:
+async def _check_condition_becomes_true(stage: Stage, what: str, holds: Callable[[], bool]) -> None:
     """Wait until the condition holds, and record it as a passed check. Fail the run on timeout."""
-    await stage.require_within(what, WAIT_TIMEOUT_S, holds)
+    await stage.require_condition_within(what, WAIT_TIMEOUT_S, holds)
     stage.check(what, holds=True)

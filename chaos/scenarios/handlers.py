@@ -38,10 +38,12 @@ async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
     vault, stale_pid = await _block_cleanup_at(stage, key, Point.CLAIMED)
     async with stage.with_fault(Stop(stage.cluster.find_node_by_pid(stale_pid))):
         vault.open_gate(Point.CLAIMED, key)
-        await stage.require_within(f"another leader deletes {key}", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None)
+        await stage.require_condition_within(
+            f"another leader deletes {key}", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None
+        )
         new_lease = await _acquire_vault_lease(stage, key, LONG_MS)
         vault.put(key, new_lease.token)
-    await stage.require_within(
+    await stage.require_condition_within(
         f"the stale handler tries to delete {key}",
         WAIT_TIMEOUT_S,
         lambda: stale_pid in _pids_that_tried_deleting(vault, key),
@@ -54,7 +56,7 @@ async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
     )
     stage.check(f"I1: {key} is there, under its new lease", holds=vault.token_of(key) == new_lease.token)
     await stage.caller.release(new_lease.lease_id)
-    await stage.require_within(
+    await stage.require_condition_within(
         f"I4: {key} is deleted after its last lease", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None
     )
 
@@ -66,7 +68,7 @@ async def _check_next_leader_finishes(stage: Stage, key: str, point: Point) -> N
     stage.check(f"{key} cannot be leased during its cleanup: {again.outcome} {again.reason}", holds=not again.ok)
     async with stage.with_fault(Kill([stage.cluster.find_node_by_pid(killed_pid)])):
         vault.open_gate(point, key)
-        await stage.require_within(
+        await stage.require_condition_within(
             f"another leader ends the cleanup of {key}",
             WAIT_TIMEOUT_S,
             lambda: bool(_pids_that_tried_deleting(vault, key) - {killed_pid}),
@@ -92,7 +94,7 @@ async def _block_cleanup_at(stage: Stage, key: str, point: Point) -> tuple[Vault
     vault.close_gate(point, key)
     first = await _acquire_vault_lease(stage, key, SHORT_MS)
     vault.put(key, first.token)
-    await stage.require_within(
+    await stage.require_condition_within(
         f"a handler reaches the gate for {key}", WAIT_TIMEOUT_S, lambda: vault.pid_at_gate(point, key) is not None
     )
     pid = vault.pid_at_gate(point, key)

@@ -20,7 +20,7 @@ from garbagetruck.chaos.faults.loads import (
     Watchers,
 )
 from garbagetruck.chaos.faults.processes import Kill
-from garbagetruck.chaos.processes.cgroup import make_cgroup, oom_kills
+from garbagetruck.chaos.processes.cgroup import count_oom_kills, make_cgroup
 from garbagetruck.chaos.processes.settings import PRODUCTION
 from garbagetruck.chaos.scenarios.scenario import scenario
 from garbagetruck.chaos.stage import Stage, set_up_namespace
@@ -73,7 +73,7 @@ async def load_memory(stage: Stage) -> None:
     """Nodes limited to 300 MiB (--size) are filled until they refuse leases, then killed in turn: no session is
     lost.
     """
-    await cap_memory(stage, stage.cluster.ids, stage.plan.size << 20)
+    await restart_with_memory_limit(stage, stage.cluster.ids, stage.plan.size << 20)
     async with with_sessions(stage) as test:
         await test.fill_and_restart(MemoryFill(2), stage.cluster.ids)
         await run_until_effective(stage, Batches(1, total=BATCH))
@@ -89,7 +89,7 @@ async def load_connections(stage: Stage) -> None:
         await test.run(SilentConnections(stage.plan.size, spread_s=OPENING_BATCHES * test.batch_ms / 1_000))
 
 
-async def cap_memory(stage: Stage, node_ids: Sequence[str], limit_bytes: int) -> None:
+async def restart_with_memory_limit(stage: Stage, node_ids: Sequence[str], limit_bytes: int) -> None:
     """Restart each node in a separate cgroup with a memory limit. End the run as undecided if that is impossible."""
     for node_id in node_ids:
         node = stage.cluster.nodes[node_id]
@@ -110,7 +110,7 @@ async def run_until_effective(stage: Stage, load: Batches) -> None:
             await stage.poll_until(EFFECT_S_MAX, lambda: bool(load.describe_effect()))
 
 
-async def time_a_batch(stage: Stage) -> float:
+async def measure_batch_acquire_ms(stage: Stage) -> float:
     """Return the median duration of a batch acquire from a single caller in milliseconds, to gauge the machine's
     speed.
     """
@@ -149,15 +149,15 @@ class LoadTest:
         stage = self.stage
         loop = asyncio.get_running_loop()
         term = await stage.term()
-        await self.process.heartbeats(reset=True)
+        await self.process.fetch_heartbeat_stats(reset=True)
         async with stage.with_fault(load):
             end_s = loop.time() + max(stage.plan.duration_s, self.ttl_s)
             yield
             await asyncio.sleep(end_s - loop.time())
             await stage.poll_until(EFFECT_S_MAX, lambda: bool(load.describe_effect()))
-            seen = await self._check_sessions()
+            seen = await self._check_no_session_was_lost()
         changes = await stage.term() - term
-        stage.add_figures(**asdict(seen), leader_changes=changes)
+        stage.add_measurements_to_report(**asdict(seen), leader_changes=changes)
         if self.timed:
             bound = f"{RENEWAL_BATCHES_P99_MAX} times the {self.batch_ms:.0f} ms of an unloaded batch"
             stage.check_timing(
@@ -173,7 +173,7 @@ class LoadTest:
         """Run `count` watchers while one caller acquires `leases` leases as fast as it can."""
         watchers = Watchers(count, bytes_min=leases * EVENT_BYTES_MIN)
         async with self.apply_load(watchers):
-            await self.stage.poll_until(EFFECT_S_MAX, lambda: watchers.all_watching)
+            await self.stage.poll_until(EFFECT_S_MAX, lambda: watchers.are_all_watchers_connected)
             await run_until_effective(self.stage, Batches(1, total=leases))
 
     async def fill_and_restart(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
@@ -184,7 +184,7 @@ class LoadTest:
         cluster = self.stage.cluster
         cluster.expected_warnings.append("memory")
         await self.run(fill)
-        await self.process.heartbeats(reset=True)
+        await self.process.fetch_heartbeat_stats(reset=True)
         for node_id in node_ids:
             await stage.run_fault(Kill([node_id]), 0)
             # A slow host needs a long time to replay a few hundred full batches.
@@ -193,17 +193,17 @@ class LoadTest:
             await truck.release_holder(HOLDER)
             left = (await truck.namespaces.get(NAMESPACE)).usage.leases
         stage.check(f"a full cluster releases leases; left: {left}", holds=not left)
-        kills = sum(oom_kills(node.cgroup) for node in cluster.nodes.values() if node.cgroup)
+        kills = sum(count_oom_kills(node.cgroup) for node in cluster.nodes.values() if node.cgroup)
         stage.check(f"no process ran out of memory; killed: {kills}", holds=not kills)
         await asyncio.sleep(self.ttl_s)
-        stage.add_figures(sessions_lost=(await self._check_sessions()).sessions_lost)
+        stage.add_measurements_to_report(sessions_lost=(await self._check_no_session_was_lost()).sessions_lost)
 
-    async def _check_sessions(self) -> sessions.Heartbeats:
+    async def _check_no_session_was_lost(self) -> sessions.Heartbeats:
         """Check that no session was lost since the previous check, and return the renewal statistics.
 
         Call this at least one TTL after the fault began, when every session has either been renewed or been lost.
         """
-        seen = await self.process.heartbeats()
+        seen = await self.process.fetch_heartbeat_stats()
         lost = seen.sessions_lost - self._lost
         self._lost = seen.sessions_lost
         self.stage.check_timing(
@@ -220,8 +220,8 @@ async def with_sessions(stage: Stage, count: int = sessions.SESSIONS) -> AsyncIt
     """
     for namespace in (NAMESPACE, sessions.NAMESPACE):
         await set_up_namespace(stage.cluster, namespace)
-    batch_ms = await time_a_batch(stage)
+    batch_ms = await measure_batch_acquire_ms(stage)
     ttl_s = max(sessions.TTL_S, TTL_BATCHES * batch_ms // 1_000)
-    stage.add_figures(session_ttl_s=round(ttl_s))
-    async with sessions.session_process(stage.cluster.endpoints, count, ttl_s=ttl_s) as process:
+    stage.add_measurements_to_report(session_ttl_s=round(ttl_s))
+    async with sessions.run_session_process(stage.cluster.endpoints, count, ttl_s=ttl_s) as process:
         yield LoadTest(stage, process, batch_ms, ttl_s)

@@ -143,13 +143,13 @@ class _Mass:
         """
         semaphore = asyncio.Semaphore(CONCURRENT_BATCHES)
 
-        async def run_with_limit(first: int) -> None:
+        async def run_batch_with_concurrency_limit(first: int) -> None:
             async with semaphore:
                 await action(first)
 
         async with asyncio.TaskGroup() as parts:
             for first in range(0, self.stage.plan.size, BATCH):
-                parts.create_task(run_with_limit(first))
+                parts.create_task(run_batch_with_concurrency_limit(first))
 
     def _random_node(self) -> Stubs:
         return self.stage.random.choice(list(self.stage.cluster.apis.values()))

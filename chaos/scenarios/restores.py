@@ -38,23 +38,23 @@ POLL_S = 0.2
 @scenario("mistaken-loss", covers=(19, 22), postgres=True, ends_serving=False)
 async def mistaken_loss(stage: Stage) -> None:
     """A running cluster is restored elsewhere: the old cluster pauses cleanups, and deletes nothing even if resumed."""
-    await _check_mistaken_restore(stage, TTL_MS, cut_off=False)
+    await _check_restore_of_running_cluster(stage, TTL_MS, cut_off=False)
 
 
 @scenario("mistaken-loss-cut-off", covers=(19, 22), postgres=True, ends_serving=False)
 async def mistaken_loss_cut_off(stage: Stage) -> None:
     """Like mistaken-loss, with the old cluster cut off from PostgreSQL: it still pauses before the leases expire."""
-    await _check_mistaken_restore(stage, LONGER_MS, cut_off=True)
+    await _check_restore_of_running_cluster(stage, LONGER_MS, cut_off=True)
 
 
-async def _check_mistaken_restore(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
+async def _check_restore_of_running_cluster(stage: Stage, ttl_ms: int, *, cut_off: bool) -> None:
     """Restore the running cluster on a new node, move some holders there, and check that the old one deletes nothing.
 
     If `cut_off` is true, the old cluster cannot reach PostgreSQL during the restore.
     """
     await stage.run_workload(LOAD_S)
     await _lease_and_write(stage, "control", SHORT_MS)
-    await stage.require_within(
+    await stage.require_condition_within(
         "a file whose lease has ended is deleted", WAIT_TIMEOUT_S, lambda: "control" not in stage.object_folder.keys
     )
     holders = _Holders([await _lease_and_write(stage, f"moves-{number}", ttl_ms) for number in range(FILES)])
@@ -86,7 +86,7 @@ async def _check_old_cluster_deletes_nothing(stage: Stage, keys: list[str]) -> N
     await _wait_until_paused(stage, "the old cluster pauses its cleanups")
     await asyncio.sleep(LANDED_S)
     before = stage.deleted_count
-    await _wait_until_all_due(stage, keys)
+    await _wait_until_cleanups_are_due(stage, keys)
     async with stage.with_fault(Kill([await stage.leader()]), recovers=False):
         await stage.leader()
     await _wait_until_paused(stage, "the old cluster is still paused under its next leader")
@@ -144,7 +144,7 @@ async def _wait_until_paused(stage: Stage, what: str) -> None:
     stage.check(f"{what}: {reason}", holds=True)
 
 
-async def _wait_until_all_due(stage: Stage, keys: list[str]) -> None:
+async def _wait_until_cleanups_are_due(stage: Stage, keys: list[str]) -> None:
     """Wait until all these resources are due at the old cluster, which would delete them if it were not paused."""
     waiting = set(keys)
     within_s = LONGER_MS / 1_000 + WAIT_TIMEOUT_S
@@ -152,14 +152,14 @@ async def _wait_until_all_due(stage: Stage, keys: list[str]) -> None:
         async with asyncio.timeout(within_s):
             while waiting:
                 stubs = stage.cluster.nodes[await stage.leader()].stubs
-                waiting = {key for key in waiting if not await _is_due(stubs, key)}
+                waiting = {key for key in waiting if not await _is_cleanup_due(stubs, key)}
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         stage.fail(f"{', '.join(sorted(waiting))} fall due at the old cluster within {within_s:g} s")
     stage.check(f"{len(keys)} files are due at the old cluster", holds=True)
 
 
-async def _is_due(stubs: Stubs, key: str) -> bool:
+async def _is_cleanup_due(stubs: Stubs, key: str) -> bool:
     request = resource_pb2.GetResourceRequest(resource=key)
     try:
         answer = await stubs.resource.GetResource(request, timeout=2.0)

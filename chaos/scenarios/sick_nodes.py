@@ -31,15 +31,15 @@ other end.
 """
 
 
-def _disk_sickness(order: str) -> Sickness:
+def _make_disk_fault_factory(order: str) -> Sickness:
     return lambda sick, _: DiskFault(sick, order)
 
 
-def _link_sickness(above_bytes: int | None) -> Sickness:
+def _make_link_fault_factory(above_bytes: int | None) -> Sickness:
     return lambda sick, peer: Partition(f"{sick} loses packets to {peer}", lambda _: [(sick, peer)], above_bytes)
 
 
-def _lose_large_packets(sick: str, _: str) -> Fault:
+def _make_large_packet_loss_fault(sick: str, _: str) -> Fault:
     return Partition(f"{sick} loses all large packets", lambda nodes: links_of_node(sick, nodes), MTU_BYTES)
 
 
@@ -91,7 +91,7 @@ async def _check_sick_node_is_reported(
         stage.check(f"{sick} itself warns: no answer", holds=not must_answer)
     while not alerts and now_s() - began_s < 2 * NAMED_S_MAX:
         await asyncio.sleep(POLL_S)
-        alerts = not node.alive or any([await _metrics_raise_alert(stage, each) for each in cluster.ids])
+        alerts = not node.alive or any([await _would_metrics_trigger_alert(stage, each) for each in cluster.ids])
     stage.check("the metrics raise an alert", holds=alerts)
     await stage.run_workload(stage.plan.outage_s)
     if exits:
@@ -106,37 +106,39 @@ async def _check_sick_node_is_reported(
             await stage.acquire(key, ttl_ms=1_000, handler="file", parameters={"path": key})
 
 
-async def _metrics_raise_alert(stage: Stage, node_id: str) -> bool:
+async def _would_metrics_trigger_alert(stage: Stage, node_id: str) -> bool:
     """Return True if a node's metrics meet the condition of the alert NodeSick or DiskAlmostFull."""
     names = "garbagetruck_checks_failing", "garbagetruck_storage_low", "garbagetruck_peers_connected"
     failing, low, connected = [await fetch_gauge(stage.cluster, node_id, name) for name in names]
     return bool(failing or low) or connected in range(len(stage.cluster.ids) - 1)
 
 
-hung_disk = _define_scenario("hung-disk", "The data disk hangs", 18, _disk_sickness(HUNG))
-very_slow_disk = _define_scenario("very-slow-disk", "Every fsync takes 0.8 s longer", 18, _disk_sickness(f"{SLOW} 0.8"))
-disk_full = _define_scenario("disk-full", "The data disk is full", 18, _disk_sickness(FULL), exits=True)
-read_only_disk = _define_scenario(
-    "read-only-disk", "The data disk turns read-only", 18, _disk_sickness(READ_ONLY), exits=True
+hung_disk = _define_scenario("hung-disk", "The data disk hangs", 18, _make_disk_fault_factory(HUNG))
+very_slow_disk = _define_scenario(
+    "very-slow-disk", "Every fsync takes 0.8 s longer", 18, _make_disk_fault_factory(f"{SLOW} 0.8")
 )
-fsync_fails = _define_scenario("fsync-fails", "An fsync fails", 18, _disk_sickness(SYNC_FAILS), exits=True)
+disk_full = _define_scenario("disk-full", "The data disk is full", 18, _make_disk_fault_factory(FULL), exits=True)
+read_only_disk = _define_scenario(
+    "read-only-disk", "The data disk turns read-only", 18, _make_disk_fault_factory(READ_ONLY), exits=True
+)
+fsync_fails = _define_scenario("fsync-fails", "An fsync fails", 18, _make_disk_fault_factory(SYNC_FAILS), exits=True)
 one_way = _define_scenario(
     "one-way",
     "Links work in one direction",
     15,
     lambda n, _: block_inbound(n),
     lambda n, _: block_outbound(n),
-    _link_sickness(None),
+    _make_link_fault_factory(None),
 )
 large_packets = _define_scenario(
-    "large-packets", "Links lose large packets", 15, _lose_large_packets, _link_sickness(MTU_BYTES)
+    "large-packets", "Links lose large packets", 15, _make_large_packet_loss_fault, _make_link_fault_factory(MTU_BYTES)
 )
 starved_node = _define_scenario("starved-node", "A node is starved of CPU time", 23, lambda sick, _: Starve(sick))
 sick_of_five = _define_scenario(
     "sick-of-five",
     "A disk hangs, or a link fails, among five nodes",
     15,
-    _disk_sickness(HUNG),
-    _link_sickness(MTU_BYTES),
+    _make_disk_fault_factory(HUNG),
+    _make_link_fault_factory(MTU_BYTES),
     nodes=5,
 )

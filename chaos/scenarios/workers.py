@@ -113,7 +113,7 @@ class Probe:
         self.was_asked_for_again = bool(self.lease_id)
         self.lease_id = answer.lease_id
 
-    async def write_again(self) -> None:
+    async def rewrite_file_after_cleanup(self) -> None:
         """Wait until the file has been cleaned, and then lease and write it again."""
         while not self.is_cleaned:  # noqa: ASYNC110  # The history has no event to wait for.
             await asyncio.sleep(RETRY_S)
@@ -145,7 +145,7 @@ async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
     await set_up_namespace(stage.cluster, ONE_ATTEMPT, attempts_max=1)
     probes: list[Probe] = []
     overtaken = 0
-    async with _run_sites(stage, program) as sites, asyncio.TaskGroup() as group:
+    async with _run_worker_folders(stage, program) as sites, asyncio.TaskGroup() as group:
         writing = []
         for number, step in itertools.product(range(1, stage.plan.times + 1), steps):
             kills_leader = number % 2 == 0
@@ -157,17 +157,17 @@ async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
             caller = RecordingCaller(f"{step}-{number}", stage.context, stage.random, namespace)
             own = [Probe(site, f"{site.mishap}-{caller.name}", caller) for site in sites]
             await _gather_with_timeout(stage, "files can be leased", *(each.write() for each in own))
-            writing += [group.create_task(each.write_again()) for each in own]
-            overtaken += await _play_round(stage, step, own, kills_leader=kills_leader)
+            writing += [group.create_task(each.rewrite_file_after_cleanup()) for each in own]
+            overtaken += await _run_worker_fault_round(stage, step, own, kills_leader=kills_leader)
             probes += own
         await _gather_with_timeout(stage, "every name can be leased again", *writing)
         await _gather_with_timeout(stage, "the leases can be released", *(each.release() for each in probes))
-    stage.add_figures(workers_hit=len(probes), workers_overtaken=overtaken)
+    stage.add_measurements_to_report(workers_hit=len(probes), workers_overtaken=overtaken)
     if not overtaken:
         stage.mark_undecided("no replacement finished a cleanup while the first worker was away, so the fault")
 
 
-async def _play_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
+async def _run_worker_fault_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
     """Inject a fault into each worker at `step`, start replacement workers, and wait until the test files are cleaned.
 
     Return how many test files (`probes`) were cleaned, and had their name requested again, while the fault lasted.
@@ -202,7 +202,7 @@ async def _stop_worker(stage: Stage, worker: WorkerProcess) -> None:
 
 
 @asynccontextmanager
-async def _run_sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
+async def _run_worker_folders(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
     """During the `with` block, run one folder with its own worker, holders and observers for each kind of fault.
 
     Afterwards, wait for the last cleanups.
@@ -212,7 +212,9 @@ async def _run_sites(stage: Stage, program: str) -> AsyncIterator[list[Site]]:
         sites = [Site(stage, program, mishap, stack) for mishap in Mishap]
         await asyncio.gather(*(site.start_worker() for site in sites))
         observers = [record_cleanups(stage.cluster, context.history, context.now_ns)]
-        tasks = [group.create_task(each) for each in (*observers, *(site.objects.watch() for site in sites))]
+        tasks = [
+            group.create_task(each) for each in (*observers, *(site.objects.scan_periodically() for site in sites))
+        ]
         make = partial(Client, seed=stage.plan.seed, context=context)
         holders = [
             make(f"{site.mishap}{n}", object_folder=site.objects, prefix=f"{site.mishap}-", cleanup_of=site.cleanup_of)

@@ -38,7 +38,7 @@ def member_settings(name: str) -> MemberSettings:
     return MemberSettings(id=name, **{kind: Address(LOOPBACK, base + number) for kind, base in PORT_BASES.items()})
 
 
-def new_member(name: str, disk_id: str) -> MemberRecord:
+def build_new_member_record(name: str, disk_id: str) -> MemberRecord:
     """Return the member record that an operator submits to add a node to the cluster."""
     at = member_settings(name)
     return MemberRecord(name, str(at.api), str(at.http), str(at.raft), "", disk_id, 0, str(at.peer))

@@ -80,7 +80,7 @@ class ArchiveCheck:
         self.archived_index = 0
         self.history.on_cluster_restored(incarnation)
 
-    def has_all_up_to(self, index: int) -> bool:
+    def is_backup_complete_up_to(self, index: int) -> bool:
         """Return True if both the log archive and the stored history of cleanups are complete up to the log index
         `index`.
         """
@@ -139,11 +139,13 @@ def find_restore_source(storage: MemoryStorage, before: int = INCARNATION_MAX) -
 def build_restored_snapshot(storage: MemoryStorage, source: StoredSource, succession: Succession) -> list[bytes]:
     """Build the snapshot with which a restored cluster starts, and return its chunks."""
     return run_without_loop(
-        _collect_pieces(first_snapshot_pieces(storage, source, succession, index=source.last_index + 1, skips={}))
+        _collect_snapshot_chunks(
+            first_snapshot_pieces(storage, source, succession, index=source.last_index + 1, skips={})
+        )
     )
 
 
-async def _collect_pieces(pieces: AsyncIterator[bytes]) -> list[bytes]:
+async def _collect_snapshot_chunks(pieces: AsyncIterator[bytes]) -> list[bytes]:
     return [each async for each in pieces]
 
 

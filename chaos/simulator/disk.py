@@ -118,16 +118,16 @@ class SimulatedDisk:
         """Drop a random part of the unsynced changes, and restore power. Open files become invalid."""
         share = self._chance.choice((0.0, 0.1, 0.5, 0.9, 1.0))
 
-        def survives() -> bool:
+        def decide_if_change_survives() -> bool:
             return self._chance.random() < share
 
         for folder in self._folders.values():
             for step in folder.changes:
-                if survives():
+                if decide_if_change_survives():
                     _apply_folder_change(folder.durable, step)
             folder.changes.clear()
             for inode in {id(each): each for each in [*folder.seen.values(), *folder.durable.values()]}.values():
-                self._tear_unsynced_writes(inode, survives)
+                self._tear_unsynced_writes(inode, decide_if_change_survives)
             folder.seen = dict(folder.durable)
         self.kill()
 
@@ -143,17 +143,17 @@ class SimulatedDisk:
         for content in (inode.seen, inode.durable):
             content[offset : offset + len(data)] = data
 
-    def _tear_unsynced_writes(self, inode: _Inode, survives: Callable[[], bool]) -> None:
+    def _tear_unsynced_writes(self, inode: _Inode, decide_if_change_survives: Callable[[], bool]) -> None:
         """Make a random subset of the file's unsynced sectors and resizes durable, and discard the rest."""
         for at, data in inode.changes:
             if data is None:
-                if survives():
+                if decide_if_change_survives():
                     _apply_file_change(inode.durable, at, None)
                 continue
             begin = at
             while begin < at + len(data):
                 end = min((begin // self._sector_bytes + 1) * self._sector_bytes, at + len(data))
-                if survives():
+                if decide_if_change_survives():
                     _apply_file_change(inode.durable, begin, data[begin - at : end - at])
                 begin = end
         inode.changes.clear()
@@ -168,7 +168,7 @@ class SimulatedDisk:
         return True
 
     def list_names(self, folder: Path) -> list[str]:
-        self._raise_if_faulty("names", folder)
+        self._raise_if_operation_must_fail("names", folder)
         return sorted(self._get_folder(folder).seen)
 
     def create(self, path: Path) -> DiskFile:
@@ -180,7 +180,7 @@ class SimulatedDisk:
         return SimulatedFile(self, path, inode, self._boot)
 
     def open(self, path: Path) -> DiskFile:
-        self._raise_if_faulty("open", path)
+        self._raise_if_operation_must_fail("open", path)
         return SimulatedFile(self, path, self._get_inode(path), self._boot)
 
     def rename(self, source: Path, target: Path) -> None:
@@ -198,7 +198,7 @@ class SimulatedDisk:
             self.run_operation("sync_folder", folder, self._get_folder(folder).make_durable)
 
     def free_bytes(self, folder: Path) -> int:
-        self._raise_if_faulty("free_bytes", folder)
+        self._raise_if_operation_must_fail("free_bytes", folder)
         used = sum(len(inode.seen) for each in self._folders.values() for inode in each.seen.values())
         return max(0, self.capacity_bytes - used)
 
@@ -206,7 +206,7 @@ class SimulatedDisk:
 
     def run_operation(self, operation: str, path: Path, do: Callable[[], None], *, boot: int | None = None) -> None:
         """Run an operation that changes or syncs the disk. Raise `PowerLoss` if power is lost during it."""
-        self._raise_if_faulty(operation, path, boot=boot)
+        self._raise_if_operation_must_fail(operation, path, boot=boot)
         if operation in self.lies_about:
             return
         self.steps += 1
@@ -223,7 +223,7 @@ class SimulatedDisk:
         if size - len(inode.seen) > self.free_bytes(path.parent):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(path))
 
-    def _raise_if_faulty(self, operation: str, path: Path, *, boot: int | None = None) -> None:
+    def _raise_if_operation_must_fail(self, operation: str, path: Path, *, boot: int | None = None) -> None:
         """Raise if the disk has no power, if the file was opened by a dead process, or if a fault is injected."""
         if self._is_powered_off:
             raise PowerLoss

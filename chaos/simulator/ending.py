@@ -60,13 +60,13 @@ class Ending:
             world.fail("I4: the operator cannot finish, long after the last fault")
         if not self.wait(lambda: all(each.is_idle for each in programs)):
             world.fail("I15: a job hangs, long after the last fault")
-        if not self.wait(lambda: not left_over(operator.named), operator.tidy):
+        if not self.wait(lambda: not left_over(operator.named), operator.start_tidy_up):
             world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, or named by status")
         for each in programs:
             each.terminate()
         operator.is_settled = False
-        self.wait(lambda: operator.is_settled and not self._store.requests_in_flight, operator.tidy)
-        operator.write_object_under_timer("last")  # This timer must expire even though no client writes any more.
+        self.wait(lambda: operator.is_settled and not self._store.requests_in_flight, operator.start_tidy_up)
+        operator.write_object_with_timer_lease("last")  # This timer must expire even though no client writes any more.
         world.run_until(world.now_ns + NS_PER_S)
         if not self.wait(lambda: not left_over(operator.named)):
             world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, long after the last client")
@@ -86,22 +86,22 @@ class Ending:
 
     def _has_caught_up(self) -> bool:
         """Return True if all nodes run, no membership change is pending, and the nodes and the archive lag little."""
-        applied = self._applied_by_node()
+        applied = self._applied_index_by_node()
         archive = self._check.archive
         if len(applied) < len(self._hosts) or self._members.is_busy or len(self._applied) <= ARCHIVE_LAG_S:
             return False
-        is_archived = archive is None or archive.has_all_up_to(self._applied[-1 - ARCHIVE_LAG_S])
+        is_archived = archive is None or archive.is_backup_complete_up_to(self._applied[-1 - ARCHIVE_LAG_S])
         return is_archived and min(applied.values()) >= self._applied[-1 - LAG_S]
 
     def _check_final_state(self) -> None:
         if self._members.is_busy:
             self._world.fail("I4: a change of the members has not finished, long after the last fault")
-        if len(applied := self._applied_by_node()) < len(self._hosts):
+        if len(applied := self._applied_index_by_node()) < len(self._hosts):
             self._world.fail(f"I4: only the nodes {sorted(applied)} are running, long after the last fault")
         self._check.cluster.oracle.check_at_end(applied, self._applied[-1 - LAG_S])
         if (archive := self._check.archive) is not None:
             archive.check_at_end(self._applied[-1 - ARCHIVE_LAG_S])
             archive.history.check_at_end(self._applied[-1 - ARCHIVE_LAG_S])
 
-    def _applied_by_node(self) -> dict[str, int]:
+    def _applied_index_by_node(self) -> dict[str, int]:
         return {node.name: node.applier.applied_index for node in filter(None, map(node_of, self._hosts))}

@@ -143,29 +143,29 @@ class ClusterFaults(Faults):
         names = [each.name for each in self._hosts] if self._random.happens(0.7) else [host.name]
         self._isolate(REMOTE_STORAGE, last_ms, names)
 
-    def kill_leader_at_step(self) -> None:
+    def kill_leader_between_cleanup_steps(self) -> None:
         """Kill and restart the leader, to force an election between two steps of a multi-step cleanup."""
         for host in filter(self._is_leader, self._hosts):
             self._world.note(f"fault kill_at_step, at {host.name}")
             self.bitten["kill_at_step"] += 1
             host.kill()
             self._call_after_ms(RESTART_MS, host.start)
-        self.track_majority()
+        self.record_majority_change()
 
     # --- majorities --------------------------------------------------------------------------------------------------
 
     @override
     def _inject(self, host: Host, last_ms: int) -> None:
         super()._inject(host, last_ms)
-        self.track_majority()
+        self.record_majority_change()
 
     @override
     def _call_after_ms(self, last_ms: int, end: Callable[[], object]) -> None:
-        def end_and_track_majority() -> None:
+        def end_fault_and_record_majority() -> None:
             end()
-            self.track_majority()
+            self.record_majority_change()
 
-        super()._call_after_ms(last_ms, end_and_track_majority)
+        super()._call_after_ms(last_ms, end_fault_and_record_majority)
 
     @override
     def _heal(self) -> None:
@@ -174,9 +174,9 @@ class ClusterFaults(Faults):
             node = node_of(host)
             if node is not None:
                 node.main.stall(stalled=False)
-        self.track_majority()
+        self.record_majority_change()
 
-    def track_majority(self) -> None:
+    def record_majority_change(self) -> None:
         """Record the start or end of a period without a majority. Call this whenever a majority may have changed."""
         now_ns = self._world.now_ns
         if self._has_majority():

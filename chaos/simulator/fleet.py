@@ -58,7 +58,7 @@ class Fleet:
         self._spans: list[Span] = []
 
     @property
-    def protected_count(self) -> int:
+    def protected_object_count(self) -> int:
         """The number of objects that the brakes had to protect."""
         return len(self._spans)
 
@@ -112,9 +112,9 @@ class Fleet:
         self._spans = [
             self._oracle.forbid_cleanup(f"fleet/{name}", "its holder was cut off with all others") for name in MEMBERS
         ]
-        self._call_later(last_s, self._reconnect_most)
+        self._call_later(last_s, self._reconnect_all_but_late_holders)
 
-    def _reconnect_most(self) -> None:
+    def _reconnect_all_but_late_holders(self) -> None:
         """Reconnect all holders except the late ones, and schedule the late holders' return."""
         if not all(self._leases[name].id in self._oracle.ended for name in MEMBERS if name not in self._resuming):
             # Some leases have not expired, because cluster time stood still, so no brake has engaged. Without a brake,

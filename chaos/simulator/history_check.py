@@ -61,14 +61,14 @@ class HistoryCheck:
                 break
             if rows[_comparison_key(ending)]:
                 rows[_comparison_key(ending)] -= 1
-            elif not self._may_be_missing(extent, at_ms):
+            elif not self._may_history_lack_row(extent, at_ms):
                 self._fail(
                     f"I13: the history lacks {_comparison_key(ending)} of entry {index}, and states no gap there"
                 )
         if surplus := sorted(rows.elements()):
             self._fail(f"I13: the history has surplus rows, which match no finished cleanup: {surplus}")
 
-    def _may_be_missing(self, extent: Extent, at_ms: int) -> bool:
+    def _may_history_lack_row(self, extent: Extent, at_ms: int) -> bool:
         """Return True if the stored history may lack a cleanup that finished at `at_ms`.
 
         That is allowed before the history begins, and within a period that the history declares as a gap. If the clock

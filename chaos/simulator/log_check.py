@@ -57,7 +57,7 @@ class LogCheck:
             storage,
             known=lambda: cluster.oracle.applied_max,
             payload_at=lambda index: cluster.oracle.payload_at(index),  # noqa: PLW0108 - a restore replaces the oracle
-            digest_after=self._digest_after,
+            digest_after=self._state_digest_after_entry,
             fail=self._world.fail,
         )
 
@@ -85,7 +85,7 @@ class LogCheck:
             self._workers.on_cluster_restored()
         assert self.archive is not None, "a run with a restore has a storage"
         self.archive.on_cluster_restored(cluster.incarnation, index + 1)
-        cluster.oracle = cluster.oracle.after_restore(index + 1)
+        cluster.oracle = cluster.oracle.make_oracle_for_restored_log(index + 1)
         self._last_index = index + 1
         self._last_event_index = state.event_index
 
@@ -139,14 +139,14 @@ class LogCheck:
             for holder in holders:
                 self._leases.check_counted_as_cut_off(holder)
 
-    def _digest_after(self, index: int) -> int | None:
+    def _state_digest_after_entry(self, index: int) -> int | None:
         """Return the digest of the nodes' state after the entry at `index`, or None if it is unknown."""
         log = self.cluster.oracle
         if index > log.applied_max:
             return None
         while index and log.payload_at(index) is None:
             index -= 1
-        return self._leases.digest_at(index)
+        return self._leases.state_digest_at_index(index)
 
     def _check_storage(self) -> None:
         """Check the backup storage and the nodes' archiving errors, and schedule the next check."""

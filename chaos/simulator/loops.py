@@ -180,7 +180,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         asyncio.events._set_running_loop(self)  # noqa: SLF001 - a loop is driven by hand here
         try:
             while self._tasks:  # A task may start other tasks while it is being closed.
-                _force_close(self._tasks.pop(next(iter(self._tasks))))
+                _force_task_to_exit(self._tasks.pop(next(iter(self._tasks))))
         finally:
             asyncio.events._set_running_loop(before)  # noqa: SLF001 - a loop is driven by hand here
         self.ready.clear()
@@ -210,7 +210,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Ignore the new handler and keep the simulator's, because an error that production only logs is a bug here."""
 
 
-def _force_close(task: "asyncio.Task[Any]") -> None:
+def _force_task_to_exit(task: "asyncio.Task[Any]") -> None:
     """Force an unfinished task to exit by throwing `GeneratorExit` into each coroutine that it is awaiting."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - it is pending on purpose
     chain: list[Any] = [task.get_coro()]

@@ -5,7 +5,7 @@
 
 from typing_extensions import override
 
-from garbagetruck.chaos.simulator.addresses import new_member
+from garbagetruck.chaos.simulator.addresses import build_new_member_record
 from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
 from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import RaftNode
@@ -31,7 +31,7 @@ class MemberOperator(Operator):
         self._suspects = []
         self._until_ns = 0
 
-    def add_again(self, host: Host) -> None:
+    def add_host_to_restored_cluster(self, host: Host) -> None:
         """Start adding a host to a restored cluster as a voter."""
         self._queue_promotion(host)
 
@@ -46,7 +46,7 @@ class MemberOperator(Operator):
         request_id = f"{ACTOR}-{task.number}"
         operation: ClientOperation
         if task.wanted:
-            operation = AddMember(now_ms, request_id, ACTOR, new_member(host.name, host.disk_id))
+            operation = AddMember(now_ms, request_id, ACTOR, build_new_member_record(host.name, host.disk_id))
         else:
             operation = RemoveMember(now_ms, request_id, ACTOR, host.name)
         try:
@@ -66,5 +66,5 @@ class MemberOperator(Operator):
         return any(each.role is MemberRole.VOTER for each in own)
 
     @override
-    def _spread_member_list(self) -> None:
+    def _update_nodes_member_lists(self) -> None:
         """Do nothing, because nodes that run the full server learn the members from the replicated state."""

@@ -120,7 +120,7 @@ class SimulatedNode(RaftNode):
         self.applier = core.applier
         self.leadership = core.leadership
         self.applier.add_listeners(_ApplyTap(self))
-        self.leadership.add_first_batch_source(self._founding_operations)
+        self.leadership.add_first_batch_source(self._build_initial_operations)
         assert isinstance(core.log, SimulatedReplica)
         return core.log
 
@@ -165,7 +165,7 @@ class SimulatedNode(RaftNode):
     def _wall_ns(self) -> int:
         return self._cluster.world.now_ns + (BEGAN_MS + self._host.wall_ahead_ms) * NS_PER_MS
 
-    def _founding_operations(self) -> Sequence[Operation]:
+    def _build_initial_operations(self) -> Sequence[Operation]:
         """Return the operation that configures this run's limits if the next batch is a new cluster's first, or else
         nothing.
         """

@@ -126,7 +126,7 @@ class Oracle:
         # token than the lease, then the lease already existed, and the deletion was wrong.
         for removal in self.removals:
             if removal.key == key and first_sent_ns <= removal.at_ns < lease.until_ns and removal.token > token:
-                self._fail_removed_in_use(removal, lease)
+                self._report_deletion_of_leased_object(removal, lease)
 
     def record_renewal(self, lease_id: str, sent_ns: int, remaining_ms: int) -> None:
         if lease := self.model.by_lease.get(lease_id):
@@ -152,7 +152,7 @@ class Oracle:
         for lease in (each for each in self.model.by_lease.values() if named in (each.lease_id, each.request_id)):
             lease.release(self.now_ns())
 
-    def record_release_of_all(self, key: str) -> None:
+    def record_all_leases_released(self, key: str) -> None:
         """Record that no holder may rely on its lease on `key` any longer."""
         for lease in self.model.by_key.get(key, ()):
             lease.release(self.now_ns())
@@ -212,9 +212,9 @@ class Oracle:
         if object_token >= token:
             self.fail(f"I5: {key}, which was written with token {object_token}, was removed under token {token}")
         for lease in self.model.find_protecting_leases(key, removal.at_ns):
-            self._fail_removed_in_use(removal, lease)
+            self._report_deletion_of_leased_object(removal, lease)
 
-    def _fail_removed_in_use(self, removal: Removal, lease: Promise) -> None:
+    def _report_deletion_of_leased_object(self, removal: Removal, lease: Promise) -> None:
         left_ms = (lease.until_ns - removal.at_ns) / NS_PER_MS
         self.fail(
             f"I1: {removal.key} was removed under token {removal.token} while lease {lease.lease_id} "
@@ -280,7 +280,7 @@ class Oracle:
         if first != digest:
             self.fail(f"I3: at index {index}, {node} and {who} have different digests")
 
-    def digest_at(self, index: int) -> int | None:
+    def state_digest_at_index(self, index: int) -> int | None:
         """Return the nodes' state digest after the entry at `index`, or None if no node has reported it."""
         found = self._digests.get(index)
         return None if found is None else found[0]

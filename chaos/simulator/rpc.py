@@ -32,7 +32,7 @@ class Witness:
         oracle = self._oracle
         sent_ns = self._oracle.now_ns()
         request = deepcopy(request)  # The client may modify a batch for its retry while this attempt is in flight.
-        for request_id in _acquire_request_ids(request):
+        for request_id in _get_request_ids_of_acquires(request):
             oracle.record_attempt(request_id)
         match request:
             case lease_pb2.RenewRequest() | lease_pb2.BatchRenewRequest():
@@ -45,9 +45,9 @@ class Witness:
             case session_pb2.CloseSessionRequest():
                 oracle.record_session_close(request.session_id)
             case resource_pb2.ForgetRequest() if request.force:
-                oracle.record_release_of_all(request.resource)
+                oracle.record_all_leases_released(request.resource)
             case resource_pb2.UnholdRequest() if request.hold_id == REFUSED_HOLD:
-                oracle.record_release_of_all(request.resource)
+                oracle.record_all_leases_released(request.resource)
 
         def on_answer(answer: Any) -> None:
             if isinstance(answer, aio.AioRpcError):
@@ -64,7 +64,7 @@ class Witness:
     def _on_error(self, request: Any, failure: aio.AioRpcError) -> None:
         error = error_from_rpc(failure)
         if not may_have_been_applied(failure):
-            for request_id in _acquire_request_ids(request):
+            for request_id in _get_request_ids_of_acquires(request):
                 self._oracle.record_not_applied(request_id, error.reason)
         if isinstance(request, lease_pb2.RenewRequest):
             self._on_renewal_failed(request.lease_id, error)
@@ -81,7 +81,7 @@ class Witness:
             case lease_pb2.AcquireResponse():
                 self._on_lease_granted(request.request_id, response.lease, sent_ns)
             case lease_pb2.BatchAcquireResponse():
-                for request_id, result in zip(_acquire_request_ids(request), response.results, strict=True):
+                for request_id, result in zip(_get_request_ids_of_acquires(request), response.results, strict=True):
                     self._on_batch_item_result(request_id, result, sent_ns)
             case lease_pb2.RenewResponse():
                 oracle.record_renewal(request.lease_id, sent_ns, response.remaining_ms)
@@ -123,7 +123,7 @@ class Witness:
             self._oracle.record_denial(lease_id)
 
 
-def _acquire_request_ids(request: Any) -> list[str]:
+def _get_request_ids_of_acquires(request: Any) -> list[str]:
     """Return the request id of each acquire in a single or batch request. Other requests have none."""
     if isinstance(request, lease_pb2.BatchAcquireRequest):
         return [each.request_id or item_request_id(request.request_id, at) for at, each in enumerate(request.items)]

@@ -55,7 +55,7 @@ class DrawnSettings:
         )
 
 
-def draw_settings(chance: RandomStream) -> DrawnSettings:
+def choose_random_settings(chance: RandomStream) -> DrawnSettings:
     """Choose random settings for one run. The storage settings matter only if the run has a backup storage."""
     heartbeat_ms = chance.choice((50, 100, 100))
     return DrawnSettings(

@@ -39,7 +39,7 @@ from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
 from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp
 from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.rpc import Witness
-from garbagetruck.chaos.simulator.settings import draw_settings
+from garbagetruck.chaos.simulator.settings import choose_random_settings
 from garbagetruck.chaos.simulator.store import ObjectStore, Outage
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.config.checks import raft_settings
@@ -87,14 +87,14 @@ class Simulation:
         self.oracle = Oracle(now_ns=lambda: world.now_ns, fail=world.fail, foreign={*FOREIGN})
         self._application = application = self._make_application()
         self._settings = replace(
-            draw_settings(world.random("settings")), access=AccessSection(mode="enforce", grants=grants)
+            choose_random_settings(world.random("settings")), access=AccessSection(mode="enforce", grants=grants)
         )
         self._cluster = cluster = self._make_cluster()
         self._hosts = hosts = list(cluster.hosts.values())
         storage = MemoryStorage(Vault(), CLUSTER_ID) if STORAGE in plan.parts else None
         self._worker_oracle = WorkerOracle(application.oracle, self._store.objects) if application.by_workers else None
         self._check = LogCheck(cluster, storage, self.oracle, application.oracle, self._worker_oracle)
-        self._context = self._make_context(storage)
+        self._context = self._make_node_environment(storage)
         self._faults = ClusterFaults(
             world=world,
             network=self._network,
@@ -147,13 +147,13 @@ class Simulation:
             self._store.write(key, 1)
         for host in self._hosts:
             world.after(self._chance.randrange(300) * NS_PER_MS, host.start)
-        self._operator.set_up(self._fleet, has_brakes=plan.has_brakes, then=self._start_workload)
+        self._operator.configure_namespaces(self._fleet, has_brakes=plan.has_brakes, then=self._start_workload)
         if {*plan.faults} & {*CLUSTER_FAULT_NAMES}:
             self._faults.schedule(quit_ms)
         if MEMBERS in plan.parts or RESTORE in plan.faults:
-            self._members.schedule(quit_ms if MEMBERS in plan.parts else 0)
+            self._members.schedule_membership_changes(quit_ms if MEMBERS in plan.parts else 0)
         if OUTAGE in plan.parts and not self._application.by_workers:
-            self._outage.schedule()
+            self._outage.schedule_outage()
         self._check.start()
 
     def _start_workload(self) -> None:
@@ -222,7 +222,7 @@ class Simulation:
         cluster.hosts.update({name: Host(cluster, name, founders=names) for name in names})
         return cluster
 
-    def _make_context(self, storage: MemoryStorage | None) -> NodeEnvironment:
+    def _make_node_environment(self, storage: MemoryStorage | None) -> NodeEnvironment:
         stores = self._application.stores
         by_workers = self._application.by_workers
         return NodeEnvironment(
@@ -238,7 +238,7 @@ class Simulation:
         )
 
     def _make_node(self, host: Host, cluster: Cluster, number: int) -> SimulatedNode:
-        self._world.after(0, self._faults.track_majority)
+        self._world.after(0, self._faults.record_majority_change)
         return SimulatedNode(self._context, host, cluster, number)
 
     def _on_object_removed(self, key: str, object_token: int, token: int, asked_ns: int) -> None:
@@ -249,7 +249,9 @@ class Simulation:
         if earlier is not None and self._world.now_ns < self._application.quit_ns:
             self._interrupted_list = self._interrupted_list or key
             if self._interrupted_list in (key, *earlier):
-                self._world.after(self._chance.choice(KILL_AFTER_STEP_MS) * NS_PER_MS, self._faults.kill_leader_at_step)
+                self._world.after(
+                    self._chance.choice(KILL_AFTER_STEP_MS) * NS_PER_MS, self._faults.kill_leader_between_cleanup_steps
+                )
 
     def _build_result(self) -> Result:
         world = self._world
@@ -264,7 +266,7 @@ class Simulation:
             "removed": len(self.oracle.removals),
             "named": len(self._operator.named),
             "denied": sum(each.lifetime.denied for each in self.oracle.model.by_lease.values()),
-            "promised": self._fleet.protected_count if self._fleet else 0,
+            "promised": self._fleet.protected_object_count if self._fleet else 0,
             "entries": log.applied_max,
             "terms": log.term_max,
             "restored": log.restored_count,

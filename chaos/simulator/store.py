@@ -223,7 +223,7 @@ class Outage:
         """The highest applied index, and the time at which this index was first seen."""
         self.tried = 0
 
-    def schedule(self) -> None:
+    def schedule_outage(self) -> None:
         self._world.after(self._chance.randint(*BEGINS_MS) * NS_PER_MS, self._begin_outage)
 
     def _begin_outage(self) -> None:

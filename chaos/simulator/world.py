@@ -100,12 +100,14 @@ class Process:
         timer_s = self.loop.run_once(timers_due)
         if timer_s < self._alarm_s:
             self._alarm_s = timer_s
-            self.world.after(max(0, self.clock.real_ns(timer_s) - self.world.now_ns), partial(self._on_alarm, timer_s))
+            self.world.after(
+                max(0, self.clock.real_ns(timer_s) - self.world.now_ns), partial(self._wake_for_timer, timer_s)
+            )
         if self.on_turned is not None:
             self.on_turned()
         return bool(self.loop.ready)
 
-    def _on_alarm(self, alarm_s: float) -> None:
+    def _wake_for_timer(self, alarm_s: float) -> None:
         """Wake the process, because its next timer is due."""
         if alarm_s == self._alarm_s:  # If they differ, an earlier wake-up was scheduled in place of this one.
             self._alarm_s = math.inf

@@ -33,7 +33,7 @@ NAMESPACES = ("", TENANT)
 """The namespaces that the clients use. The empty string means the default namespace."""
 
 
-def namespace_of(key: str) -> str:
+def namespace_of_key(key: str) -> str:
     """Return the namespace that a client's key belongs to."""
     return TENANT if key.startswith(f"{TENANT}-") else ""
 
@@ -55,7 +55,7 @@ class RecordingCaller:
     context: RunContext
     random: random.Random
     namespace: str = ""
-    """The namespace in which all calls are made. It must agree with `namespace_of` for the keys used."""
+    """The namespace in which all calls are made. It must agree with `namespace_of_key` for the keys used."""
     _run: str = field(default_factory=lambda: secrets.token_hex(4))
     _serial: int = 0
 

@@ -87,7 +87,7 @@ class Client:
     async def run(self) -> None:
         patterns = (
             self._hold_one_lease,
-            self._hold_in_session,
+            self._hold_leases_in_session,
             self._hold_several_leases,
             self._hold_long_lived_lease,
             self._upload_and_keep,
@@ -109,7 +109,7 @@ class Client:
 
     async def _hold_one_lease(self) -> None:
         """Acquire one lease, write its file, renew it a few times, and then release or abandon it."""
-        key = self._random_shared_key() if self._with_probability(0.6) else self._new_private_key()
+        key = self._random_shared_key() if self._happens_with_probability(0.6) else self._new_private_key()
         held = await self._acquire(key, ttl_ms=self._random.choice(TTLS_MS), renewed=True)
         if held is None:
             return
@@ -119,14 +119,14 @@ class Client:
             await self._sleep_unless_stopped(held.ttl_ms / 1_000 * self._random.uniform(0.2, 0.5))
             if self._stopping.is_set() or not await self._renew(held):
                 return
-            if self._with_probability(0.3):
+            if self._happens_with_probability(0.3):
                 await self._call.read(held.id)
-            if self._with_probability(0.3):
+            if self._happens_with_probability(0.3):
                 await self._call.read_resource(key)
-        if self._with_probability(0.5):  # Otherwise the lease is abandoned, as if its holder had crashed.
+        if self._happens_with_probability(0.5):  # Otherwise the lease is abandoned, as if its holder had crashed.
             await self._call.release(held.id)
 
-    async def _hold_in_session(self) -> None:
+    async def _hold_leases_in_session(self) -> None:
         """Hold a few leases in a session, renew the session a few times, and then close or abandon it."""
         ttl_ms = self._random.choice(TTLS_MS)
         opened = await self._retry(lambda request_id: self._call.open_session(request_id, ttl_ms=ttl_ms))
@@ -143,9 +143,9 @@ class Client:
             renewed = await self._call.renew_session(opened.session_id, ttl_ms=ttl_ms)
             if self._stopping.is_set() or renewed.outcome is Outcome.REFUSED:
                 return
-            if held and self._with_probability(0.3):
+            if held and self._happens_with_probability(0.3):
                 await self._call.read(self._random.choice(held).id)
-        if self._with_probability(0.4):
+        if self._happens_with_probability(0.4):
             await self._call.close_session(opened.session_id)
 
     async def _hold_several_leases(self) -> None:
@@ -157,16 +157,16 @@ class Client:
             self._write_object(each)
         if not held:
             return
-        if self._with_probability(0.5):
-            await self._renew_several(held, lambda leases: renew_batch(self._call, leases))
+        if self._happens_with_probability(0.5):
+            await self._renew_leases_together(held, lambda leases: renew_batch(self._call, leases))
         else:
             async with open_stream(self._call) as opened:
-                await self._renew_several(held, opened.renew)
-        if self._with_probability(0.5):
+                await self._renew_leases_together(held, opened.renew)
+        if self._happens_with_probability(0.5):
             for each in held:
                 await self._call.release(each.id)
 
-    async def _renew_several(
+    async def _renew_leases_together(
         self, held: list[Held], renew: Callable[[list[Renewed]], Awaitable[list[Attempt]]]
     ) -> None:
         """Renew the leases together a random number of times. Stop as soon as any renewal fails."""
@@ -217,7 +217,7 @@ class Client:
         if granted is None:
             return None
         # Sometimes repeat a request that has already succeeded, as networks and client libraries do.
-        if self._with_probability(0.1):
+        if self._happens_with_probability(0.1):
             await send_attempt(granted.request_id)
         until_ns = granted.sent_ns + granted.remaining_ms * NS_PER_MS
         return Held(granted.lease_id, key, granted.token, ttl_ms, session_id, until_ns)
@@ -258,7 +258,7 @@ class Client:
         )
         return bool(object_id)
 
-    def _with_probability(self, probability: float) -> bool:
+    def _happens_with_probability(self, probability: float) -> bool:
         """Return True with the given probability."""
         return self._random.random() < probability
 

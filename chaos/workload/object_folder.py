@@ -106,7 +106,7 @@ class ObjectFolder:
         for key, known in self._objects.items():
             self._history.add(Left(key=key, object_id=known.id, at_ns=self._now_ns()))
 
-    async def watch(self) -> None:
+    async def scan_periodically(self) -> None:
         """Scan the folder at regular intervals, until cancelled."""
         while True:
             self.scan()

@@ -50,7 +50,7 @@ class SessionProcess:
 
     process: asyncio.subprocess.Process
 
-    async def heartbeats(self, *, reset: bool = False) -> Heartbeats:
+    async def fetch_heartbeat_stats(self, *, reset: bool = False) -> Heartbeats:
         """Return the renewal statistics. If `reset` is true, start a new measurement afterwards."""
         return Heartbeats(**await self._send_command("reset" if reset else "look"))
 
@@ -68,7 +68,7 @@ class SessionProcess:
 
 
 @asynccontextmanager
-async def session_process(
+async def run_session_process(
     endpoints: Sequence[str], count: int = SESSIONS, *, ttl_s: float = TTL_S, **tls: str
 ) -> AsyncIterator[SessionProcess]:
     """Run `count` sessions with two leases each in a child process, for the duration of the block.
@@ -88,7 +88,7 @@ async def session_process(
     )
     try:
         sessions = SessionProcess(process)
-        await sessions.heartbeats()
+        await sessions.fetch_heartbeat_stats()
         yield sessions
     finally:
         if process.returncode is None:
@@ -108,7 +108,7 @@ def _time_renewals() -> list[_Renewal]:
     renewals: list[_Renewal] = []
     renew = Registration.renew
 
-    async def timed_renew(self: Registration, within_s: float) -> None:
+    async def renew_and_record_duration(self: Registration, within_s: float) -> None:
         renewal = _Renewal(time.monotonic())
         renewals.append(renewal)
         try:
@@ -117,7 +117,7 @@ def _time_renewals() -> list[_Renewal]:
         finally:
             renewal.ended_s = time.monotonic()
 
-    Registration.renew = timed_renew  # type: ignore[method-assign]
+    Registration.renew = renew_and_record_duration  # type: ignore[method-assign]
     return renewals
 
 
@@ -128,7 +128,7 @@ def _summarise_heartbeats(sessions: Sequence[Session], renewals: Sequence[_Renew
         renewals=sum(each.ok for each in renewals),
         renewals_failed=sum(bool(each.ended_s) and not each.ok for each in renewals),
         renewal_ms_p99=round(took_s[len(took_s) * 99 // 100] * 1_000),
-        sessions_stalled_ms=stalls.longest_standstill_ms(0, boottime_ns()),
+        sessions_stalled_ms=stalls.longest_process_stall_ms(0, boottime_ns()),
     )
 
 

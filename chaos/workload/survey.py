@@ -9,7 +9,7 @@ import grpc.aio
 from garbagetruck.chaos.checkers.promises import build_lease_model
 from garbagetruck.chaos.history import Attempt, Finding, Outcome, Verb
 from garbagetruck.chaos.model import Promise
-from garbagetruck.chaos.workload.caller import NAMESPACES, REQUEST_LABEL, RecordingCaller, RunContext, namespace_of
+from garbagetruck.chaos.workload.caller import NAMESPACES, REQUEST_LABEL, RecordingCaller, RunContext, namespace_of_key
 from garbagetruck.v1 import lease_pb2
 
 CONCURRENT_READS_MAX = 16
@@ -34,7 +34,7 @@ async def check_final_leases(context: RunContext, seed: int) -> None:
     async def read_with_retries(promise: Promise) -> Outcome:
         async with semaphore:
             for _ in range(TRIES_MAX):
-                outcome = (await callers[namespace_of(promise.key)].read(promise.lease_id)).outcome
+                outcome = (await callers[namespace_of_key(promise.key)].read(promise.lease_id)).outcome
                 if outcome in {Outcome.OK, Outcome.REFUSED}:
                     return outcome
                 await asyncio.sleep(PAUSE_S)

@@ -75,7 +75,7 @@ class Transport:
         with mock.patch.object(aio, "insecure_channel", self._open_channel):
             yield
 
-    def host_at(self, address: str) -> Host | None:
+    def find_host_by_address(self, address: str) -> Host | None:
         """Return the host that a new connection to `address` reaches, or None if there is no such host."""
         if address != BALANCER:
             return next((host for host in self.hosts if host.name == self._names[address]), None)
@@ -180,7 +180,7 @@ class Channel:
         can_reach = self._transport.network.can_reach
         name = self._process.name
         while self._connection is None or _was_killed(*self._connection):
-            host = self._transport.host_at(self._address)
+            host = self._transport.find_host_by_address(self._address)
             is_silent = host is not None and (
                 host.station.is_powered_off
                 or host.is_paused
@@ -221,7 +221,7 @@ class Channel:
             lambda: serving.append(node.process.loop.create_task(serve_and_respond(), name=CALL)),
         )
         try:
-            await _wait_unless_killed(answer, host, node, POLL_S)
+            await _await_response_or_node_death(answer, host, node, POLL_S)
         except asyncio.CancelledError:
             send(client.name, node.process, lambda: [each.cancel() for each in serving])
             raise
@@ -257,7 +257,7 @@ class Stream:
         self._transport.streams.append(self)
         self._transport.network.send_with_retry(self.client.name, node.process, partial(self._start_serving, node))
         while True:
-            await _wait_unless_killed(self._has_news, host, node, STREAM_POLL_S)
+            await _await_response_or_node_death(self._has_news, host, node, STREAM_POLL_S)
             arrived = self._arrived
             self._arrived = []
             self._has_news = self.client.loop.create_future()
@@ -351,13 +351,15 @@ class Context:
         raise _make_rpc_error(code, details, trailers)
 
 
-def is_in_call() -> bool:
+def is_serving_client_call() -> bool:
     """Return True if the current task is serving a client's call."""
     task = asyncio.current_task()
     return task is not None and task.get_name() == CALL
 
 
-async def _wait_unless_killed(answer: "asyncio.Future[Any]", host: Host, node: SimulatedNode, poll_s: float) -> None:
+async def _await_response_or_node_death(
+    answer: "asyncio.Future[Any]", host: Host, node: SimulatedNode, poll_s: float
+) -> None:
     """Wait until `answer` is done. Check every `poll_s` whether the node was killed, and raise UNAVAILABLE if so."""
     while not (await asyncio.wait([answer], timeout=poll_s))[0]:
         if _was_killed(host, node):

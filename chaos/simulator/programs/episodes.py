@@ -82,23 +82,23 @@ class Episodes:
 
     async def run(self, truck: Truck) -> None:
         self._truck = truck
-        await asyncio.gather(*map(self._run_lane, LANES))
+        await asyncio.gather(*map(self._run_episodes_in_sequence, LANES))
         self.is_over = True
 
-    async def _run_lane(self, lane: Sequence[str]) -> None:
+    async def _run_episodes_in_sequence(self, lane: Sequence[str]) -> None:
         """Run randomly chosen multi-step faults from the group `lane`, one after another, until the programs quit."""
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
-        while (kinds := [each for each in lane if each in self._kinds]) and not self._has_quit():
+        while (kinds := [each for each in lane if each in self._kinds]) and not self._have_programs_quit():
             kind = self._chance.choice(kinds)
             if kind in STORE_EPISODES:
-                await _wait_until(lambda: self._is_store_recorded() or self._has_quit())
-            if not self._has_quit():
+                await _wait_until(lambda: self._is_store_recorded() or self._have_programs_quit())
+            if not self._have_programs_quit():
                 self._world.note(f"episode {kind} begins")
                 self._application.bitten[kind] += await getattr(self, kind)()
                 self._world.note(f"episode {kind} ends")
-            await asyncio.sleep(0 if self._has_quit() else self._chance.uniform(*BETWEEN_S))
+            await asyncio.sleep(0 if self._have_programs_quit() else self._chance.uniform(*BETWEEN_S))
 
-    def _has_quit(self) -> bool:
+    def _have_programs_quit(self) -> bool:
         return self._world.now_ns >= self._application.quit_ns
 
     # -- Alarms and quotas: these have an effect if a program resumes a running block while they apply ----------------
@@ -128,9 +128,9 @@ class Episodes:
 
     async def rate(self) -> bool:
         """Exhaust a program's rate limit from another client with its token, while the program resumes its session."""
-        return await self._cut_off_resuming_program(beside=self._use_up_rate)
+        return await self._cut_off_resuming_program(beside=self._exhaust_rate_limit)
 
-    async def _use_up_rate(self, program: Program) -> None:
+    async def _exhaust_rate_limit(self, program: Program) -> None:
         self._operator.limit_rate(program.name, FULL)
         try:
             async with connect(self._operator.process, program.endpoints, POLL_S, grant=program.name) as truck:
@@ -175,7 +175,7 @@ class Episodes:
         host = self._choose_host()
         self._world.note(f"{host.name} finds the store {store}")
         with _override_attribute(self._stores, "mounted", {host.name: store}):
-            return await self._wait_and_follow_advice()
+            return await self._wait_and_transfer_leader_if_advised()
 
     async def reload(self) -> bool:
         """Configure one running node with the wrong store location for a while."""
@@ -203,7 +203,7 @@ class Episodes:
 
     async def _misconfigure_handler(self, host: Host, place: str = OTHER) -> bool:
         with _override_attribute(self._stores, "mistakes", {host.name: {STORE: place}}):
-            return await self._wait_and_follow_advice()
+            return await self._wait_and_transfer_leader_if_advised()
 
     async def second_name(self) -> bool:
         """Give all nodes a second handler for the same store, and let the programs use both handlers for a while."""
@@ -211,14 +211,14 @@ class Episodes:
         self._kinds -= {"second_name", "move"}
         self._stores.places[SECOND_NAME] = self._stores.places[STORE]
         with _override_attribute(self._stores, "names", [STORE, SECOND_NAME]):
-            return await self._wait_and_follow_advice()
+            return await self._wait_and_transfer_leader_if_advised()
 
     async def move(self) -> bool:
         """Move the store to a new address on purpose, and have the operator accept it once all nodes use that
         address.
         """
         self._stores.places[STORE] = f"moved-{self._world.now_ns}"
-        had_effect = await self._wait_and_follow_advice()
+        had_effect = await self._wait_and_transfer_leader_if_advised()
         await retry_until_answered(partial(self._truck.cleanups.accept_stores, STORE), despite=Refused)
         return had_effect
 
@@ -226,7 +226,7 @@ class Episodes:
         """Choose a random host, preferring the leader because only the leader runs cleanups."""
         return self._chance.choice([*self._hosts, *filter(runs_leader, self._hosts * len(self._hosts))])
 
-    async def _wait_and_follow_advice(self) -> bool:
+    async def _wait_and_transfer_leader_if_advised(self) -> bool:
         """Wait while a fault lasts, and transfer the leadership whenever `status` advises it.
 
         Return True if the programs wrote new objects meanwhile.

@@ -58,9 +58,9 @@ class ProgramFaults:
         return [each for each in free if each.name not in self.troubled]
 
     def start(self) -> None:
-        self._call_later(self._chance.uniform(*BETWEEN_S), self._inject_next)
+        self._call_later(self._chance.uniform(*BETWEEN_S), self._inject_next_fault)
 
-    def _inject_next(self) -> None:
+    def _inject_next_fault(self) -> None:
         """Inject a random fault that ends before the programs quit, and schedule the next fault."""
         left_s = (self._application.quit_ns - self._world.now_ns) / NS_PER_S
         if self._kinds and left_s > 0:
@@ -143,7 +143,7 @@ class ProgramFaults:
         session_id = self._chance.choice(program.blocks).session_id
         program.ended_sessions.append(session_id or program.session)
         program.stopped_ns = program.now_ns + REVOKE_NS
-        self._operator.revoke(session_id or program.session.id)
+        self._operator.close_session(session_id or program.session.id)
         return lambda: None
 
     def refuse(self, program: Program) -> Callable[[], None]:

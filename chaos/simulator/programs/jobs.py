@@ -66,7 +66,7 @@ async def reuse(program: Program) -> None:
 
 async def preview(program: Program) -> None:
     """Lease and write a temporary file with a shared name, which other jobs may be using at the same time."""
-    file = program.shared_name("previews")
+    file = program.pick_shared_name("previews")
     async with program.block(file, [file]) as lease:
         program.write(file, lease)
         await program.simulate_work(lease)
@@ -77,7 +77,7 @@ async def upload(program: Program) -> None:
 
     The same upload may have succeeded before, or may be running in another program.
     """
-    file = program.shared_name("uploads")
+    file = program.pick_shared_name("uploads")
     async with program.block(file, [file], keep=True) as lease:
         program.write(file, lease)
         await program.simulate_work(lease)
@@ -86,7 +86,7 @@ async def upload(program: Program) -> None:
 async def duplicate(program: Program) -> None:
     """Write and keep a document: a new row, plus a blob that is shared by all documents with the same content."""
     row = program.new_name("rows")
-    blob = program.shared_name("blobs")
+    blob = program.pick_shared_name("blobs")
     async with program.block(row, [row, blob], keep=True) as lease:
         program.write(row, lease)
         program.write(blob, lease)
@@ -95,7 +95,7 @@ async def duplicate(program: Program) -> None:
 
 async def photo(program: Program) -> None:
     """Write and keep a new photo in a shared album's folder."""
-    file = program.new_name(program.shared_name("albums"))
+    file = program.new_name(program.pick_shared_name("albums"))
     async with program.block(file, [file], keep=True) as lease:
         program.write(file, lease)
         await program.simulate_work(lease)
@@ -103,7 +103,7 @@ async def photo(program: Program) -> None:
 
 async def view(program: Program) -> None:
     """Lease an existing photo of a shared album, as a reader would."""
-    album = program.shared_name("albums")
+    album = program.pick_shared_name("albums")
     if files := [each for each in program.store.objects if each.startswith(f"{album}/")]:
         file = program.chance.choice(files)
         async with program.block(file, [file], existing=True) as lease:
@@ -112,7 +112,7 @@ async def view(program: Program) -> None:
 
 async def folder(program: Program) -> None:
     """Lease an album's folder as if it were temporary, although it may contain kept photos."""
-    album = program.shared_name("albums")
+    album = program.pick_shared_name("albums")
     async with program.block(album, [album]) as lease:
         program.write(program.new_name(album), lease)
         await program.simulate_work(lease)
@@ -124,7 +124,7 @@ async def erase(program: Program) -> None:
     For an album or blob, the unkeep uses `all`, which also ends the keeps that were made under other resource names.
     """
     kind, unkeep = program.chance.choice((("uploads", True), ("albums", "all"), ("blobs", "all")))
-    thing = program.shared_name(kind)
+    thing = program.pick_shared_name(kind)
     async with program.block(thing, [thing], unkeep=unkeep) as lease:
         await program.simulate_work(lease)
 
@@ -134,7 +134,7 @@ async def retract(program: Program) -> None:
     blob.
     """
     row = program.new_name("rows")
-    blob = program.shared_name("blobs")
+    blob = program.pick_shared_name("blobs")
     async with program.block(row, [row, blob], keep=True) as lease:
         program.write(row, lease)
         program.write(blob, lease)
@@ -149,7 +149,7 @@ async def record(program: Program) -> None:
     The commit protects them from their cleanup, as with `keep_if`. The job may run twice, and then stops before the
     commit the first time.
     """
-    make_name = program.chance.choice((program.new_name, program.shared_name))
+    make_name = program.chance.choice((program.new_name, program.pick_shared_name))
     file = make_name("records")
     row = file + ROW
     for commits in program.chance.choice(([True], [False, True])):
@@ -159,7 +159,7 @@ async def record(program: Program) -> None:
             if commits:
                 token = program.store.objects[row]
                 await program.simulate_work(lease)
-                program.commit(row, token, [row, file])
+                program.commit_to_database(row, token, [row, file])
         await asyncio.sleep(program.chance.uniform(*RERUN_AFTER_S))
     async with program.block(file, [file], existing=True):
         pass
@@ -169,7 +169,7 @@ async def adopt(program: Program) -> None:
     """Import two files with a short TTL: an untracked file, and an upload that may already be kept."""
     found = program.new_name("found")
     program.store.write(found, 0)
-    files = [found, program.shared_name("uploads")]
+    files = [found, program.pick_shared_name("uploads")]
     requests = [LeaseRequest(resource=each, cleanup=program.build_cleanups([each]), ttl=TRIAL_S) for each in files]
     lease, _ = await program.truck.acquire_many(requests)
     if not isinstance(lease, GarbageTruckError):
@@ -202,7 +202,7 @@ async def timer(program: Program) -> None:
 async def renew(program: Program) -> None:
     """Lease a file without a session, renew the lease a few times, and then release it or let it expire."""
     ttl_s = program.chance.choice(TTLS_S)
-    make_name = program.chance.choice((program.new_name, program.shared_name))
+    make_name = program.chance.choice((program.new_name, program.pick_shared_name))
     file = make_name("pages")
     lease = await _acquire_and_write(program, [file], ttl=ttl_s, renewed=True)
     for _ in range(program.chance.randrange(6)):
@@ -240,7 +240,7 @@ async def lists(program: Program) -> None:
 
 async def hold(program: Program) -> None:
     """Put a hold on a shared file for a while, which must prevent its cleanup even if it has no lease."""
-    file = program.shared_name("previews")
+    file = program.pick_shared_name("previews")
     wait_s = program.chance.uniform(*WAIT_S)
     asked_ns = program.now_ns
     resources = program.truck.resources

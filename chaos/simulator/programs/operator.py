@@ -96,7 +96,7 @@ class Operator:
         grants = (lines + self._rates.get(name, "") for name, lines in self._lines.items())
         self._grants.write_text("".join(grants), encoding="utf-8")
 
-    def set_up(self, fleet: Fleet | None, *, has_brakes: bool, then: Callable[[], None]) -> None:
+    def configure_namespaces(self, fleet: Fleet | None, *, has_brakes: bool, then: Callable[[], None]) -> None:
         """Configure the namespaces' graces and brakes, and then call `then`.
 
         `fleet` is a group of holders that will be cut off together. If there is one, only its namespaces get a brake,
@@ -122,7 +122,7 @@ class Operator:
 
         self.run(lambda truck: retry_until_answered(partial(configure, truck), despite=Refused))
 
-    def revoke(self, session_id: str) -> None:
+    def close_session(self, session_id: str) -> None:
         self.run(lambda truck: truck.sessions.close(session_id))
 
     def read_leases(self) -> None:
@@ -148,7 +148,7 @@ class Operator:
                     if ids := [each.lease_id for each in latest if not each.key.startswith("fleet/")]:
                         reads.create_task(read(chance.choice(trucks), chance.choice(ids)))
 
-    def write_object_under_timer(self, thing: str) -> None:
+    def write_object_with_timer_lease(self, thing: str) -> None:
         """Write an object under a short timer lease, which is left to expire."""
 
         async def acquire_and_write(truck: Truck) -> None:
@@ -159,19 +159,19 @@ class Operator:
 
         self.run(acquire_and_write)
 
-    def tidy(self) -> None:
+    def start_tidy_up(self) -> None:
         """Start removing whatever still delays cleanups at the end of a run. Call this only when no job is running.
 
         The operator follows the advice of `status`, ends the long graces, and uses up the remaining tickets.
         """
         if not self._is_tidying:
-            self.run(self._tidy_up)
+            self.run(self._remove_cleanup_obstacles)
 
-    async def _tidy_up(self, truck: Truck) -> None:
+    async def _remove_cleanup_obstacles(self, truck: Truck) -> None:
         self._is_tidying = True
         try:
             await self._unblock_cleanups(truck)
-            await self._review_remaining_resources(truck)
+            await self._expedite_remaining_cleanups(truck)
         finally:
             self._is_tidying = False
 
@@ -190,7 +190,7 @@ class Operator:
         while self._braked:  # The brakes are disabled, because a released brake may wait a minute for late holders.
             await truck.namespaces.set(self._braked[-1], brake=Brake(enabled=False))
             self._braked.pop()
-        for ticket in self._application.oracle.waiting_tickets():
+        for ticket in self._application.oracle.list_open_long_lived_tickets():
             ticket.may_have_ended = True
             errors_after_restore = (PreconditionFailed,) if self._application.oracle.lost_tokens else ()
             with suppress(Gone, *errors_after_restore):
@@ -200,7 +200,7 @@ class Operator:
         for name in sorted({each.namespace for each in notices if each.kind == Wait.RESTORED} - {""}):
             await truck.in_namespace(name).cleanups.resume(end_wait=True, reason="the run ends")
 
-    async def _review_remaining_resources(self, truck: Truck) -> None:
+    async def _expedite_remaining_cleanups(self, truck: Truck) -> None:
         """Go through the resources that are left at the end of a run, and let their cleanups start where possible.
 
         This removes the holds that protect holders whose renewals were denied, and cuts long graces short. It also

@@ -63,7 +63,7 @@ class Intent:
     outlasts_restore: Callable[[], bool] = lambda: False
 
     @property
-    def is_in_doubt(self) -> bool:
+    def may_be_undone_by_restore(self) -> bool:
         """True if a restore may have undone this request."""
         return self.may_be_undone and not self.outlasts_restore()
 
@@ -133,7 +133,7 @@ class ApplicationOracle:
         for block in self.blocks:
             if thing in block.things and not block.is_excused():
                 self.fail(f"I15: {thing} was deleted under a running block of {block.program}")
-        if self._must_exist(thing) or self._must_survive_restore(thing):
+        if self._must_object_exist(thing) or self._must_survive_restore(thing):
             self.fail(f"I14: {thing} was confirmed, and then deleted")
         if any(_is_at_or_below(thing, [each.thing]) and self._is_ticket_valid(each) for each in self.tickets):
             self.fail(f"I1: {thing} was deleted under a ticket")
@@ -149,7 +149,7 @@ class ApplicationOracle:
 
     def check_reported_gone(self, thing: str, ticket: Ticket | None, asked_ns: int, why: str) -> None:
         """Check that `use` or `take_over` was right to refuse an object or a ticket as gone."""
-        is_kept = any(each.answered_ns <= asked_ns for each in _intents_covering(thing, self.confirmations))
+        is_kept = any(each.answered_ns <= asked_ns for each in _find_intents_covering_object(thing, self.confirmations))
         if ticket is None:
             is_promised = is_kept and not self.may_lose_keep(thing)
         elif ticket.is_lost:
@@ -170,7 +170,7 @@ class ApplicationOracle:
         if ticket.deliveries == 1 and self._is_ticket_valid(ticket):
             self.fail(f"I12: {ticket.thing} may be deleted when its ticket expires, and its consumer is refused: {why}")
 
-    def waiting_tickets(self) -> list[Ticket]:
+    def list_open_long_lived_tickets(self) -> list[Ticket]:
         """Return the long-lived tickets that were issued and have not been ended yet."""
         return [each for each in self.tickets if each.is_lasting and each.text and not each.has_ended()]
 
@@ -179,9 +179,9 @@ class ApplicationOracle:
 
         A program that began to use the object while it was permanent may have no lease that protects it.
         """
-        keeps = _intents_covering(thing, self.confirmations)
+        keeps = _find_intents_covering_object(thing, self.confirmations)
         return thing in self._unknown or any(
-            each.is_in_doubt or _intents_covering(thing, self.erasures) for each in keeps
+            each.may_be_undone_by_restore or _find_intents_covering_object(thing, self.erasures) for each in keeps
         )
 
     def _is_ticket_valid(self, ticket: Ticket) -> bool:
@@ -201,7 +201,7 @@ class ApplicationOracle:
 
     def _check_still_exist(self, things: Sequence[str]) -> None:
         for thing in things:
-            if thing not in self.existing and self._must_exist(thing):
+            if thing not in self.existing and self._must_object_exist(thing):
                 self.fail(f"I14: {thing} was deleted, and then confirmed")
 
     def check_read_refusal(self, name: str, asked_ns: int, why: str, repeated_ns: float = math.inf) -> None:
@@ -212,7 +212,9 @@ class ApplicationOracle:
         """
         keeps = [each for each in self.confirmations if each.name == name and each.answered_ns <= asked_ns]
         known = (each for each in keeps if not each.may_be_undone or each.answered_ns <= repeated_ns <= asked_ns)
-        if any(_certainly_follows(each, _intents_covering(name, self.erasures)) for each in known):
+        if any(
+            _certainly_took_effect_after(each, _find_intents_covering_object(name, self.erasures)) for each in known
+        ):
             self.fail(f"I14: {name} is kept, and cannot be read: {why}")
 
     def check_reported_cleaned(self, thing: str) -> None:
@@ -242,9 +244,9 @@ class ApplicationOracle:
             block.is_void = any(thing not in self.existing for thing in block.things)
 
     def was_confirmed(self, things: Sequence[str]) -> bool:
-        return any(_intents_covering(thing, self.confirmations) for thing in things)
+        return any(_find_intents_covering_object(thing, self.confirmations) for thing in things)
 
-    def has_other_names(self, name: str, things: Sequence[str]) -> bool:
+    def is_shared_with_other_resource(self, name: str, things: Sequence[str]) -> bool:
         """Return True if a resource other than `name` was requested for one of these objects, or a parent or child of
         one.
         """
@@ -268,21 +270,22 @@ class ApplicationOracle:
             tracked = (
                 each for each in there if each.startswith(TEMPORARY) and self.written[each] > self.lost_tokens[-1]
             )
-        return [thing for thing in tracked if not self._may_stay(thing) and not _is_at_or_below(thing, held)]
+        return [thing for thing in tracked if not self._may_object_remain(thing) and not _is_at_or_below(thing, held)]
 
-    def _must_exist(self, thing: str) -> bool:
+    def _must_object_exist(self, thing: str) -> bool:
         """Return True if the application's database has committed the object, or it was surely kept and not unkept
         since.
         """
-        erasures = _intents_covering(thing, self.erasures)
-        keeps = _intents_covering(thing, self.confirmations)
+        erasures = _find_intents_covering_object(thing, self.erasures)
+        keeps = _find_intents_covering_object(thing, self.confirmations)
 
         def may_end_keep(erasure: Intent, keep: Intent) -> bool:
             owners = keeps if keep.renews else [keep]
             return erasure.ends_all or any(erasure.name == each.name for each in owners)
 
         return thing in self.committed or any(
-            _certainly_follows(keep, [each for each in erasures if may_end_keep(each, keep)]) for keep in keeps
+            _certainly_took_effect_after(keep, [each for each in erasures if may_end_keep(each, keep)])
+            for keep in keeps
         )
 
     def _must_survive_restore(self, thing: str) -> bool:
@@ -292,34 +295,39 @@ class ApplicationOracle:
         Its name is random, so no later job leases it. It can then be deleted only if an operator ends the waiting
         period that the restore imposes on cleanups.
         """
-        is_kept = any(each.answered_ns < self.restored_ns for each in _intents_covering(thing, self.confirmations))
+        is_kept = any(
+            each.answered_ns < self.restored_ns for each in _find_intents_covering_object(thing, self.confirmations)
+        )
         return (
             is_kept
             and thing.startswith(TEMPORARY)
             and not self.ends_waits
-            and not _intents_covering(thing, self.erasures)
+            and not _find_intents_covering_object(thing, self.erasures)
         )
 
-    def _may_stay(self, thing: str) -> bool:
+    def _may_object_remain(self, thing: str) -> bool:
         """Return True if the object may still exist at the end of the run.
 
         That is so if the application's database has committed it, or if it may have been kept and was not surely unkept
         afterwards.
         """
-        confirmations = _intents_covering(thing, self.confirmations)
-        is_erased = any(_certainly_follows(each, confirmations) for each in _intents_covering(thing, self.erasures))
+        confirmations = _find_intents_covering_object(thing, self.confirmations)
+        is_erased = any(
+            _certainly_took_effect_after(each, confirmations)
+            for each in _find_intents_covering_object(thing, self.erasures)
+        )
         return thing in self.committed or (bool(confirmations) and not is_erased)
 
 
-def _certainly_follows(intent: Intent, others: Sequence[Intent]) -> bool:
+def _certainly_took_effect_after(intent: Intent, others: Sequence[Intent]) -> bool:
     """Return True if the keep or unkeep `intent` surely took effect, and was sent after all `others` had been
     answered.
     """
-    is_certain = intent.answered_ns < math.inf and not intent.is_in_doubt
+    is_certain = intent.answered_ns < math.inf and not intent.may_be_undone_by_restore
     return is_certain and all(each.answered_ns <= intent.sent_ns for each in others)
 
 
-def _intents_covering(thing: str, intents: Sequence[Intent]) -> list[Intent]:
+def _find_intents_covering_object(thing: str, intents: Sequence[Intent]) -> list[Intent]:
     """Return the keep or unkeep requests that apply to an object, directly or through a folder that contains it."""
     return [each for each in intents if _is_at_or_below(thing, each.things)]
 

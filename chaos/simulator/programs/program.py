@@ -216,13 +216,13 @@ class Program:
         """Open a session and run jobs in it. If the session is lost, return after the running jobs have ended."""
         self.session = await self.truck.session(holder=self.name, ttl=TTL_S, resume=self.resume)
         self.is_idle = False
-        await asyncio.gather(*(self._work_loop() for _ in range(WORKERS)))
+        await asyncio.gather(*(self._run_random_jobs() for _ in range(WORKERS)))
         if self._closing is None:
             self.is_idle = True
             await self.session.lost
             await self.session.close()
 
-    async def _work_loop(self) -> None:
+    async def _run_random_jobs(self) -> None:
         """Run random jobs one after another, until the program is terminated, loses its session, or it is time to
         quit.
         """
@@ -249,7 +249,7 @@ class Program:
         """Return a name in `folder` that no other job uses."""
         return f"{folder}/{self.name}-{next(self._numbers)}"
 
-    def shared_name(self, folder: str) -> str:
+    def pick_shared_name(self, folder: str) -> str:
         """Return one of the few names in `folder` that jobs currently share."""
         oldest = self._world.now_ns // NS_PER_S // NEW_NAME_S
         return f"{folder}/{oldest + self.chance.randrange(SHARED_NAMES)}"
@@ -271,7 +271,7 @@ class Program:
         if self.chance.happens(FAILURE_SHARE):
             raise JobFailed("bad luck")
 
-    def commit(self, row: str, token: int, things: Sequence[str]) -> None:
+    def commit_to_database(self, row: str, token: int, things: Sequence[str]) -> None:
         """Confirm objects in the application's database, by updating the row that was written with `token`.
 
         Raise `JobFailed` if that row has been deleted or replaced.
@@ -318,7 +318,9 @@ class Program:
                 if unkeep:
                     intent.answered_ns = world.now_ns
                 block = Block(
-                    self.name, things, self.make_excuse_check(asked_ns, session, lease, things, reads=existing)
+                    self.name,
+                    things,
+                    self.make_deletion_allowed_predicate(asked_ns, session, lease, things, reads=existing),
                 )
                 with self.track_block(block, resource):
                     yield lease
@@ -326,7 +328,7 @@ class Program:
                     intent.sent_ns = world.now_ns
                     intent.may_be_undone = block.is_void
                     intent.outlasts_restore = lambda: (
-                        self.must_have_repeated_keep(intent, asked_ns) and not session.lost.is_set()
+                        self.must_have_resent_keep(intent, asked_ns) and not session.lost.is_set()
                     )
                     oracle.confirmations.append(intent)
         except LeaseLost:
@@ -345,14 +347,14 @@ class Program:
             world.note(f"{self.name} has confirmed {resource}")
             oracle.record_confirmation(intent, world.now_ns)
 
-    def must_have_repeated_keep(self, keep: Intent, since_ns: int) -> bool:
+    def must_have_resent_keep(self, keep: Intent, since_ns: int) -> bool:
         """Return True if this program's client must have sent a keep again after a restore that may have lost the keep.
 
         That is so if the program has had no fault since `since_ns`, and its client has not logged that the cluster
         refused the repeated keep for a legitimate reason.
         """
         warnings = (line for line in self._world.history if f"may have lost the keep of {keep.name!r}" in line)
-        if self.name not in CONFINED and not self.oracle.has_other_names(keep.name, keep.things):
+        if self.name not in CONFINED and not self.oracle.is_shared_with_other_resource(keep.name, keep.things):
             # No other resource can own the target, so a running cleanup is the only legitimate reason for a refusal.
             warnings = (each for each in warnings if "is being cleaned" in each)
         return self.troubled_until_ns < since_ns and not any("a restore has lost that" in each for each in warnings)
@@ -369,7 +371,7 @@ class Program:
             self.note(f"leaves {name}")
             self.oracle.blocks.remove(block)
 
-    def make_excuse_check(
+    def make_deletion_allowed_predicate(
         self, asked_ns: int, session: Session | None, lease: Lease, things: Sequence[str], *, reads: bool
     ) -> Callable[[], bool]:
         """Return a function that tells whether faults currently make it acceptable to delete objects that a lease
@@ -396,7 +398,7 @@ class Program:
             # The client cannot take a lost lease again if the object has been kept, and so has no resource any more.
             # It also cannot if a restore lost the lease, and another resource has since been created for the object.
             is_permanent = (is_missing or self._alone_until_ns >= asked_ns) and oracle.was_confirmed(things)
-            is_taken = is_missing and oracle.has_other_names(lease.resource, things)
+            is_taken = is_missing and oracle.is_shared_with_other_resource(lease.resource, things)
             return (is_lost or reads) and (is_permanent or is_taken)
 
         return is_excused

@@ -5,7 +5,7 @@ The product's code builds the snapshot with which the restored cluster starts.
 
 from msgspec.structs import replace
 
-from garbagetruck.chaos.simulator.addresses import new_member
+from garbagetruck.chaos.simulator.addresses import build_new_member_record
 from garbagetruck.chaos.simulator.archive_check import build_restored_snapshot, find_restore_source
 from garbagetruck.chaos.simulator.log_check import LogCheck
 from garbagetruck.chaos.simulator.member_operator import MemberOperator
@@ -50,7 +50,7 @@ class Disaster:
         """Power off all machines until the restore. Call this outside any simulated process."""
         self._members.stop()
         for host in (*self._hosts, *self._cluster.hosts.values()):
-            host.retire()
+            host.power_off_permanently()
 
     def restore(self) -> None:
         """Restore the first machine as `snapshot restore` does, and let the others join with empty disks."""
@@ -69,7 +69,7 @@ class Disaster:
             host.known_members = tuple(each.name for each in self._hosts)
             cluster.hosts[host.name] = host
         founder.founders = founder.known_members
-        record = replace(new_member(founder.name, founder.disk_id), feature_level=LEVEL_NEWEST)
+        record = replace(build_new_member_record(founder.name, founder.disk_id), feature_level=LEVEL_NEWEST)
         pieces = build_restored_snapshot(
             storage, source, Succession(RESTORED.number, (record,), "the storage", RESTORED.id)
         )
@@ -79,7 +79,7 @@ class Disaster:
         for host in self._hosts:
             host.start()
         for host in others:
-            self._members.add_again(host)
+            self._members.add_host_to_restored_cluster(host)
 
     @staticmethod
     def _write_snapshot(founder: Host, pieces: list[bytes], index: int, term: int) -> None:

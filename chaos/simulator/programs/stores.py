@@ -14,7 +14,7 @@ from typing_extensions import override
 from garbagetruck.base.roots import BUCKET_SCHEME, TemporaryRoot
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import SimulatedNode
-from garbagetruck.chaos.simulator.programs.channels import is_in_call
+from garbagetruck.chaos.simulator.programs.channels import is_serving_client_call
 from garbagetruck.chaos.simulator.store import STORE, ObjectStore, StoreHandler
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
@@ -86,11 +86,11 @@ class Stores:
         """Build the handlers of a starting node, and start the task that reloads them when their configuration
         changes.
         """
-        places = self._configured_places(node)
+        places = self._configured_store_locations(node)
         node.process.loop.start(self._reload_on_change(node, places))
         return self._build_registry(node, places)
 
-    def _configured_places(self, node: SimulatedNode) -> dict[str, str]:
+    def _configured_store_locations(self, node: SimulatedNode) -> dict[str, str]:
         """Return the store location of each handler that the node is currently configured with."""
         configured = self.places | self.mistakes.get(node.name, {})
         return {name: place for name, place in configured.items() if place}
@@ -107,7 +107,7 @@ class Stores:
 
         while True:
             await asyncio.sleep(RELOAD_S)
-            if node.is_listening and (wanted := self._configured_places(node)) != places:
+            if node.is_listening and (wanted := self._configured_store_locations(node)) != places:
                 with suppress(HandlerSettingsError):
                     await node.parts.world.handlers.replace_handlers(
                         self._build_registry(node, wanted), accept_any_change
@@ -163,7 +163,7 @@ class PlacedHandler(StoreHandler):
         found = self._current_store_id()
         if self._identified not in (None, found):
             raise WrongStore(f"the store at {self._place} is not the one that was identified")
-        if self._name == STORE and not is_in_call():
+        if self._name == STORE and not is_serving_client_call():
             self._store.on_request()
         return self._stores.by_id[found]
 

@@ -59,11 +59,11 @@ async def temp(program: Program) -> None:
 async def use(program: Program) -> None:
     """Call `use` on another job's object, which may be inside a folder, kept, deleted, or not written yet."""
     written = [each for each in program.oracle.written if each.startswith(USED)][-LATEST:]
-    thing = program.chance.choice([*written, program.shared_name("previews")])
+    thing = program.chance.choice([*written, program.pick_shared_name("previews")])
     asked_ns = program.now_ns
     is_folder = thing + PART in program.oracle.written
     url = f"{BUCKET}/{thing}/" if is_folder else f"{BUCKET}/{thing}"
-    with _report_if_gone(program, thing):
+    with _report_object_gone_errors(program, thing):
         async with program.truck.use(url, ttl=TTL_S) as held:
             with _track_block(program, held, asked_ns) as block:
                 await _use_temporary(program, held, block)
@@ -95,7 +95,7 @@ async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
     ticket.deliveries += 1
     open_ticket = program.truck.use if is_explicit else program.truck.take_over
     try:
-        with _report_if_gone(program, ticket.thing, ticket):
+        with _report_object_gone_errors(program, ticket.thing, ticket):
             async with open_ticket(ticket.text, ttl=TTL_S) as held:
                 with _track_block(program, held, asked_ns) as block:
                     await _use_temporary(program, held, block)
@@ -115,7 +115,7 @@ async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
 
 async def keep_found(program: Program) -> None:
     """Keep an untracked photo, although another job may lease its album as a temporary folder."""
-    thing = program.new_name(program.shared_name("albums"))
+    thing = program.new_name(program.pick_shared_name("albums"))
     if program.store.requests_in_flight and not program.application.by_workers:
         # The photo is written without a fencing token, so a delete request that is still in flight could remove it.
         return
@@ -127,7 +127,7 @@ async def keep_found(program: Program) -> None:
 
 
 @contextmanager
-def _report_if_gone(program: Program, thing: str, ticket: Ticket | None = None) -> Iterator[None]:
+def _report_object_gone_errors(program: Program, thing: str, ticket: Ticket | None = None) -> Iterator[None]:
     """If the `with` body fails because the object is not found or is being cleaned, have the oracle check that
     refusal.
     """
@@ -147,7 +147,9 @@ def _track_block(program: Program, held: AsyncTemporary, asked_ns: int) -> Itera
     lease = held.lease
     thing = held.key.removesuffix("/")
     things = [thing, thing + PART] if held.key.endswith("/") else [thing]
-    is_lost = program.make_excuse_check(asked_ns, None, lease, things, reads=False) if lease else lambda: False
+    is_lost = (
+        program.make_deletion_allowed_predicate(asked_ns, None, lease, things, reads=False) if lease else lambda: False
+    )
     session_id = lease.session_id if lease else ""
     # If no node has the store's handler, `use` cannot protect an untracked key outside `tmp/`, and only logs a warning.
     had_no_handler = len(program.endpoints) == 1 and program.application.stores.has_lacked_handler
@@ -191,7 +193,7 @@ async def _keep_and_report(program: Program, held: AsyncTemporary, block: Block,
     intent = Intent(lease.resource if lease else str(held), block.things, sent_ns, renews=not lease)
     if lease:
         intent.outlasts_restore = lambda: (
-            program.must_have_repeated_keep(intent, sent_ns) or (is_maker and lease.generation in oracle.lost_tokens)
+            program.must_have_resent_keep(intent, sent_ns) or (is_maker and lease.generation in oracle.lost_tokens)
         )
     oracle.confirmations.append(intent)
     try:

@@ -169,18 +169,18 @@ class Worker:
             await truck.work(handler, self._delete, name=self.process.name, concurrency=concurrency)
 
     async def before_request(self, request: object) -> None:
-        await self._pass_steps(self.reader.steps_before_request(request))
+        await self._allow_faults_at_reached_steps(self.reader.steps_before_request(request))
 
     async def after_response(self, request: object, response: object) -> None:
-        await self._pass_steps(self.reader.steps_after_response(request, response))
+        await self._allow_faults_at_reached_steps(self.reader.steps_after_response(request, response))
 
-    async def _pass_steps(self, reached: Reached) -> None:
+    async def _allow_faults_at_reached_steps(self, reached: Reached) -> None:
         for step, task in list(reached):
-            await self._allow_fault_at(step)
+            await self._allow_fault_at_step(step)
             if step is Step.OFFERED:
                 self._workers.oracle.asked_to_begin.add(task.fencing_token)
 
-    async def _allow_fault_at(self, step: Step) -> None:
+    async def _allow_fault_at_step(self, step: Step) -> None:
         """Let a pending fault hit the worker at this cleanup step. If one does, sleep briefly so that it hits exactly
         here.
         """
@@ -210,7 +210,7 @@ class Worker:
         delay_s = chance.uniform(0, delay_s_max)
         store.requests_in_flight += 1
         world.after(int(delay_s * NS_PER_S), execute_at_store)
-        await self._allow_fault_at(Step.DELETING)
+        await self._allow_fault_at_step(Step.DELETING)
         if chance.happens(RAISES):
             raise OSError("the store's answer was lost")
         if await answer == KEPT:

@@ -49,14 +49,14 @@ class Electorate:
 
         Call this only while no node is in a later term than `term`.
         """
-        if may_be_disjoint(seen.disks, self.newest.disks):
+        if can_majorities_be_disjoint(seen.disks, self.newest.disks):
             self._fail(
                 f"I3: {name} leads term {term} with the voters {sorted(seen.disks)}, whose majority may not overlap"
                 f" a majority of the newest voters {sorted(self.newest.disks)}"
             )
 
 
-def may_be_disjoint(one: Mapping[str, str], other: Mapping[str, str]) -> bool:
+def can_majorities_be_disjoint(one: Mapping[str, str], other: Mapping[str, str]) -> bool:
     """Return True if a majority of `one` and a majority of `other` can have no voter in common."""
     same = [name for name in one.keys() & other.keys() if one[name] == other[name] or "" in (one[name], other[name])]
     everybody = len(one) + len(other) - len(same)

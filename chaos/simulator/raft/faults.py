@@ -74,7 +74,7 @@ class Faults:
             at_ms = FIRST_MS
             while at_ms < until_ms - 500:
                 last_ms = min(self._random.choice(LAST_MS), until_ms - at_ms)
-                self._world.after(at_ms * NS_PER_MS, partial(self._inject_and_check_terms, last_ms))
+                self._world.after(at_ms * NS_PER_MS, partial(self._inject_fault_and_check_elections, last_ms))
                 at_ms += last_ms + REST_MS
             return
         for _ in range(self._random.randint(*EPISODES)):
@@ -82,7 +82,7 @@ class Faults:
             last_ms = min(self._random.choice(LAST_MS), until_ms - at_ms)
             self._world.after(at_ms * NS_PER_MS, partial(self._inject_at_random_host, last_ms))
 
-    def _inject_and_check_terms(self, last_ms: int) -> None:
+    def _inject_fault_and_check_elections(self, last_ms: int) -> None:
         """Inject one fault while no other is active, and later check that it did not cause too many elections."""
         host = self._choose_host()
         was_leader = self._is_leader(host)
@@ -142,7 +142,7 @@ class Faults:
         count = self._random.choice((min(1, len(others)), len(others)))
         return [host, *self._random.sample(others, count)]
 
-    def _restart_after(self, last_ms: int, hosts: Sequence[Host]) -> None:
+    def _restart_hosts_after(self, last_ms: int, hosts: Sequence[Host]) -> None:
         """Start each host after `last_ms` plus a random delay. Sometimes all hosts start almost simultaneously."""
         spread_ms = self._random.choice((1, 200, 2_500))
         for host in hosts:
@@ -153,28 +153,28 @@ class Faults:
     def kill(self, host: Host, last_ms: int) -> None:
         """Kill the host's node, and restart it later."""
         host.kill()
-        self._restart_after(last_ms, [host])
+        self._restart_hosts_after(last_ms, [host])
 
     def power(self, host: Host, last_ms: int) -> None:
         """Cut the host's power, and restart it later."""
         host.cut_power()
-        self._restart_after(last_ms, [host])
+        self._restart_hosts_after(last_ms, [host])
 
     def power_step(self, host: Host, last_ms: int) -> None:
         """Make the host lose power, or its node die, at one of the next disk operations, even during startup."""
         host.crash_at_upcoming_disk_operation(kill_only=self._random.happens(0.3))
-        self._restart_after(last_ms, [host])
+        self._restart_hosts_after(last_ms, [host])
 
     def power_at_start(self, host: Host, last_ms: int) -> None:
         """Cut the host's power, and make it lose power or die again while it restarts."""
         host.cut_power()
 
-        def start_and_fail_again() -> None:
+        def restart_and_schedule_crash() -> None:
             host.start()
             host.crash_at_upcoming_disk_operation(kill_only=self._random.happens(0.3))
 
-        self._call_after_ms(last_ms // 2, start_and_fail_again)
-        self._restart_after(last_ms, [host])
+        self._call_after_ms(last_ms // 2, restart_and_schedule_crash)
+        self._restart_hosts_after(last_ms, [host])
 
     def pause(self, host: Host, last_ms: int) -> None:
         """Suspend the node's process, as SIGSTOP does."""
@@ -248,14 +248,14 @@ class Faults:
         many = self._choose_two_or_all_hosts(host)
         for each in many:
             each.cut_power()
-        self._restart_after(last_ms, many)
+        self._restart_hosts_after(last_ms, many)
 
     def kill_many(self, host: Host, last_ms: int) -> None:
         """Kill the nodes of two hosts or of all hosts."""
         many = self._choose_two_or_all_hosts(host)
         for each in many:
             each.kill()
-        self._restart_after(last_ms, many)
+        self._restart_hosts_after(last_ms, many)
 
     def slow_disks(self, host: Host, last_ms: int) -> None:
         """Stall the disks of several hosts."""
@@ -276,8 +276,8 @@ class Faults:
             each.speed.is_stalled = True
         self._call_after_ms(min(last_ms, 100), _make_callback_for_hosts(powered_off, Host.cut_power))
         self._call_after_ms(min(last_ms, 100), _make_callback_for_hosts(slow, lambda each: each.speed.end_stall()))
-        self._restart_after(last_ms, powered_off[1:])
-        self._restart_after(last_ms + self._random.choice((0, REST_MS)), powered_off[:1])
+        self._restart_hosts_after(last_ms, powered_off[1:])
+        self._restart_hosts_after(last_ms + self._random.choice((0, REST_MS)), powered_off[:1])
 
     def power_in_election(self, host: Host, last_ms: int) -> None:
         """Stall all disks, start an election, and lose power everywhere before a vote is durable."""
@@ -289,7 +289,7 @@ class Faults:
                 self.hand_over(each, last_ms)
         self._call_after_ms(min(last_ms, 100), _make_callback_for_hosts(hosts, Host.cut_power))
         self._call_after_ms(min(last_ms, 100), _make_callback_for_hosts(hosts, lambda each: each.speed.end_stall()))
-        self._restart_after(last_ms, hosts)
+        self._restart_hosts_after(last_ms, hosts)
 
     def stall_leader(self, host: Host, last_ms: int) -> None:
         """Stall the leader's Raft thread long enough for a successor to serve.
@@ -325,11 +325,11 @@ class Faults:
 def _make_callback_for_hosts(hosts: Sequence[Host], do: Callable[[Host], None]) -> Callable[[], None]:
     """Return a callback that applies `do` to each of the hosts."""
 
-    def do_all() -> None:
+    def apply_to_each_host() -> None:
         for host in hosts:
             do(host)
 
-    return do_all
+    return apply_to_each_host
 
 
 _SINGLE_NODE_KINDS: tuple[Kind, ...] = (

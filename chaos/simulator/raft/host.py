@@ -118,11 +118,11 @@ class Host:
     def is_voter(self, disks: Mapping[str, str]) -> bool:
         """Return True if this machine, and not another machine with the same name, is among the voters in `disks`."""
         known = disks.get(self.name)
-        is_founder = self.founders is not None and not self.is_founded_again
+        is_founder = self.founders is not None and not self.is_bootstrapped_a_second_time
         return known == self.disk_id or (known == "" and is_founder)
 
     @property
-    def is_founded_again(self) -> bool:
+    def is_bootstrapped_a_second_time(self) -> bool:
         """True if this machine replaces an earlier one with the same name, but was wrongly bootstrapped as a founding
         member.
         """
@@ -165,7 +165,7 @@ class Host:
         """Cut the power now. A random part of the unsynced writes is lost."""
         self._stop_node(lambda: self._interrupt_writes(kill_only=False))
 
-    def retire(self) -> None:
+    def power_off_permanently(self) -> None:
         """Power the machine off permanently."""
         self.is_retired = True
         self.cut_power()
@@ -283,7 +283,7 @@ class Host:
 
         self.disk.fault = fault
 
-    def corrupt(self) -> None:
+    def power_off_and_corrupt_disk(self) -> None:
         """Cut the power, and flip one bit on the disk."""
         self.cut_power()
         self.damage = damage(self.disk, self._chance, FOLDER)

@@ -26,7 +26,7 @@ from garbagetruck.chaos.simulator.raft.threads import (
     NodeThread,
     StartedLoop,
     WriterThread,
-    as_thread,
+    cast_to_thread,
 )
 from garbagetruck.chaos.simulator.world import ProcessClock, RandomStream, World
 from garbagetruck.cluster.raft.errors import (
@@ -122,9 +122,9 @@ class SimulatedReplica(Replica):
 
     @override
     def _run(self) -> None:
-        self._raft.loop.start(self._serve_and_report_end())
+        self._raft.loop.start(self._run_raft_loop_and_report_exit())
 
-    async def _serve_and_report_end(self) -> None:
+    async def _run_raft_loop_and_report_exit(self) -> None:
         """Run the Raft thread's work, and then report its end, and any exception, to the main loop."""
         error: BaseException | None = None
         try:
@@ -141,14 +141,14 @@ class SimulatedReplica(Replica):
         voters = self._engine.membership.voters
         return VoterView(voters.index, voters.disks, voters.is_certain)
 
-    def fail_with(self, error: BaseException) -> None:
+    def fail_with_error(self, error: BaseException) -> None:
         """Fail the replica as if the Raft thread had raised `error`.
 
         This is needed for exceptions in a connection's callbacks, which do not propagate to the Raft thread's task.
         """
-        self._call_on_main_loop(self._die_if_running, error)
+        self._call_on_main_loop(self._fail_replica_if_running, error)
 
-    def _die_if_running(self, error: BaseException) -> None:
+    def _fail_replica_if_running(self, error: BaseException) -> None:
         if self._running:
             self._stop_with_fatal_error(error)
 
@@ -203,7 +203,7 @@ class RaftNode(LogListener):
             station=self._host.station,
             process=self.raft,
             handshake_s=self._cluster.settings.handshake_ms_max / 1_000,
-            on_bug=lambda error: self.replica.fail_with(error),  # noqa: PLW0108 - `replica` is not set yet
+            on_bug=lambda error: self.replica.fail_with_error(error),  # noqa: PLW0108 - `replica` is not set yet
         )
 
     def _wrap_listener(self, listener: LogListener) -> LogListener:
@@ -225,8 +225,8 @@ class RaftNode(LogListener):
         writer = getattr(target, "__self__", None)
         if isinstance(writer, JournalWriter):
             self.writer = WriterThread(self.raft, self._host.speed, writer)
-            return as_thread(self.writer)
-        return as_thread(StartedLoop(target))
+            return cast_to_thread(self.writer)
+        return cast_to_thread(StartedLoop(target))
 
     async def _run(self) -> None:
         try:

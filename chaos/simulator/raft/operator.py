@@ -72,17 +72,17 @@ class Operator:
     def _electorate(self) -> Electorate:
         return self._cluster.oracle.electorate
 
-    def schedule(self, until_ms: int) -> None:
+    def schedule_membership_changes(self, until_ms: int) -> None:
         """Start making random changes until `until_ms`. Changes that are pending by then are still completed."""
         self._until_ns = until_ms * NS_PER_MS
-        self._world.after(FIRST_MS * NS_PER_MS, self._run_round)
+        self._world.after(FIRST_MS * NS_PER_MS, self._advance_membership_changes)
 
-    def _run_round(self) -> None:
+    def _advance_membership_changes(self) -> None:
         """Advance the pending membership changes, perhaps begin a new one, and schedule the next call of this
         method.
         """
         for host in [*self._suspects]:
-            self._handle_suspect(host)
+            self._replace_damaged_host_if_needed(host)
         for task in [*self._tasks]:
             self._advance_change(task)
         now_ns = self._world.now_ns
@@ -93,8 +93,8 @@ class Operator:
         elif pending < concurrent_max and self._resting_until_ns <= now_ns < self._until_ns:
             self._begin_random_change()
             self._resting_until_ns = now_ns + self._chance.choice(PAUSE_MS) * NS_PER_MS
-        self._spread_member_list()
-        self._world.after(self._chance.randint(*ASK_MS) * NS_PER_MS, self._run_round)
+        self._update_nodes_member_lists()
+        self._world.after(self._chance.randint(*ASK_MS) * NS_PER_MS, self._advance_membership_changes)
 
     # --- what is wanted ----------------------------------------------------------------------------------------------
 
@@ -112,14 +112,14 @@ class Operator:
         if removable:
             host = self._chance.choice(removable)
             kinds.append(partial(self._queue_removal, host))
-            if self._can_lose_disk(host):
+            if self._has_majority_without_disk(host):
                 kinds.append(partial(self._replace_host, host))
                 if self._corrupts:
                     kinds += [partial(self._corrupt_disk, host)] * 3
         if kinds:
             self._chance.choice(kinds)()
 
-    def _can_lose_disk(self, lost: Host) -> bool:
+    def _has_majority_without_disk(self, lost: Host) -> bool:
         """Return True if the voters keep a majority without this host's disk, despite pending changes and damage."""
         voters = self._electorate.newest.disks
         sound = [
@@ -137,7 +137,7 @@ class Operator:
         """Start a node on a new host with an empty disk, and retire any earlier host with that name."""
         former = self._cluster.hosts.get(name)
         if former is not None:
-            former.retire()
+            former.power_off_permanently()
         host = Host(self._cluster, name, generation=1 if former is None else former.generation + 1)
         self._register_and_start(host)
         return host
@@ -170,30 +170,30 @@ class Operator:
         """Begin no random change before the time `at_ms`."""
         self._resting_until_ns = at_ms * NS_PER_MS
 
-    def replace_all_but_last(self) -> None:
+    def replace_all_hosts_but_last(self) -> None:
         """Replace all other hosts while the last host is down, using node names that the last host has never seen."""
         *others, away = self._hosts
         added = [partial(self._add_node, name) for name in NAMES[: len(others)]]
         self._script = [away.kill, *added, *(partial(self._queue_removal, host) for host in others), away.start]
 
-    def replace_before_removal(self, host: Host) -> None:
+    def restart_on_new_disk_before_removal(self, host: Host) -> None:
         """Restart a node on a new disk before its removal is requested."""
         self._lose_disk(host)
         self._start_new_host(host.name)
 
     def _corrupt_disk(self, host: Host) -> None:
         """Corrupt a host's disk, and restart its node so that the node encounters the damage."""
-        host.corrupt()
+        host.power_off_and_corrupt_disk()
         if host.damage is not None:
             self.corrupted += 1
             self._suspects.append(host)
         host.start()
 
-    def _handle_suspect(self, host: Host) -> None:
+    def _replace_damaged_host_if_needed(self, host: Host) -> None:
         """Replace a host whose disk was corrupted if its node refuses to run. Stop watching the host if its node
         recovers.
         """
-        if host.refuses and host.is_founded_again:
+        if host.refuses and host.is_bootstrapped_a_second_time:
             self._suspects.remove(host)
             assert self._lost_founder is not None
             self._start_new_host(host.name)
@@ -201,20 +201,20 @@ class Operator:
         elif host.refuses:
             self._suspects.remove(host)
             self._replace_host(host)
-        elif host.is_founded_again:
+        elif host.is_bootstrapped_a_second_time:
             host.start()
         elif host.damage is None:
             self._suspects.remove(host)  # The node has started without needing the damaged data.
         elif host.node is None:
             host.start()
 
-    def bootstrap_again(self, lost: Host) -> None:
+    def bootstrap_founder_on_new_disk(self, lost: Host) -> None:
         """Simulate an operator's mistake: bootstrap a founding member a second time, on a new disk.
 
         Once that node has exited, it is replaced in the proper way.
         """
         self._world.note(f"operator bootstraps {lost.name} again: its disk {lost.disk_id} is lost")
-        lost.retire()
+        lost.power_off_permanently()
         host = Host(self._cluster, lost.name, generation=lost.generation + 1, founders=lost.founders)
         self._register_and_start(host)
         self._lost_founder = lost
@@ -223,7 +223,7 @@ class Operator:
     def _lose_disk(self, host: Host) -> None:
         """Retire a host whose disk is lost, and queue the removal of its vote."""
         self._world.note(f"operator replaces {host.name}: its disk {host.disk_id} is lost")
-        host.retire()
+        host.power_off_permanently()
         self._tasks.append(MemberChange(host, wanted=False, number=self._next_number()))
 
     # --- driving changes to completion -------------------------------------------------------------------------------
@@ -253,7 +253,7 @@ class Operator:
             if self._chance.happens(0.8):
                 self._add_node(host.name)
         elif self._chance.happens(0.5):
-            self._world.after(REMOVED_MS * NS_PER_MS, host.retire)
+            self._world.after(REMOVED_MS * NS_PER_MS, host.power_off_permanently)
 
     def _is_change_final(self, task: MemberChange) -> bool:
         """Return True if no node uses the previous voters any more.
@@ -285,7 +285,7 @@ class Operator:
         else:
             node.main.loop.start(node.request_voter_change(RemoveVoter(host.name)))
 
-    def _spread_member_list(self) -> None:
+    def _update_nodes_member_lists(self) -> None:
         """Bring the nodes' lists of members up to date.
 
         A leader whose list is outdated proposes the current list. A node without a leader copies the members that its
@@ -334,14 +334,14 @@ class Latecomer:
         self._chance = world.random("latecomer")
         self.late, self._lost, self._away = self._chance.sample(list(hosts), 3)
 
-    def schedule(self) -> None:
+    def schedule_disk_loss(self) -> None:
         """Schedule the disk loss, and pause the operator meanwhile, since three nodes cannot survive a second loss."""
         self._operator.pause_until(LOST_MS[1] + STARTS_AFTER_MS[1] + BACK_AFTER_MS[1])
         self._world.after(self._chance.randint(*LOST_MS) * NS_PER_MS, self._lose_disk)
 
     def _lose_disk(self) -> None:
         self._away.kill()
-        self._operator.replace_before_removal(self._lost)
+        self._operator.restart_on_new_disk_before_removal(self._lost)
         starts_ms = self._chance.randint(*STARTS_AFTER_MS)
         self._world.after(starts_ms * NS_PER_MS, self.late.start)
         self._world.after((starts_ms + self._chance.randint(*BACK_AFTER_MS)) * NS_PER_MS, self._away.start)

@@ -28,7 +28,7 @@ class Refounding:
         self._chance = world.random("refounding")
         self._lost, self._away = self._chance.sample(list(hosts), 2)
 
-    def schedule(self) -> None:
+    def schedule_disk_loss(self) -> None:
         """Schedule the disk loss, and pause the operator meanwhile, so that no second disk is lost."""
         self._operator.pause_until(LOST_MS[1] + BACK_AFTER_MS[1])
         self._world.after(self._chance.randint(*LOST_MS) * NS_PER_MS, self._lose_disk_and_bootstrap)
@@ -38,5 +38,5 @@ class Refounding:
             self._world.after(RETRY_MS * NS_PER_MS, self._lose_disk_and_bootstrap)
             return
         self._away.kill()
-        self._operator.bootstrap_again(self._lost)
+        self._operator.bootstrap_founder_on_new_disk(self._lost)
         self._world.after(self._chance.randint(*BACK_AFTER_MS) * NS_PER_MS, self._away.start)

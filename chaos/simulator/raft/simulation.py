@@ -98,7 +98,7 @@ class RaftSimulation:
         self._operator = Operator(self._cluster, self._hosts, corrupts=corrupts)
         if ABSENTEE in faults:
             self._operator.pause_until(FAULTS_MS)
-            self._operator.replace_all_but_last()
+            self._operator.replace_all_hosts_but_last()
         self._latecomer, self._refounding = self._choose_founder_scenario(faults)
         self._clients = self._world.random("clients")
         self._acknowledged_by_recovery = 0
@@ -132,14 +132,14 @@ class RaftSimulation:
             if self._latecomer is None or host is not self._latecomer.late:
                 world.after(begins_ms * NS_PER_MS, host.start)
         if self._latecomer is not None:
-            self._latecomer.schedule()
+            self._latecomer.schedule_disk_loss()
         if self._refounding is not None:
-            self._refounding.schedule()
+            self._refounding.schedule_disk_loss()
         world.after(NS_PER_S, self._propose_at_leaders)
         world.after(NS_PER_S, self._request_confirmation)
         self._faults.schedule(FAULTS_MS)
         if self._members_change:
-            self._operator.schedule(FAULTS_MS)
+            self._operator.schedule_membership_changes(FAULTS_MS)
         world.after(RECOVERED_MS * NS_PER_MS, self._on_recovered)
         world.run_until(END_MS * NS_PER_MS)
         if not world.failures:

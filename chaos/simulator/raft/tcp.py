@@ -64,7 +64,7 @@ class SimulatedTcp:
         self.stations[name] = NetworkInterface(name)
         return self.stations[name]
 
-    def transmits(self, source: NetworkInterface, target: NetworkInterface) -> bool:
+    def can_deliver_segment(self, source: NetworkInterface, target: NetworkInterface) -> bool:
         """Return True if a segment that is sent now gets through, given power losses, cuts and random packet loss."""
         loss = self._network.conditions.loss
         return (
@@ -135,7 +135,7 @@ class _Half:
         self._retrying = False
         world = self._wires.world
         while self._queue:
-            if not self._wires.transmits(self._source.station, self._target.station):
+            if not self._wires.can_deliver_segment(self._source.station, self._target.station):
                 self._retrying = True
                 world.after(RETRY_NS, self._send_queued)
                 return
@@ -281,7 +281,7 @@ class End(asyncio.Transport):
         self.drop_silently()
         wires = self._wires
         other = self.other
-        if wires.transmits(self.station, other.station):
+        if wires.can_deliver_segment(self.station, other.station):
             wires.world.after(wires.delay_ns(self.station, other.station), other.reset)
 
     def reset(self) -> None:
@@ -323,7 +323,7 @@ class WireNetwork(RaftNetwork):
     async def dial(self, peer: RaftMember, owner: LinkOwner) -> None:
         loop = asyncio.get_running_loop()
         answer: asyncio.Future[End | None] = loop.create_future()
-        _Connect(self.wires, self.station, self.wires.stations[peer.node_id], self.process, answer).attempt()
+        _Connect(self.wires, self.station, self.wires.stations[peer.node_id], self.process, answer).try_to_connect()
         async with asyncio.timeout(self.handshake_s):
             end = await answer
         if end is None:
@@ -358,22 +358,22 @@ class _Connect:
     process: Process
     answer: "asyncio.Future[End | None]"
 
-    def attempt(self) -> None:
+    def try_to_connect(self) -> None:
         wires = self.wires
         here = self.here
         there = self.there
         if not self.process.alive or self.answer.done():
             return
-        if wires.transmits(here, there) and wires.transmits(there, here):
+        if wires.can_deliver_segment(here, there) and wires.can_deliver_segment(there, here):
             wires.world.after(wires.delay_ns(here, there), self._on_arrival)
         else:
-            wires.world.after(RETRY_NS, self.attempt)
+            wires.world.after(RETRY_NS, self.try_to_connect)
 
     def _on_arrival(self) -> None:
         wires = self.wires
         there = self.there
         if there.is_powered_off:
-            self.attempt()
+            self.try_to_connect()
             return
         mine = None
         if there.accept is not None and there.listening is not None and self.process.alive:

@@ -152,7 +152,7 @@ class WriterThread:
             self._process.post(CHORES_NS, self._run_periodic_write)
 
 
-def as_thread(stand_in: StartedLoop | WriterThread) -> threading.Thread:
+def cast_to_thread(stand_in: StartedLoop | WriterThread) -> threading.Thread:
     """Cast a stand-in to `threading.Thread`. This is safe because callers use only `start` and `join`."""
     return cast("threading.Thread", stand_in)
 
