@@ -90,9 +90,7 @@ class Attempts(Generic[ResponseT]):
         """The send time of the first unanswered attempt that may have been applied, or None if there is none."""
         return min((*self._in_flight.values(), *self._uncertain), default=None)
 
-    async def run_single_attempt(
-        self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int
-    ) -> tuple[ResponseT, int]:
+    async def run_alone(self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int) -> tuple[ResponseT, int]:
         """Run one attempt to completion, and return its response and send time."""
         try:
             return await attempt_call, sent_ns
@@ -613,9 +611,7 @@ class Connection:
             error: GarbageTruckError | None
             try:
                 if len(self._endpoints) - len(self._endpoints.learned) > 1:
-                    answer = await attempts.run_single_attempt(
-                        self._send_attempt(endpoint, select, request, within_s), sent_ns
-                    )
+                    answer = await attempts.run_alone(self._send_attempt(endpoint, select, request, within_s), sent_ns)
                 else:
                     attempt = self._send_attempt(endpoint, select, request, remaining_s)
                     may_give_up = partial(self._may_time_out_attempt, endpoint)
