@@ -23,9 +23,10 @@ CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 
 
 class AttemptError(ObservationError):
-    """An error that fails the current attempt, raised anywhere inside a handler.
+    """An error that fails the current cleanup attempt. It may be raised anywhere inside a handler.
 
-    `observe` lets the error propagate, since it is an `ObservationError`. `clean` catches it and returns `result()`.
+    A handler's `observe` method lets this error propagate, since it is an `ObservationError`. A handler's `clean`
+    method catches the error, and returns `error.result()`.
     """
 
     def result(self, *, untouched: bool = False) -> CleanupResult:
@@ -34,7 +35,7 @@ class AttemptError(ObservationError):
 
 
 def identity_changed_error(was: str, now: str) -> AttemptError:
-    """Build the error for a target whose identity has changed since it was observed for the claim."""
+    """Build the error for a target that was modified or replaced after the handler inspected it for the claim."""
     message = f"changed since it was observed: it was {was or 'absent'}, and is {now or 'absent'}"
     return AttemptError(message, of_target=True)
 

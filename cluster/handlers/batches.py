@@ -3,7 +3,7 @@
 An ordinary `Handler` is called once per cleanup, each time in a separate task. A `BatchHandler` receives the whole
 batch in one call. In both cases, a call that hangs does not delay the other results.
 
-Must not know: what is done with a result.
+This module does not deal with what happens to a result after the callback has received it.
 """
 
 import asyncio
@@ -34,17 +34,20 @@ class BatchHandler(Handler):
 
     @abstractmethod
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-        """Do the work of `observe` for each item, and pass each identity or exception to `answer`."""
+        """Inspect the target of each cleanup, as `Handler.observe` does.
+
+        Each target's identity, or the exception, is passed to the callback `answer`.
+        """
 
     @abstractmethod
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
-        """Do the work of `clean` for each call, and pass each result or exception to `answer`."""
+        """Run each cleanup, as `Handler.clean` does, and pass its result or exception to the callback `answer`."""
 
 
 async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-    """Observe the targets of a batch, and pass each identity or exception to `answer`.
+    """Inspect the targets of a batch of cleanups, and pass each identity or exception to the callback `answer`.
 
-    `handlers` has one entry per cleanup. The entries are all the same handler, except in a batch for workers.
+    `handlers` has one entry per cleanup. The entries are all the same handler, unless workers run the cleanups.
     """
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].observe_all(parameters, answer)
@@ -55,9 +58,9 @@ async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[
 
 
 async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
-    """Run the cleanups of a batch, and pass each result or exception to `answer`.
+    """Run a batch of cleanups, and pass each result or exception to the callback `answer`.
 
-    `handlers` has one entry per call. The entries are all the same handler, except in a batch for workers.
+    `handlers` has one entry per call. The entries are all the same handler, unless workers run the cleanups.
     """
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].clean_all(calls, answer)
@@ -86,7 +89,7 @@ async def running_calls_as_tasks(answer: OnAnswer) -> AsyncIterator[Callable[[in
             if tasks:
                 await asyncio.wait(tasks)
         except asyncio.CancelledError:
-            # Cancel the tasks in order, so they report in order. The TaskGroup's order depends on memory addresses.
+            # Cancel the tasks in a fixed order. The TaskGroup would cancel them in the order of their memory addresses.
             for task in tasks:
                 task.cancel()
             raise
@@ -119,9 +122,10 @@ async def run_in_two_phases(
 
 
 async def _call_and_report(call: Call, position: int, answer: OnAnswer) -> None:
-    """Await one call, and pass its result or exception to `answer`.
+    """Await one handler call, and pass its result or exception to the callback `answer`.
 
-    A cancellation is passed on too, without waiting for the batch, because another call may ignore its cancellation.
+    If the call is cancelled, that is also reported immediately. Waiting for the rest of the batch could take forever,
+    because another call may ignore its cancellation.
     """
     try:
         result = await call()

@@ -20,17 +20,19 @@ _Waiting = tuple[Callable[[SharedT], Any], "Inbox", int]
 _Answer = tuple[int, Any, Exception | None]
 
 CALLS_PER_HOP_MAX = 256
-"""The maximum number of calls in one hop (one job for a thread), which is enough for a whole batch of cleanups.
+"""The maximum number of blocking calls that are sent to a thread as one job (a *hop*).
 
-The calls of a hop return together, so their reports share one log entry.
+It is enough for a whole batch of cleanups. The calls of one job return together, so their results can be reported in
+one Raft log entry.
 """
 HOPS_MAX = 4
 """The maximum number of threads that one `GatheredCalls` uses concurrently."""
 STAND_BACK_S = 0.0004
-"""How long the event loop blocks, at most and per call, to let a thread finish its calls without contention.
+"""The longest time, per call, for which the event loop blocks on purpose, so that a thread can finish its calls.
 
 The thread releases the GIL at every system call. A busy event loop would take the GIL each time and keep it for
-milliseconds, so deleting would be slowest under the heaviest lease load. A removal takes 0.2 ms on a slow machine.
+milliseconds, so deleting would be slowest under the heaviest lease load. For comparison, removing a file takes 0.2 ms
+on a slow machine.
 """
 CHECK_EVERY_S = 0.1
 CALLS_PER_CHECK_MIN = 10
@@ -125,8 +127,9 @@ class GatheredCalls(Generic[SharedT]):
     keeps only its current call: the finished calls are answered, and the waiting calls move to another hop. If
     `calls_per_hop` is 1, every hop counts as slow from the start.
 
-    The context manager `shared` is entered once per hop, in the hop's thread, and each call receives its value.
-    `afterwards` receives that value at the end, when the results of a quick hop may already be in use. An instance can
+    The context manager `shared` is entered once per hop, in the hop's thread, and each call receives its value. The
+    callback `afterwards` is called with the same value when the hop ends. By then, the callers of a quick hop may
+    already have received their results. An instance can
     be created without an event loop, and must be used on one loop only.
     """
 
@@ -162,7 +165,10 @@ class GatheredCalls(Generic[SharedT]):
             asyncio.get_running_loop().call_soon(self._start_thread_hops)
 
     def _start_thread_hops(self) -> None:
-        """Start hops for the waiting calls, unless a running hop is still fast or `HOPS_MAX` hops are running."""
+        """Send the waiting calls to threads, in batches called hops.
+
+        No new hop starts while a running hop is making fast progress, or while `HOPS_MAX` hops are running.
+        """
         self._is_start_scheduled = False
         while self._waiting and len(self._hops) < HOPS_MAX:
             if not all(hop.is_slow for hop in self._hops):
@@ -173,9 +179,9 @@ class GatheredCalls(Generic[SharedT]):
             task.add_done_callback(partial(self._on_hop_done, hop))
 
     async def _run_hop_in_thread(self, hop: "_Hop[SharedT]") -> None:
-        """Run a hop in a thread, and deliver its results.
+        """Run a hop (a batch of blocking calls) in a thread, and deliver the results.
 
-        If the hop is slow, requeue the calls that have not started.
+        If the hop is slow, its calls that have not started are put back into the queue.
         """
         running: asyncio.Future[None] | None = None
         try:
@@ -223,7 +229,10 @@ class _Hop(Generic[SharedT]):
         """The calls whose outcomes have not been delivered yet, in order. Only the event loop uses this list."""
         self._unstarted = self.unanswered.copy()
         self._first = self._unstarted.popleft()
-        """The first call. It is never requeued, so every hop makes progress however long it waits for a thread."""
+        """The first call of this batch.
+
+        It is never put back into the queue, so the batch runs at least one call, however long it waits for a thread.
+        """
         self._answers: deque[_Answer] = deque()
 
     def run(self, enter: Callable[[], AbstractContextManager[SharedT]], afterwards: Callable[[SharedT], None]) -> None:

@@ -9,7 +9,7 @@ Invariants:
 
 Only the service can fence, so each call carries the fencing token, the generation and the idempotency key.
 
-Must not know: what the service does.
+This module does not deal with how the service carries out a deletion.
 """
 
 import asyncio
@@ -145,7 +145,7 @@ def channel_options(options: GrpcOptions, *, direct: bool = False) -> Options:
     A `direct` channel uses the first address that it can reach, without load balancing or health checks.
     """
     host, port = options.host_and_port
-    # gRPC checks the certificate against both the authority and the name override, so both must use this name.
+    # gRPC checks the server's certificate against both of these options, so both must have the same name.
     host = options.tls.server_name or host
     authority = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     policy: dict[str, object] = {"loadBalancingConfig": [{"round_robin": {}}]}
@@ -243,9 +243,10 @@ _PERMANENT_FAILURE_CODES = frozenset(
     }
 )
 _RETRY_LATER_CODES = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED})
-"""The status codes that mean "retry later", but only if the status includes a `RetryInfo`.
+"""The gRPC status codes with which a service can ask for a later retry, by attaching a `RetryInfo`.
 
-Without one, they may come from gRPC itself, which uses them for an outage and for a response that is too large.
+Without a `RetryInfo`, the status may come from gRPC itself, which uses the same codes for an outage and for a response
+that is too large.
 """
 _TARGET_SPECIFIC_CODES = frozenset({grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.ABORTED})
 
@@ -383,7 +384,7 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         """Build the channel credentials from the TLS files. If no CA is configured, gRPC trusts its bundled CAs."""
         if self._options.insecure_plaintext:
             return None
-        services.load_context(self._name, self._options.tls)  # This reports unusable files, which gRPC does not.
+        services.load_context(self._name, self._options.tls)  # Unlike gRPC, this reports bad TLS files.
         pems = services.read_pems(self._name, self._options.tls)
         return grpc.ssl_channel_credentials(pems.get("authority"), pems.get("key"), pems.get("certificate"))
 

@@ -12,7 +12,7 @@ Only the service can fence, because a delayed request, or one from a paused lead
 So each request carries the fencing token, the generation and the idempotency key. A service that ignores them is safe
 only if it never reuses a path that was cleaned.
 
-Must not know: what the service does.
+This module does not deal with how the service carries out a deletion.
 """
 
 import asyncio
@@ -178,7 +178,7 @@ def _check_base_url(handler: str, base_url: str, allow_addresses: Sequence[str])
         raise HandlerSettingsError(handler, "base_url", "contains a user name or password", remedy)
     if parts.query or parts.fragment or base_url.endswith(("?", "#")):
         raise HandlerSettingsError(handler, "base_url", "contains a query or a fragment", remedy)
-    # urlsplit drops line breaks and tabs, but other parsers do not.
+    # Line breaks and tabs make a URL ambiguous: `urlsplit` drops them, but other parsers do not.
     if not base_url.isprintable() or " " in base_url:
         raise HandlerSettingsError(handler, "base_url", "contains spaces or control characters", remedy)
     # The path must be canonically encoded, or the signed path would differ from the one that is sent.
@@ -403,7 +403,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         )
         async with session.use(), request as response:
             if response.status == MISDIRECTED and self._session is session:
-                # After a 421, the next attempt must use a new connection (RFC 9110 section 15.5.20). The current
+                # After HTTP 421, the next attempt must use a new connection (RFC 9110 section 15.5.20). The current
                 # connection may already be back in the pool, so replace the whole session.
                 self._session = self._new_session()
                 await session.release()

@@ -21,7 +21,7 @@ A handler must do the following itself, because the executor cannot:
 - Raise `NotYet` only in `observe`. Nothing has been deleted at that point, so the resource can still be leased. Once
   `clean` has requested a deletion, the deletion may take effect at any time, whatever the response was.
 
-Must not know: the replicated machine, Raft, gRPC.
+This module does not depend on the replicated state machine, Raft or gRPC.
 """
 
 import enum
@@ -353,13 +353,17 @@ class CleanupCall:
     first_identity: str = ABSENT
     """The first identity that any earlier attempt at this cleanup observed, or `ABSENT` if none found the target."""
     overdue_s: float = 0.0
-    """A lower bound on the seconds since both the last lease and the grace that clients requested ended."""
+    """For how many seconds, at least, the cleanup has been due.
+
+    The time counts from when the last lease had ended and the grace that clients requested had passed.
+    """
     erase: bool = False
     """True if an operator ran `cleanup now`. A handler that has a trash must then delete the target permanently."""
     within_kept: str = ""
-    """The nearest kept target that contains this target, or "". It must not be deleted, even if it ends up empty.
+    """The nearest enclosing target, such as a parent folder, that has been made permanent (kept), or "" if none has.
 
-    If an earlier cluster with the same id has lost its record of what was kept, this is the target's parent folder.
+    That enclosing target must not be deleted, even if this cleanup leaves it empty. If the record of what was kept has
+    been lost with an earlier cluster of the same id, this field names the target's parent folder.
     """
     founded_ms: int = 0
     """When the cluster was founded, in milliseconds since 1970, or 0 if unknown.
@@ -420,10 +424,10 @@ class Handler(ABC):
         return True
 
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
-        """Return True if `observe` or `clean` may raise `Keep` for these parameters.
+        """Return True if `observe` or `clean` may raise `Keep`, to make the resource permanent, for these parameters.
 
-        This must be fast and perform no I/O. A cleanup for which it returns True must be its resource's first step, and
-        `observe` is called for that step even if the step's target is already kept.
+        This must be fast and perform no I/O. If it returns True, the cleanup must be its resource's first step.
+        `observe` is then called for that step even if the step's target has already been made permanent.
 
         Args:
             parameters: The cleanup parameters that the client sent.

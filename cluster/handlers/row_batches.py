@@ -13,7 +13,7 @@ from garbagetruck.cluster.handlers.interface import CleanupCall
 
 
 class BatchedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots
-    """The identity of a target that is deleted in batches."""
+    """The identity that `observe` returns for database rows that are deleted in several transactions (batches)."""
 
     batches_max: tuple[int, ...]
     """The maximum number of batches for each batched step, in step order."""
@@ -26,7 +26,7 @@ class BatchedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have s
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The step that one transaction ran, and the number of rows that it affected."""
+    """One transaction of a batched SQL cleanup: which step it ran, and how many rows it affected."""
 
     step: int | None
     """The index of the batched step that affected rows. None for the final batch, which runs the remaining steps."""
@@ -34,13 +34,18 @@ class Batch:
 
 
 class Tally:
-    """Counts the batches that each batched step has committed under one claim, against the number reserved for it."""
+    """Counts the transactions (batches) that each step of an SQL cleanup has committed under one claim.
+
+    The claim allows each step only a certain number of batches, which is given in `reserved`.
+    """
 
     def __init__(self, reserved: tuple[int, ...], is_held_back: Callable[[], bool] = lambda: False) -> None:
         self.reserved = reserved
         """The number of batches that each step may commit. It is 0 for a step that has reached its `batches_max`."""
         self.is_held_back = is_held_back
-        """Returns True if a pause, a hold or a similar obstacle to the cleanup has appeared since the claim."""
+        """A callback that returns True if the cleanup has been blocked since its claim, for example by a pause or a
+        hold.
+        """
         self.committed = [0] * len(reserved)
         self.rows = 0
         self.unconfirmed: Batch | None = None

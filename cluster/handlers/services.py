@@ -10,7 +10,7 @@ Invariants:
 - TLS always verifies the certificate and the host name. No option turns that off.
 - No error contains a secret or the content of a file.
 
-Must not know: which service is called.
+This module contains nothing that is specific to one remote service.
 """
 
 import asyncio

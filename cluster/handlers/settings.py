@@ -3,7 +3,8 @@
 Invariants: an unknown option is an error. Each error names the handler and the option, and gives a remedy. An error
 never quotes a value, since any value may be a secret.
 
-Must not know: TOML, environment variables and flags, which `cluster.config` reads and checks against the bounds here.
+This module does not deal with TOML, environment variables or flags. `cluster.config` reads those, and checks them
+against the bounds that are defined here.
 """
 
 import json
@@ -33,7 +34,10 @@ EMBARGO_MS = 20 * 60_000
 It has to outlast a delayed request, and Linux retransmits unacknowledged TCP data for about 16 minutes.
 """
 UNFENCED = "unfenced: "
-"""An identity prefix that marks one target as unprotected against delayed deletes, although `fences` returns True."""
+"""A prefix that `observe` adds to a target's identity if a delayed deletion could remove a re-created target.
+
+It marks a single target as an exception, for a handler whose `fences` method returns True.
+"""
 
 _PATH = re.compile(r"(?P<problem>.*?)(?: - at `\$\.?(?P<path>[^`]*)`)?", re.DOTALL)
 
@@ -94,7 +98,7 @@ class HandlerSettings:
     None means `EMBARGO_MS` if the handler cannot fence, and otherwise 0.
     """
     embargo_after_success: bool = True
-    """Whether `embargo_ms` also applies after a success. If False, only failed or unanswered attempts cause it."""
+    """Whether the embargo also applies after a successful attempt, and not only after a failed or unanswered one."""
 
     def options_with_secrets(self) -> dict[str, object]:
         """Return the options with all secrets in plain text. Pass the result only to the handler, and never log it."""

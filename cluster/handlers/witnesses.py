@@ -33,8 +33,8 @@ class Doubted(dict[str, str]):
 class CachedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots
     """The identity of a target that other hosts may still reach through their NFS caches after the cleanup.
 
-    The next holder of the same name would write into the trashed file. So the claim for such a target starts an
-    embargo, during which the name cannot be leased (decision 67).
+    A program that leased the same name right afterwards could write into the trashed file. So the claim for such a
+    target starts an embargo, during which the name cannot be leased (decision 67).
     """
 
     size_bytes: int | None

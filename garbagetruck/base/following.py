@@ -3,7 +3,7 @@
 A file counts as changed if it was written, touched, replaced or removed, or if a symlink on its path has a new target,
 as in a Kubernetes ConfigMap. The content is compared too, because two writes may get the same timestamp.
 
-Must not know: how often to poll, and what to do about a change.
+The caller decides how often to poll, and what to do about a change.
 """
 
 import hashlib

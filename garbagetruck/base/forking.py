@@ -82,11 +82,13 @@ def fork_handlers_are_off() -> bool:
 
 @contextmanager
 def small_stack_for_poller() -> Iterator[None]:
-    """Give new threads a small stack while gRPC channels are created, if gRPC's fork handlers are enabled.
+    """Give new threads a small stack during the `with` block, to avoid a crash in gRPC's fork handlers.
 
-    The first channel starts the polling thread of `grpc.aio`. In a forked child, the fork handlers fail the parent's
-    calls, and write to that thread's stack to wake it. By then, the C library has reused the stack for one of gRPC's
-    new threads, unless the stack is too small for them.
+    Use this while creating gRPC channels, because the first channel starts the polling thread of `grpc.aio`. In a
+    forked child, gRPC's fork handlers write to that thread's stack, to wake it for the parent's failed calls. By then
+    the C library has given the stack to one of gRPC's new threads, unless the stack is too small for those threads.
+
+    This does nothing if gRPC's fork handlers are disabled.
     """
     previous_size = None if fork_handlers_are_off() else threading.stack_size(POLLER_STACK_BYTES)
     try:

@@ -73,6 +73,9 @@ def describe_gap(since_ms: int, until_ms: int, reason: str, format_time: Callabl
 
 
 def suggest_search_tips(target: str) -> Iterator[str]:
-    """Yield a search tip if the user searched for a partial path, which cannot match the cleanup of a parent folder."""
+    """Yield a tip to search for the whole path, if the user searched the history for only a part of a path.
+
+    A partial path would not match the cleanup of a parent folder, which deleted the file too.
+    """
     if target and not target.startswith("/") and ":" not in target:
         yield "To learn whether a folder above it was deleted, search for the whole path."

@@ -80,7 +80,7 @@ def make_label_from_hostname(name: str) -> str:
 
 
 def make_label_from_node_name(name: str) -> str:
-    """Derive a host id label that uniquely identifies a Kubernetes node's name.
+    """Convert the name of a Kubernetes node to the readable first part of a host id, which is unique for each name.
 
     A checksum of the name is appended if the name contains characters such as dots, or is long enough to be mistaken
     for a truncated name.

@@ -25,15 +25,15 @@ from garbagetruck.base.mounts import find_equivalent_paths, find_mounts_of_devic
 from garbagetruck.base.platforms import F_OFD_GETLK, F_OFD_SETLK, IS_LINUX, fcntl
 
 SLOTS = 1 << 22
-"""The number of lock bytes reserved for each path.
+"""The number of byte offsets in a root's id file that clients can lock to mark one path as in use.
 
-Together with a 40-bit hash of the path, a file offset has 62 bits.
+Each client locks one of these bytes at random. With a 40-bit hash of the path, a file offset has 62 bits.
 """
 OWN_DESCRIPTORS_MAX = 16
-"""The maximum number of `with` blocks that get a separate file descriptor for their lock.
+"""The maximum number of leasing `with` blocks that each get a separate file descriptor for their in-use lock.
 
-Any further blocks share the newest descriptor of their root folder. A child that `os.system` starts can then inherit
-locks that are taken later.
+Any further blocks share the newest descriptor of their root folder. The drawback of sharing is that a child process
+started by `os.system` can also inherit locks that are taken after it has started.
 """
 UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
 """The error numbers with which a kernel reports that it does not support open file description (OFD) locks."""
@@ -87,7 +87,10 @@ def is_locked(id_file: int, path: str) -> bool:
 
 
 def _run_lock_command(id_file: int, command: int, kind: int, path: str, slot: int, length: int) -> int:
-    """Run an `fcntl` lock command on the bytes that belong to `path`, and return the lock type in the reply."""
+    """Run an `fcntl` lock command on the byte range of `id_file` that represents `path`.
+
+    Returns the lock type from the kernel's reply.
+    """
     path_hash = int.from_bytes(hashlib.blake2b(os.fsencode(path), digest_size=5).digest())
     start = path_hash * SLOTS + slot
     request = _FLOCK.pack(kind, os.SEEK_SET, start, length, 0)
@@ -176,7 +179,7 @@ class Lock:
         if not file or file.pid != os.getpid():
             return
         if is_exit and _FILES.get(self._key) is not file:
-            return  # a child may have been forked since the lock was taken
+            return  # this process may have forked since it took the lock, and the child may still need it
         with suppress(OSError):
             self._set_lock_type(file, fcntl.F_UNLCK)
 

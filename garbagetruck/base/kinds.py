@@ -47,10 +47,10 @@ def kind_after_renewal(ttl_ms: int) -> LeaseKind:
 
 
 def infer_older_lease_kind(holder: str, ttl_ms: int, *, is_promised: bool, was_renewed: bool = False) -> LeaseKind:
-    """Infer the kind of a lease that has none recorded, because it comes from an older feature level or node.
+    """Infer whether a lease is a heartbeat, a timer or a ticket, if it comes from a version that did not record this.
 
-    No other code may infer a kind. `is_promised` is True if the lease has a session, or its holder declared that it
-    would renew the lease.
+    No other code may infer a lease's kind. `is_promised` is True if the lease has a session, or if its holder declared
+    that it would renew the lease.
     """
     if holder == TICKET_HOLDER:
         return TICKET

@@ -95,10 +95,10 @@ def mount_id(path: Path) -> str:
 
 
 def find_equivalent_paths(path: Path) -> list[tuple[Path, Mount]]:
-    """Return the paths, each with its mount, at which this process can reach the same file as at the resolved `path`.
+    """Return all paths at which this process can reach the file at the resolved `path`, each with its mount.
 
-    The first entry is `path` itself. The others are in mounts that expose a parent folder of the same file system, with
-    the widest mount last. The list is empty if the path's mount is unknown.
+    The first entry is `path` itself. The others lead through mounts that expose a parent folder of the same file
+    system. The mount that exposes the most comes last. The list is empty if the path's mount is unknown.
     """
     mounts = read_mounts()
     own_id = mount_id(path)

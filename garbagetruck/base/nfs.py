@@ -32,7 +32,7 @@ def refresh_name(name: str | bytes | Path, folder: int | None = None) -> None:
 
     Like a rename, this locks the folder on this machine until the server responds, so do not use it for polling.
     """
-    # The link always fails, but only after the kernel has checked with the server whether the name exists.
+    # Creating this hard link always fails, but first makes the kernel ask the server whether the name exists.
     with suppress(OSError):
         os.link("/proc", name, dst_dir_fd=folder)
 

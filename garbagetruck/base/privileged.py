@@ -16,7 +16,10 @@ from pathlib import Path
 from garbagetruck.base.platforms import IS_LINUX, O_PATH
 
 RECALL_S = 0.25
-"""How long to wait for the local NFS server to recall a file's delegation before opening the file again."""
+"""How long to wait before opening a file again if the local NFS server had delegated it to a client.
+
+The server needs this time to take the delegation back.
+"""
 _NO_LINK_NO_WAIT = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
 
@@ -27,8 +30,8 @@ def is_root() -> bool:
 def real_path(path: str | os.PathLike[str], *, strictly: bool = False) -> str:
     """Resolve the symlinks in an existing path.
 
-    When running as root, raise `OSError` for a symlink that another user could replace. With `strictly`, also raise it
-    for such a folder.
+    When running as root, raise `OSError` if the path contains a symlink that another user could replace. With
+    `strictly`, also raise it if the path contains a folder that another user could replace.
     """
     if not is_root():
         return os.path.realpath(path)
@@ -106,7 +109,8 @@ def _check_regular_file(descriptor: int, owners: Collection[int]) -> None:
     found = os.fstat(descriptor)
     if not stat.S_ISREG(found.st_mode):
         raise OSError(errno.EINVAL, "it is not a regular file")
-    # If a hard link is removed after it was opened, the link count is 1 again, so a deleted path is rejected too.
+    # A deleted path is rejected too. An attacker could otherwise remove their hard link after it has been opened here,
+    # which would bring the link count back to 1.
     if owners and (found.st_nlink > 1 or Path(f"/proc/self/fd/{descriptor}").readlink().match("* (deleted)")):
         raise OSError(errno.EPERM, "it has another hard link, which may lie outside the root")
     if owners and found.st_uid not in owners:

@@ -9,14 +9,16 @@ class WarningReason(StrEnum):
 
     NODE_UNREACHABLE = "node_unreachable"
     HANDLER_DISABLED = "handler_disabled"
-    """A handler is disabled, and none of the four more specific reasons below applies."""
+    """A handler is disabled, for a reason that has no more specific code."""
     ROOT_NOT_WRITABLE = "root_not_writable"
     ROOT_NOT_MARKED = "root_not_marked"
     """A root folder of the `file` handler is empty, and this node is waiting for another node's marker file."""
     ROOT_LOCKED = "root_locked"
     """A stopped or dead node holds the lock of a root folder. A different leader would be blocked by that lock too."""
     STORE_CHANGED = "store_changed"
-    """On all voters, a handler points at a different folder, bucket or database than the recorded one."""
+    """On every voting node, a handler is configured with a different folder, bucket or database than the cluster
+    recorded.
+    """
     HANDLERS_NOT_TAKEN = "handlers_not_taken"
     """The node has rejected a change to its handlers' configuration, and will try to load it again."""
     HANDLER_IN_USE = "handler_in_use"

@@ -10,8 +10,8 @@ from dataclasses import dataclass
 ID_FILE = ".garbagetruck-fence-id"
 """The name of the file that holds the unique id of a root folder which the nodes clean.
 
-The name shares its prefix with the lock file, but must not look like a node's marker file, because workers search for
-those.
+The name starts like that of the root's lock file. It must not match the names of the marker files that nodes leave in
+their roots, because workers search for those.
 """
 CLUSTER_FILE = ".garbagetruck-fence-cluster"
 """The name of the file in a root folder that holds the id of the cluster which cleans there, or last did."""
@@ -57,4 +57,7 @@ class TemporaryRoot:
     """The user id under which files in this folder are deleted, or None if that does not apply, as for a bucket."""
     cleaner_gids: Sequence[int] = ()
     rival: str = ""
-    """If another cluster now cleans this folder, a message that explains why kept files are not safe here."""
+    """A warning that permanent files are not safe in this folder, because another cluster cleans it.
+
+    Empty otherwise.
+    """

@@ -79,7 +79,7 @@ def ended_by(*causes: EndedBy) -> frozenset[Wait]:
 PASSING = frozenset({Wait.LEASE, Wait.SILENT, Wait.CLAIM, Wait.STRAGGLER, Wait.SWEEP})
 """The wait reasons that are ignored when estimating when a resource will be deleted.
 
-Either another reason already accounts for them, or they take no time, or the cleanup takes effect regardless.
+Each of them is covered by another wait reason, takes no time, or does not delay the actual deletion.
 """
 PERMANENT = frozenset({Wait.KEPT, Wait.NO_CLEANUP})
 """The wait reasons which mean that the resource is never meant to be deleted."""
@@ -88,7 +88,11 @@ ROUTINE = ended_by(EndedBy.ROUTINE)
 REPEATED = ended_by(EndedBy.RETRY, EndedBy.BACKEND)
 """The wait reasons that end when the cluster calls the cleanup's handler again."""
 LEASE_TO_KEEP = "lease acquire --existing --ttl 10m -o name"
-"""The first of two piped commands that make resources permanent by name, as after a restore that lost their keeps."""
+"""The command that takes short leases on resources by name, and prints the leases.
+
+Piping its output into `KEEP_LEASES` makes the resources permanent. An operator needs this, for example, after restoring
+a backup that is older than the programs' calls of `keep()`.
+"""
 KEEP_LEASES = "lease release --own --keep-resource"
 """The command that releases the leases which `LEASE_TO_KEEP` prints, and makes their resources permanent."""
 CLOSE_IF_SILENT = "session close --if-silent"

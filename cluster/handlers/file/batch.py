@@ -10,7 +10,8 @@ Invariants:
 - No removal starts after the lock has been held for `HOLD_S_MAX`. So other processes get the lock soon, and a process
   that was paused between two files checks again that the lock file is still in place.
 
-All methods block. Must not know: the steps of a removal.
+All methods block.
+This module does not deal with the steps of a removal, which are in removal.py.
 """
 
 import contextlib
@@ -27,7 +28,10 @@ from garbagetruck.cluster.handlers.file.walk import Folders, lstat_at
 
 HOLD_S_MAX = 0.01
 FILES_PER_HOLD_MAX = 32
-"""The most files to remove before releasing the lock. Each file keeps a descriptor open until the release."""
+"""The maximum number of files to remove before the root's lock is released.
+
+The limit is needed because each removed file keeps a descriptor open until then.
+"""
 
 
 class Batch:
@@ -73,16 +77,17 @@ class Batch:
         return self._has_nfs_clients
 
     def open_folder(self, parents: list[bytes]) -> int | None:
-        """Return a descriptor of the folder that `parents` lead to, or None if the folder does not exist.
+        """Return a descriptor of a folder below the root, or None if the folder does not exist.
 
-        The lock is released first, unless that folder is already open.
+        `parents` are the segments of the folder's path. The root's lock is released first, unless the folder is already
+        open.
         """
         if not self.folders.is_cached(parents):
             self.unlock()
         return self.folders.open_folder(parents)
 
     def reset(self) -> None:
-        """Release the lock, and close the cached folder."""
+        """Release the root's lock, and close the cached folder."""
         try:
             self.unlock()
         finally:
@@ -122,7 +127,7 @@ class Batch:
 
         The socket keeps the files allocated, so that closing it later frees them all in one system call.
         """
-        with contextlib.suppress(OSError):  # If this fails, each file is freed when its descriptor is closed.
+        with contextlib.suppress(OSError):  # If sending fails, closing each descriptor frees its file instead.
             self._sockets = self._sockets or socket.socketpair(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
             socket.send_fds(self._sockets[0], [b"."], self._descriptors)
 
@@ -135,7 +140,7 @@ class Batch:
             each.close()
 
     def close_later(self, descriptor: int) -> None:
-        """Close a descriptor once the lock is released.
+        """Close a descriptor later, when the root's lock is released.
 
         Closing the last descriptor of a removed file frees its disk blocks, which can be slow.
         """
@@ -146,10 +151,10 @@ class Batch:
         os.close(self._descriptors.pop())
 
     def has_trash(self) -> bool:
-        """Return True if the root may have a trash.
+        """Return True if the root may have a trash folder.
 
-        The result is cached while the lock is held, since only the lock's holder moves this cluster's files into the
-        trash.
+        The result is cached while this thread holds the root's lock, because nobody else can move this cluster's files
+        into the trash during that time.
         """
         if self._has_trash is None:
             self._has_trash = lstat_at(self.folders.root(), TRASH.encode()) is not None

@@ -83,7 +83,7 @@ class Entry:
         return self.is_partly_purged or self.name.endswith(PURGING)
 
     def age_sort_key(self) -> tuple[int, int]:
-        """Return a sort key that puts the oldest entry first."""
+        """Return a sort key that puts the oldest trash entry first."""
         token = self.note.token if self.note else 0
         return self.trashed_ms, token
 
@@ -115,7 +115,10 @@ class RootTrash:
         return trash_entry_path(self.root.real, entry.name)
 
     def location_within(self, folder: Entry, path: str) -> str:
-        """Return the absolute path inside the trash of `path`, an original path below the trashed `folder`."""
+        """Return the current absolute path of a file that is inside the trashed folder `folder`.
+
+        `path` is the path that the file had before the folder was moved to the trash.
+        """
         return f"{self.path_in_trash(folder)}{path.removeprefix(folder.path)}"
 
     def entries(self) -> Iterator[Entry]:
@@ -161,7 +164,10 @@ class RootTrash:
                 raise TrashError("another process has just restored this entry")
 
     def _resolve_destination(self, entry: Entry) -> tuple[Note, list[bytes], bytes]:
-        """Validate an entry for a restore, and return its note, the names of its parent folders, and its own name."""
+        """Check that a trash entry can be restored, and return where it belongs.
+
+        The result is the entry's metadata, the names of its original parent folders, and its original name.
+        """
         if entry.note is None:
             raise TrashError("this entry's metadata is damaged, so its original path is unknown")
         if entry.is_purging:
@@ -215,9 +221,10 @@ def find_ancestor_with_trash(real: str) -> Path | None:
 
 
 def _find_trusted_owner(root: str, folder: int, trash: os.stat_result) -> int:
-    """Return the user id that must own the trash for it to be trusted.
+    """Return the user id that must own the trash folder. A trash with any other owner is not trusted.
 
-    If this process runs as the superuser, that is the user who cleans in this root, as shown by the lock files' owner.
+    If this process runs as the superuser, the result is the owner of the root's lock files, which is the user who runs
+    the cleanups in this root.
     """
     user = os.geteuid()
     if trash.st_uid == user or not stat.S_ISDIR(trash.st_mode):
@@ -235,7 +242,7 @@ def _find_trusted_owner(root: str, folder: int, trash: os.stat_result) -> int:
 
 
 def read_shard_entries(shard: Shard) -> Iterator[Entry]:
-    """Yield an `Entry` for each trashed file and folder in a shard."""
+    """Yield an `Entry` for each trashed file and folder in a shard (one subfolder of the trash)."""
     for found in filter(None, map(NAME.fullmatch, shard.list_names())):
         if found["part"] in (None, RESTORED):
             continue
@@ -244,7 +251,7 @@ def read_shard_entries(shard: Shard) -> Iterator[Entry]:
         if (status := shard.lstat(name)) is None:
             continue
         if note is not None and found["part"] != PURGING and name != trash_entry_name(found["key"], note):
-            note = None  # The note does not match this entry's name, so it cannot be trusted.
+            note = None  # The stored metadata does not match this entry's name, so it cannot be trusted.
         trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
         if stat.S_ISDIR(status.st_mode):
             yield Entry(name, note, trashed_ms, None, shard.is_partly_purged(found["key"]), freed_size(status))

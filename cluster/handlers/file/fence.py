@@ -12,8 +12,8 @@ keeps the lock if the lock holder's whole machine dies.
 Tokens are stored per target, because claims on different targets finish in any order. The table is nevertheless a
 fixed-size hash table. Each bucket stores the latest token of up to `ENTRIES_PER_BUCKET` targets, and a *floor*, which
 is the highest token that it has evicted. For a target without an entry, any token below the floor is refused. That is
-safe, and the refused attempt is retried with a new, higher token. An unnecessary refusal happens only if more later
-claims overtake an attempt in one bucket than the bucket has entries.
+safe, and the refused attempt is retried with a new, higher token. An attempt is refused needlessly only
+if so many later claims have used its bucket in the meantime that they did not all fit into the bucket.
 
 The table is not synced to disk. It protects against paused processes, and no process survives a power loss.
 
@@ -23,7 +23,7 @@ Each cluster has a separate table, because tokens of different clusters cannot b
 with low tokens. A cluster that is founded again has the same id, and thus the same file, so its first attempt empties
 the table.
 
-Must not know: how files are removed.
+This module does not deal with how files are removed.
 """
 
 import contextlib
@@ -61,7 +61,7 @@ NOT_OURS = "if a node or worker wrote this file, make it a regular file that thi
 
 _MAGIC = b"garbagetruck fence 1\n".ljust(64, b"\0")
 _FOUNDED = struct.Struct("<q")
-"""The header field after `_MAGIC`: the founding time of the cluster whose tokens are in the table, or 0 if unknown."""
+"""The lock file's second header field: when the cluster that wrote the tokens was founded, or 0 if unknown."""
 _TABLE_OFFSET = 4_096
 _BLOCK_BYTES = 4_096
 _BUCKET = struct.Struct("<Q" + "QQ8s" * ENTRIES_PER_BUCKET)
@@ -148,9 +148,10 @@ class FenceTable:
         """The target of the latest `admit_token` call."""
         self._offset = 0
         self._bucket: list[Any] = []
-        """The current target's bucket as a flat list: the floor, then each entry's key, token and fingerprint.
+        """The hash table bucket that contains the current target, as a flat list.
 
-        The floor is the highest token that was evicted from the bucket. An unused entry is all zeros.
+        The first item is the highest token that was ever evicted from the bucket. The key, token and fingerprint of
+        each entry follow. An unused entry is all zeros.
         """
         self._entry = 0
         """The index of the current target's key in `_bucket`."""
@@ -194,9 +195,9 @@ class FenceTable:
         self.flush()
 
     def flush(self) -> None:
-        """Write the buffered token to the file.
+        """Write the buffered fencing token to the lock file.
 
-        An attempt must call this or `record_fingerprint` before it changes anything.
+        An attempt must call this method or `record_fingerprint` before it changes any file.
         """
         if self._changed:
             self._changed = False
@@ -227,7 +228,7 @@ class Fence:
         self._file = (0, 0)
         """The device and inode of the open lock file."""
         self._checked = False
-        """True if the header has been checked since the file was opened. A valid header never changes."""
+        """True if the lock file's header has been validated since the file was opened. A valid header never changes."""
         self._closed = False
         self._used_s = 0.0
         self._table = FenceTable(-1)
@@ -291,10 +292,9 @@ class Fence:
             raise
 
     def _lock_current_file(self) -> bool:
-        """Lock the open file, and return True if it is still the file at the lock's path.
+        """Lock the open lock file, and return True if it has not been removed or replaced since it was opened.
 
-        If the lock file was removed or replaced under a running node, two processes could otherwise each lock a
-        different file.
+        Without this check, two processes could each lock a different file, and both believe that they hold the lock.
         """
         if self._descriptor < 0:
             self._open()
@@ -330,7 +330,8 @@ class Fence:
                 f"{self._path} was not written by this version; stop all nodes, inspect the file, and move it away"
             )
             raise FenceUnusableError(errno.EINVAL, message)
-        # The file is new, or a power loss zeroed it. In both cases no paused process relies on the old table.
+        # The lock file is new, or a power loss zeroed it. Starting with no tokens is safe, because the tokens only
+        # guard against paused processes, and those do not survive a power loss.
         os.ftruncate(self._descriptor, 0)
         if os.major(self._file[0]) == 0:
             # Disable copy-on-write, like `chattr +C`. Otherwise btrfs needs free blocks for every write.
@@ -340,9 +341,9 @@ class Fence:
         os.pwrite(self._descriptor, _MAGIC, 0)
 
     def _forget_earlier_cluster(self) -> None:
-        """Empty the table if it was written by an earlier cluster with the same id.
+        """Empty the table of fencing tokens if it was written by an earlier cluster with the same id.
 
-        That cluster's higher tokens would otherwise cause every new claim to be refused.
+        The earlier cluster's higher tokens would otherwise cause every new claim to be refused.
         """
         stored = os.pread(self._descriptor, _FOUNDED.size, len(_MAGIC))
         (stored_ms,) = _FOUNDED.unpack(stored.ljust(_FOUNDED.size, b"\0"))

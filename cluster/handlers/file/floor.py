@@ -10,7 +10,7 @@ Bytes and inodes are checked separately, by the same rules:
 Some file systems, such as btrfs and ZFS, report freed space only many seconds later. So purged space counts as free
 until the file system reports it. Otherwise one brief shortage would purge the whole trash.
 
-Must not know: which entries are purged.
+This module does not choose which trash entries are purged.
 """
 
 import os
@@ -22,7 +22,7 @@ from garbagetruck.cluster.handlers.file.sizes import BLOCK_BYTES
 from garbagetruck.cluster.handlers.interface import Space
 
 FREE_INODES_MIN = 0.05
-"""The fraction of the inodes that is also kept free whenever a minimum free space is configured."""
+"""The fraction of a disk's inodes to keep free. It applies whenever a minimum free space is configured."""
 FALLBACK_SHARE = 0.05
 """The fraction of the disk to keep free if the configured minimum is larger than the whole disk.
 
@@ -31,7 +31,10 @@ That can happen through a wrong unit, or because the disk has shrunk.
 DIP_MS = 5_000
 """How long free space must stay below the configured minimum before the shortage counts as lasting."""
 GAIN_SHARE_MIN = 0.1
-"""The fraction of the missing space that the trash must hold for a non-urgent purge to be worthwhile."""
+"""The smallest trash that is worth purging early, as a fraction of the free space that the disk lacks.
+
+This limit does not apply if less than half of the configured minimum is free.
+"""
 LAG_S_MAX = 40.0
 """How long to wait for a file system to report purged space as free. btrfs commits every 30 seconds."""
 _FLOOR = re.compile(r"(?P<number>[0-9]{1,15}(?:\.[0-9]+)?) ?(?:%|(?P<prefix>[KMGT])(?P<binary>I?)B?)")
@@ -48,7 +51,7 @@ class Floor:
 def parse_floor(written: str) -> Floor | None:
     """Parse a minimum free space, such as `20GiB` or `5%`. Returns None if it is empty or zero.
 
-    Raises `ValueError`, whose message is the remedy.
+    Raises `ValueError` for invalid text, with a message that explains what to write instead.
     """
     found = _FLOOR.fullmatch(written.upper())
     if written in ("", "0") or (found and not float(found["number"])):
@@ -115,9 +118,8 @@ class Room:
     def expect_freed_space(self, removed: os.stat_result) -> None:
         """Count a purged file's space as free until the file system reports it."""
         if removed.st_nlink == 1:
-            self._bytes.expect_freed_space(
-                (removed.st_blocks + 1) * BLOCK_BYTES
-            )  # Even an empty file occupies some space.
+            # Add one block, because even an empty file occupies some space.
+            self._bytes.expect_freed_space((removed.st_blocks + 1) * BLOCK_BYTES)
             self._inodes.expect_freed_space(1)
 
 
@@ -131,21 +133,22 @@ def _zero_if_implausible(free: int, total: int) -> tuple[int, int]:
 
 @dataclass(slots=True)
 class _Gauge:
-    """Tracks one resource of a disk, either bytes or inodes, against its minimum."""
+    """Tracks either the free bytes or the free inodes of a disk, and compares them with the configured minimum."""
 
     floor: float = 0
     missing: float = 0
     below_since_ms: int | None = None
     has_lasted: bool = False
     free: int = 0
-    """The free amount, as the file system last reported it."""
+    """The number of free bytes or inodes, as the file system last reported it."""
     awaited: int = 0
-    """The amount that was purged, but that the file system does not report as free yet."""
+    """The number of bytes or inodes that were purged, but that the file system does not report as free yet."""
     free_min: int = 0
     until_s: float = 0.0
-    """When to stop counting `awaited` as free. That also ends early if the free amount drops below `free_min`.
+    """The monotonic time until which purged space counts as free although the file system does not report it yet.
 
-    A snapshot or an open file may keep the purged space allocated while the disk fills up.
+    The wait ends early if the reported free space drops below `free_min`. A snapshot or an open file may keep the
+    purged space allocated while the disk fills up.
     """
 
     def expect_freed_space(self, amount: int) -> None:
@@ -157,7 +160,8 @@ class _Gauge:
     def update(self, free: int, floor: float, now_ms: int) -> None:
         newly_free = max(0, free - self.free)
         self.free = free
-        is_reported = 2 * newly_free >= self.awaited  # Half is enough, since writers may already have used the rest.
+        # It is enough if half of the purged space shows up as free, since other programs may have used the rest.
+        is_reported = 2 * newly_free >= self.awaited
         is_wait_over = is_reported or free < self.free_min or time.monotonic() >= self.until_s
         self.awaited = 0 if is_wait_over else self.awaited - newly_free
         self.floor = floor

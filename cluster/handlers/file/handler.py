@@ -9,7 +9,7 @@ Invariants:
 - Waiting for a busy lock happens on the event loop, never in a thread.
 - A root whose file system hangs occupies only a few threads. It delays neither other roots nor the node's shutdown.
 
-Must not know: how a file is removed (see removal.py).
+This module does not deal with how a file is removed (see removal.py).
 """
 
 import asyncio
@@ -84,18 +84,24 @@ LOCK_WAIT_S_MAX = 5.0
 The lock is normally held for only milliseconds.
 """
 WALK_WAIT_S_MAX = 3.0
-"""The longest time that a scan of a folder for recent writes may wait in its queue.
+"""How long the check of a folder for recent writes may wait for a free thread.
 
-After that the cleanup is postponed, because letting the observation time out would count as a failure.
+After that time the cleanup is postponed. Waiting longer would let `observe` time out, which counts as a failure.
 """
 WALKS_BUSY = "the cleanup is waiting while other large folders are checked for recent writes"
 STOP_S_MAX = 2.0
 FIRST_PURGE_S = 1.0
 PURGE_FAILED = "trash_not_purged"
 REFRESH_EVERY_S = 0.1
-"""How often every node resolves its roots again. This runs in the background, as `canonical_target` may do no I/O."""
+"""How often each node resolves the symbolic links in the paths of its roots again.
+
+A background task does this, because `canonical_target` needs the resolved paths but must not perform I/O.
+"""
 REFRESHES_PER_S_MAX = 40
-"""The limit on root checks per second, for all roots of a handler together. Many roots are each checked less often."""
+"""The maximum number of root checks per second, summed over all roots of a handler.
+
+If a handler has many roots, each root is therefore checked less often.
+"""
 _TRANSIENT_ERRORS = (FenceBusyError, RootChangedError)
 """The transient errors after which a removal is retried within the same attempt."""
 
@@ -193,7 +199,7 @@ class FileHandler(BatchHandler):
         self._roots = tuple(roots)
         self._stores = _describe_stores(roots)
         self._ids: Mapping[str, str] | None = None
-        """The root ids that `identify_stores` last returned, by root name. None until its first return."""
+        """The id of each root, by root name, as `identify_stores` last returned it. None until that method has run."""
         self._states = {root.name: RootState(root, problem="the handler has not started") for root in roots}
         self._refreshing = {root.name: asyncio.Lock() for root in roots}
         self._run_start = OneAtATime(run_blocking)
@@ -207,10 +213,10 @@ class FileHandler(BatchHandler):
         self._removals: dict[str, GatheredCalls[Batch]] = {}
         self._emptyings: dict[str, GatheredCalls[Batch]] = {}
         self._walks: dict[str, GatheredCalls[Batch]] = {}
-        """The queue for slow scans of folders for recent writes, by root name.
+        """For each root name, the queue of calls that scan a folder for recent writes.
 
-        The three queues above are for quick observations, quick removals, and emptying directories. Scanning and
-        emptying can take long, so each such call gets a thread to itself.
+        A scan can take long, so each one gets a thread to itself, as does emptying a directory. Quick observations and
+        quick removals have separate queues, in which calls share a thread.
         """
 
     @override
@@ -370,9 +376,10 @@ class FileHandler(BatchHandler):
     async def _run_with_root_refresh(
         self, parameters: Mapping[str, str], act: Callable[[Place], Awaitable[ResultT]]
     ) -> ResultT:
-        """Call `act` with the `Place` that the parameters name. If the root has changed, refresh it and retry once.
+        """Call `act` with the location of the file that the cleanup's parameters name.
 
-        Once `identify_stores` has returned, a `RootChangedError` that affects the whole root is raised as `WrongStore`.
+        If the root folder has changed, check the root again and retry once. After `identify_stores` has first returned,
+        a `RootChangedError` that affects the whole root is raised as `WrongStore`.
         """
         place = locate(parameters, self._roots)
         try:
@@ -397,9 +404,9 @@ class FileHandler(BatchHandler):
     def _make_observation_call(
         self, parameters: Mapping[str, str], place: Place, *, is_brief: bool = True
     ) -> Callable[[Batch], str]:
-        """Return a blocking function that observes the target and returns its identity.
+        """Return a blocking function that inspects the target and returns its identity.
 
-        With `is_brief`, that function raises `LongWalkError` instead of scanning a large or remote folder.
+        With `is_brief`, the function raises `LongWalkError` instead of scanning a large or remote folder.
         """
         device, _ = self._get_root_identity(place.root.name)
         queued_s = 0.0 if is_brief else time.monotonic()
@@ -421,7 +428,8 @@ class FileHandler(BatchHandler):
                     problem = add_permission_advice(problem, place.root.real, place.path)
                 raise ObservationError(problem, of_target=is_target_specific(error, place)) from error
             size_bytes = found.size_bytes if type(found) is SizedIdentity else None
-            has_other_links = size_bytes is None and is_file_identity(found)  # Only a file's last link has a size.
+            # A file's size is reported only if the file has no other hard links.
+            has_other_links = size_bytes is None and is_file_identity(found)
             inode_survives = found != ABSENT and (self._trash_ms > 0 or has_other_links)
             if inode_survives and may_be_reused_from_cache(batch, place, device):
                 return CachedIdentity(found, size_bytes)
@@ -452,7 +460,8 @@ class FileHandler(BatchHandler):
         `state` is the root's state when the removal began. Raises `RootChangedError` only if nothing was changed.
         """
         call = removal.call
-        # Reserve time for the last call. It may queue behind many other directories, and must still meet the deadline.
+        # Reserve half of the time for the last call of `remove`. That call may have to wait while many other
+        # directories are emptied, and must still finish before the attempt's deadline.
         reserve_s = call.remaining_s() / 2
         backoff = Backoff(LOCK_RETRY_S_MIN, LOCK_RETRY_S_MAX)
         while True:
@@ -533,7 +542,7 @@ class FileHandler(BatchHandler):
             try:
                 pause_s = await self._run_blocking(partial(_run_purge_slice, purger, folders, fences))
             except RootChangedError:
-                continue  # `_watch_root` reports the change.
+                continue  # Skip this round. `_watch_root` reports that the root has changed.
             except Exception as error:  # noqa: BLE001 - the loop must continue, since the next purge may work
                 purger.record_failure(TRASH, error)
                 pause_s = CLOCK_EVERY_S
@@ -606,9 +615,8 @@ class FileHandler(BatchHandler):
             found = await self._run_root_check[name](partial(self._examine, before, closely=closely))
             if found == before:
                 return
-            with contextlib.suppress(
-                HandlerSettingsError
-            ):  # `_set_root_state` has recorded the error in the root's state.
+            # The error can be ignored, because `_set_root_state` also records it in the root's state.
+            with contextlib.suppress(HandlerSettingsError):
                 self._set_root_state(found)
             now = self._states[name]
             if now != before:
@@ -649,7 +657,7 @@ class FileHandler(BatchHandler):
 
 
 def _describe_stores(roots: Sequence[Root]) -> tuple[Store, ...]:
-    """Describe the roots as stores. An extra unnamed store comes first, and records where relative paths start."""
+    """Return a `Store` for each root, preceded by an unnamed `Store` that records where relative paths start."""
     each_root = (Store(root.name, place=root.configured, prefix=f"{SCHEME}:{root.real}") for root in roots)
     return (Store("", place=roots[0].configured), *each_root)
 

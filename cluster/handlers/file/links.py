@@ -3,7 +3,7 @@
 Removing one hard link changes the ctime that all links share, so the identities committed in the claims for the other
 links no longer match. Such a claim is still valid if every change since its observation was a removal by this handler.
 
-Must not know: how files are removed.
+This module does not deal with how files are removed.
 """
 
 import os
@@ -11,9 +11,9 @@ import os
 from garbagetruck.cluster.handlers.file.walk import identity
 
 FILES_MAX = 4_096
-"""The maximum number of files to track. When it is reached, all records are cleared.
+"""The maximum number of hard-linked files whose ctime changes are remembered.
 
-The remaining hard links of a forgotten file then need one more attempt.
+At this limit, all records are cleared. The only cost is one more attempt for each remaining link of those files.
 """
 
 

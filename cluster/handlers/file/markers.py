@@ -34,11 +34,14 @@ MARKER_PREFIX = f"{RESERVED_PREFIX}fence-root-"
 It starts like the lock file's name, so that a script that skips the lock file also skips the marker.
 """
 ENTRIES_MAX = 10_000
-"""The maximum number of directory entries to read: in total below a root, and per folder above it."""
-TOUCHED_S_MAX = 10.0
-"""How long a cluster counts as running after it last touched a root's cluster file.
+"""The maximum number of directory entries to read while searching for the marker files of other roots.
 
-Nodes touch the file whenever they compare their stores, which is every two seconds.
+The limit applies once to everything below a root, and separately to each folder above the root.
+"""
+TOUCHED_S_MAX = 10.0
+"""How long a cluster counts as running after it last touched the file that holds its id in a root.
+
+Running nodes touch that file every two seconds, when they compare their stores.
 """
 _CLUSTER_BYTES_MAX = 128
 
@@ -65,9 +68,9 @@ def find_markers_above(real: str) -> Iterator[Path]:
 
 
 def find_marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
-    """Yield the host id files and marker files below a root, searching breadth-first through `ENTRIES_MAX` entries.
+    """Yield the files with which workers and nodes have marked their roots, in the folders below the root `real`.
 
-    The search does not enter symbolic links or mount points.
+    The search is breadth-first, reads at most `ENTRIES_MAX` entries, and does not enter symbolic links or mount points.
     """
     folders = deque([real])
     left = ENTRIES_MAX
@@ -102,8 +105,8 @@ def read_cluster_file(folder: Path, owners: Collection[int] = ()) -> tuple[str, 
 def find_cluster_conflict(real: str, own: str, folders: Iterable[Path], owners: Collection[int] = ()) -> str | None:
     """Return an error message for the root `real` if a cluster other than `own` is running in one of `folders`.
 
-    A cluster may run inside another cluster's temporary folder, as in a test. That is allowed, because both clusters
-    then expect its files to be deleted with that folder.
+    One exception is allowed: a cluster may run inside another cluster's temporary folder, as in a test. Both clusters
+    then expect the inner cluster's files to be deleted together with that folder.
     """
     for folder in folders:
         is_across_temporary_folder = DRAWN_NAME.findall(str(folder)) != DRAWN_NAME.findall(real)
@@ -139,9 +142,9 @@ def touch_cluster_file(folder: Path, own: str, owners: Collection[int] = ()) -> 
 
 
 def release_root_reservation(folder: Path, own: str, owners: Collection[int] = (), *, after_s: float = 0.0) -> None:
-    """Backdate a root's cluster file, so that another cluster may take the root over in `after_s` seconds.
+    """Let another cluster take over a root in `after_s` seconds, by backdating the file that holds this cluster's id.
 
-    This has no effect if a node or worker of the cluster `own` touches the file again in the meantime.
+    This has no effect if a node or worker of the cluster `own` touches that file again in the meantime.
     """
     with contextlib.suppress(OSError):
         if read_cluster_file(folder, owners) == (own, True):

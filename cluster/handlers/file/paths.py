@@ -9,7 +9,7 @@ Invariants:
 - Different spellings of one path give the same target. A symbolic link could give a file a second target, but walk.py
   follows no links, so nothing is ever deleted through that second target.
 
-Must not know: how files are opened and removed.
+This module does not deal with how files are opened and removed.
 """
 
 import re
@@ -93,8 +93,8 @@ def _split_root(path: str, wanted: str | None, roots: Sequence[Root]) -> tuple[R
         raise InvalidParametersError("root", "is not a root of this handler", f"name one of {known}, or leave it out")
     if not path.startswith("/"):
         return candidates[0], path
-    # Collapse slashes, so that `//srv/files/x` equals `/srv/files/x`. Dot segments are not collapsed, so a path with
-    # one in the root's part matches no root.
+    # Collapse slashes, so that `//srv/files/x` equals `/srv/files/x`. Dot segments are not collapsed, so
+    # `/srv/./files/x` does not match the root `/srv/files`.
     collapsed = "/" + "/".join(filter(None, path.split("/")))
     for root in candidates:
         for prefix in (root.configured, root.real):

@@ -52,6 +52,7 @@ def add_trash_permission_advice(problem: str, entry: str) -> str:
 
 
 def _advise_on_path(root: str, path: str) -> str:
+    """Return advice on fixing the folder whose permissions keep this user from deleting `path`, or "" if none does."""
     target = Path(root, path)
     with suppress(OSError):
         for above in reversed(Path(path).parents[:-1]):
@@ -131,6 +132,7 @@ def _build_fix_command(path: Path, owner: int, changes: list[list[str]], *, with
     as_owner = shlex.join(["sudo", "-u", f"#{owner}"])
     if not with_subfolders:
         return " && ".join(f"{as_owner} {shlex.join([*change, str(path)])}" for change in changes)
-    # `-exec … \;` fixes each folder before `find` enters it. `env -C /` sets a working directory the owner can enter.
+    # With `-exec … \;`, `find` fixes each folder's permissions before it enters that folder. `env -C /` runs the
+    # command in `/`, because the folder's owner may not have access to the current directory.
     actions = " ".join(rf"-exec {shlex.join(change)} {{}} \;" for change in changes)
     return f"{as_owner} env -C / find {shlex.quote(str(path))} -type d {actions}"

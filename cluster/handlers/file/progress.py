@@ -4,7 +4,7 @@ Only the leader writes the file. It has a fixed size and is overwritten in place
 not disturb a program that copies the root. It is not synced, because stale content can only cause a missed alarm. All
 functions block.
 
-Must not know: what is concluded from the file's content (see `cleanup/root_watch.py`).
+This module does not interpret the file's content. `cleanup/root_watch.py` does that.
 """
 
 import contextlib
@@ -32,23 +32,29 @@ class Progress(msgspec.Struct, frozen=True):
 
     incarnation: Number
     incarnation_id: str
-    """An id that distinguishes two restores that chose the same incarnation number. It may be empty."""
+    """The id of the cluster's incarnation, which is its lifetime since its last restore from a backup. May be empty.
+
+    The id distinguishes two restores that chose the same incarnation number.
+    """
     index: Number
-    """The index of the last log entry that the writer had applied."""
+    """The index of the last Raft log entry that the node which wrote the file had applied."""
     clock_ms: Number
     time_of_day_ms: int
-    """The wall-clock time to which the writer's state mapped `clock_ms`.
+    """The wall-clock time that corresponds to the cluster time `clock_ms`, according to the node that wrote the file.
 
-    A cluster state with a different history maps the same cluster time to a different value.
+    A cluster state with a different history would give a different wall-clock time for the same cluster time.
     """
     writer: str
     """An id of the process that wrote the file."""
     written_ms: int
-    """The writer's wall-clock time of the write, which makes the content differ on each write."""
+    """The wall-clock time at which the file was written. It makes the file's content differ on each write."""
     founded_ms: int = 0
-    """When the writer's cluster was founded, or 0 if unknown. It distinguishes two clusters with the same id."""
+    """When the cluster that wrote the file was founded, or 0 if unknown.
+
+    It tells apart two clusters with the same id.
+    """
     is_reused: bool = False
-    """True if the writer's cluster took this file over from an earlier cluster with the same id."""
+    """True if the cluster that wrote this file took it over from an earlier cluster with the same id."""
 
     def predates(self, founded_ms: int) -> bool:
         """Return True if a different cluster wrote this record before the cluster founded at `founded_ms` existed.

@@ -7,7 +7,8 @@ one at a time.
 
 A *pass* lists the whole trash to purge what is due. A *survey* lists it to measure it (see survey.py).
 
-All functions block. Must not know: the event loop, claims.
+All functions block.
+This module does not deal with the event loop, or with the cluster's claims on cleanups.
 """
 
 import contextlib
@@ -36,18 +37,27 @@ TURN_S_MAX = 0.2
 PAUSE_S_MIN = 1.0
 FLOOR_EVERY_S = 0.25
 CLOCK_EVERY_S = 10.0
-"""How often the trash's `RunningClock` is saved to disk. A restart loses at most this much of its time."""
+"""How often the clock that measures retention in the trash is saved to disk.
+
+A restart sets that clock back by at most this many seconds.
+"""
 PASS_EVERY_S = 600.0
 """The longest interval between two scans for due entries. Scans repeat because other nodes also add entries."""
 LISTING_SHARE_MAX = 0.01
-"""The largest fraction of the time to spend on listing the trash. Scans of a large trash are spaced out to meet it."""
+"""The largest fraction of the time to spend on listing the trash.
+
+A large trash is scanned less often to stay below it.
+"""
 RESTORED_MS = 30 * 86_400_000
 """How long the metadata of a restored entry is kept after its due time.
 
 While the metadata exists, a retried cleanup does not delete the restored file again.
 """
 OLDEST_MAX = 5_000
-"""How many of the oldest entries are remembered for early purging. When they are gone, a new scan finds more."""
+"""How many of the oldest trash entries are remembered, to be purged first if the disk runs short of space.
+
+When all of them have been purged, a new scan finds more.
+"""
 PURGED_EARLY = "trash_purged_early"
 BYPASSED = "trash_bypassed"
 _CLOCK_BYTES = 20
@@ -64,11 +74,11 @@ def monotonic_ms() -> int:
 
 
 class RunningClock:
-    """A persistent clock that advances only while some process is managing the trash. Usable from any thread.
+    """A persistent clock for the trash's retention, which advances only while a process is managing the trash.
 
-    Each process continues from the highest value that it has read from the trash's `clock` file, using its monotonic
-    clock. Without that file, the clock starts at the wall-clock time, so losing the file only means that the wall clock
-    alone decides.
+    Each process reads the highest value from the trash's `clock` file, and counts on from there with its monotonic
+    clock. If that file is missing, the clock starts at the wall-clock time, so the wall clock alone decides when
+    entries are due. Usable from any thread.
     """
 
     def __init__(self) -> None:
@@ -85,9 +95,8 @@ class RunningClock:
         except OSError as error:
             if error.errno not in NO_ROOM | _UNTRUSTED_FILE_ERRNOS:
                 raise
-            return self._advance_to_stored_time(
-                b""
-            )  # Purging must work without the clock file, for example on a full disk.
+            # Purging must work without the clock file, for example on a full disk.
+            return self._advance_to_stored_time(b"")
         with closing(file):
             now_ms = self._advance_to_stored_time(os.pread(file, _CLOCK_BYTES, 0))
             with contextlib.suppress(OSError):  # Purging must continue even if the disk is too full for this write.
@@ -141,7 +150,7 @@ class Purger:
         """
         self._room = Room(floor)
         self._size = Size()
-        """The size of the trash, as measured by the latest completed survey."""
+        """The size of the trash, according to the latest completed measurement."""
         self._pass: _Pass | None = None
         self._survey = Survey([], {}, 0)
         self._oldest: list[Entry] = []
@@ -208,9 +217,9 @@ class Purger:
         return self._room.needs_purge(max(last.disk_bytes, so_far.disk_bytes), max(last.inodes, so_far.inodes))
 
     def _purge_for_free_space(self, trash: Trash) -> None:
-        """Purge the oldest entries early while the disk is short of space.
+        """Purge the oldest trash entries ahead of schedule while the disk is short of space.
 
-        If no entries are left and space is still short, remove the empty shards too.
+        If the trash is empty and space is still short, also remove the trash's empty subfolders (shards).
         """
         while self._oldest and self._has_time_left() and self._needs_purge(trash):
             entry = self._oldest[0]
@@ -218,7 +227,8 @@ class Purger:
                 with contextlib.suppress(FileNotFoundError), trash.shard(entry.key) as shard:
                     self._purge_early(shard, entry)
             except (StoppedError, FenceBusyError):
-                self._next_ms = 0  # If the shortage ends first, the next scan finishes this partly purged folder.
+                # Schedule a scan, so that this partly purged folder is finished even if the shortage ends first.
+                self._next_ms = 0
                 return
             except (OSError, ForbiddenError) as error:
                 self.record_failure(entry.name, error)
@@ -237,7 +247,7 @@ class Purger:
                 self._delete(shard, name)
 
     def _measure_trash(self, trash: Trash, now_ms: int) -> None:
-        """Continue the current survey of the trash's size and oldest entries, or start a new survey if one is due."""
+        """Continue the scan that measures the trash and finds its oldest entries, or start a new scan if one is due."""
         if self._survey.has_ended():
             needs_more = self._survey.entries and not self._oldest and self._needs_purge(trash)
             if now_ms < self._next_survey_ms and not needs_more:
@@ -299,17 +309,17 @@ class Purger:
         elif part == PURGING:
             self._delete(shard, name)
         elif (note := shard.read_note(key)) is None:
-            pass  # Without a note, the entry's purge time is unknown. `trash list` shows it for an operator to decide.
+            pass  # Without its metadata, the entry's purge time is unknown. An operator sees it in `trash list`.
         elif (left_ms := note.until_ms - wall_ms()) > 0:
             current.next_ms = min(current.next_ms, now_ms + left_ms)
         else:
             self._delete(shard, name)
 
     def _delete(self, shard: Shard, name: str) -> None:
-        """Permanently delete one entry, and ignore the end of the time slice until at least one file has been removed.
+        """Permanently delete one trash entry. Stop when the time slice ends, but not before one file has been removed.
 
-        Otherwise a large folder that cannot be emptied would be retried in every time slice, and block all other
-        entries.
+        Without that minimum, a large folder that cannot be emptied would be retried in every time slice, and would
+        block all other entries.
         """
         self._has_removed = False
         shard.purge(name, lambda: self._has_time_left() or not self._has_removed, self._record_removal)
@@ -326,9 +336,10 @@ def _pause_after_scan_ms(listing_s: float) -> float:
 
 
 def _list_due_times(shard: Shard) -> Iterator[tuple[str, int]]:
-    """Yield the name and due time of each entry in a shard, and of each note whose file is gone.
+    """Yield the name and purge time of each entry in a shard (a subfolder of the trash).
 
-    The times are on the trash's `RunningClock`. An entry's due time is part of its name, so its note need not be read.
+    Metadata whose trashed file is gone is included. The times are on the trash's `RunningClock`. An entry's purge time
+    is part of its name, so its metadata need not be read.
     """
     notes = []
     keys_with_files = set()

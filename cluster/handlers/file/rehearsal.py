@@ -4,7 +4,8 @@ Each probe has a random name, so several nodes can test a root concurrently. A t
 writes to the real trash, because `config check` may run as a different user. A full disk does not count as a problem,
 since cleanups are what frees it.
 
-All functions block. Must not know: targets, claims.
+All functions block.
+This module does not deal with real cleanups, their targets or their claims.
 """
 
 import contextlib
@@ -21,9 +22,10 @@ from garbagetruck.cluster.handlers.file.walk import NO_ROOM, closing, open_direc
 
 PROBE_PREFIX = f"{RESERVED_PREFIX}probe-"
 _SPELLINGS = (("a", "A"), ("a", "a."), ("\u00e9", "\u00c9"), ("\u00e9", "e\u0301"))
-"""Pairs of names that some file systems treat as equal.
+"""Pairs of file names that some file systems treat as the same name.
 
-Each pair differs in only one way (case, trailing dot or Unicode form), since a file system may ignore just that one.
+The names in a pair differ in only one way: case, a trailing dot or Unicode form. A file system may ignore one of these
+differences and respect the others.
 """
 _NOTE = Note(
     path="", namespace="", resource="", token=0, trashed_ms=0, until_ms=0, due_ms=0, fingerprint=b"", parents=()
@@ -108,9 +110,9 @@ def run_trial_cleanup(real: str, folder: int, owner: int | None, *, with_trash: 
 
 
 def _trash_and_purge(folder: int, file: str, stage: str, owner: int | None) -> None:
-    """Move a probe file to a trash and purge it.
+    """Test the trash's operations, by moving a probe file to a temporary trash and purging it.
 
-    That trash is created in the new folder `stage`, and removed with it.
+    The temporary trash is created in the new folder `stage`, which is removed afterwards.
     """
     key = secrets.token_hex(16)
     os.mkdir(stage, 0o700, dir_fd=folder)

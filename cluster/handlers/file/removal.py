@@ -35,7 +35,8 @@ The disk blocks of a removed file are freed after the lock is released, so that 
 that has removed a file passes the lock on to the next attempt of its batch (batch.py). Any other attempt releases it.
 
 `may_proceed` is checked before the rename and before each removal. All functions block, so they must run where blocking
-is allowed. Must not know: the event loop, what a claim is.
+is allowed.
+This module does not deal with the event loop, or with how the cluster claims a cleanup.
 """
 
 import contextlib
@@ -168,7 +169,7 @@ def is_target_specific(error: OSError, place: Place) -> bool:
 class Removal:
     """One attempt at removing one file or directory.
 
-    `remove` may be called again after it has raised `FenceBusyError` or returned the verdict `GOES_ON`.
+    `remove` may be called again if it has raised `FenceBusyError`, or has reported that a part is left (`GOES_ON`).
     """
 
     def __init__(
@@ -203,8 +204,8 @@ class Removal:
         self._trashed_bytes: int | None = None
         """The number of bytes moved to the trash.
 
-        Only a successful result reports them, because after a failure the next attempt finds and counts the trashed
-        target.
+        The number is reported only if the attempt succeeds. After a failure, the next attempt finds the target in the
+        trash and reports its size.
         """
         self._trashed_folder = ""
         self._to_erase = ""
@@ -221,9 +222,9 @@ class Removal:
         self._progressed = False
         """True once this attempt has removed a part of a directory."""
         self._turn_ends_s: float | None = None
-        """The value of `call.remaining_s()` at which the current call of `remove` must stop emptying a directory.
+        """When the current call of `remove` must stop emptying a directory, in seconds before the attempt's deadline.
 
-        It is None until that call has removed its first entry, so that every call makes progress.
+        It is None until the call has removed its first entry, so that every call makes progress.
         """
 
     @property
@@ -311,14 +312,15 @@ class Removal:
         """Remove the target and then its empty parent folders, and measure a directory that was moved to the trash."""
         try:
             if self.call.identity == ABSENT:
-                batch.reset()  # A cached folder may have moved, so it cannot prove that the target is absent.
+                batch.reset()  # The cached parent folder may have moved, so reopen it to look for the target.
             self._remove_target(batch)
             if not self._removed and not batch.folders.fresh:
                 batch.reset()
                 self._remove_target(batch)
         finally:
             if self._remove_empty_folders or not (self._removed and self._is_file):
-                # NFS (major device number 0) keeps a deleted but open file as `.nfs…`, so its folder is not empty.
+                # On NFS (major device number 0), close the deleted file now. While it is open, NFS keeps it under a
+                # name such as `.nfs0001`, which would prevent the removal of its folder.
                 batch.unlock(free_now=self._remove_empty_folders and os.major(self._device) == 0)
         # An earlier attempt may have been interrupted after removing the target, but before removing its parents.
         if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
@@ -334,7 +336,7 @@ class Removal:
             table.admit_token(self.place.target, self.call.fencing_token)
             self._is_in_trash(batch, None, table)
         else:
-            # A claim for a file needs no mount check, since a directory in its place fails the identity comparison.
+            # Only a directory is checked for mounts. If one has replaced a claimed file, the identity check rejects it.
             if self._directories and not is_file_identity(self.call.identity):
                 batch.unlock()
                 self._check_mounts(parent)
@@ -385,8 +387,9 @@ class Removal:
     def _remove_parents(self, folders: Folders) -> None:
         """Remove the empty folders above the target. Stop without an error at the first one that cannot be removed.
 
-        No resource owns any of these folders during this claim, since targets do not overlap. The lock and the fencing
-        token keep an outdated attempt from removing a folder that has been leased since.
+        These folders cannot be the targets of other resources during this claim, because targets never overlap. If a
+        client leases one of them later, the root's lock and the fencing token keep an outdated attempt from removing
+        it.
         """
         parents = self.place.parents
         with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:
@@ -399,10 +402,10 @@ class Removal:
                         os.rmdir(parents[depth], dir_fd=above)
 
     def _run_locked_steps(self, batch: Batch, parent: int) -> int | None:
-        """Run the steps that need the lock. Return the inode of the directory to empty next, or None when finished.
+        """Run the steps of the removal that need the root's lock.
 
-        A cached folder may have been moved. Its file is then left alone, because the file may be in use at its new
-        path.
+        Returns the inode of a directory that must be emptied next, or None when finished. If the cached parent folder
+        has been moved, the file in it is left alone, because that file may be in use at its new path.
         """
         table = batch.lock(self._fence)
         noted = table.admit_token(self.place.target, self.call.fencing_token)
@@ -437,9 +440,10 @@ class Removal:
     def _verify_and_remove(
         self, batch: Batch, parent: int, descriptor: int, status: os.stat_result, table: FenceTable, noted: bytes | None
     ) -> int | None:
-        """Verify the open target, then move it to the trash, or rename it to its tombstone, verify again and delete it.
+        """Check that the open target is the file that was claimed, and then remove it.
 
-        Returns the inode of a directory that has to be emptied first, and otherwise None.
+        The target is either moved to the trash, or renamed to a reserved name (its tombstone), checked again and
+        deleted. Returns the inode of a directory that has to be emptied first, and otherwise None.
         """
         call = self.call
         name = self.place.name
@@ -479,7 +483,9 @@ class Removal:
         if not is_same_after_rename(status, moved) or self._has_folder_moved_on_nfs(parent):
             self._undo_rename(parent, REPLACED)
         if self._is_nfs and self._is_file and status.st_nlink == 1:
-            batch.close_last()  # NFS would keep an open file as `.nfs…`, permanently if this machine then died.
+            # Close the file before deleting it. NFS keeps a deleted file under a name such as `.nfs0001` while it is
+            # open, and that file would stay forever if this machine crashed.
+            batch.close_last()
         return self._delete_renamed_target(parent, moved)
 
     def _remove_in_place(self, parent: int, descriptor: int, status: os.stat_result, table: FenceTable) -> None:
@@ -517,16 +523,18 @@ class Removal:
             if not self.call.may_proceed():
                 raise StoppedError
             os.rmdir(name, dir_fd=parent)
-            # Clear the partial mark, because a cluster restored from a backup may repeat this cleanup for a new folder.
+            # Overwrite the record that the directory is partly deleted. A cluster that is restored from a backup may
+            # repeat this cleanup for a new directory, to which that record must not apply.
             table.record_fingerprint(self.place.target, fingerprint(status))
         self._removed = True
         self._renamed = True
 
     def _partial_deletion_mark(self, status: os.stat_result | None = None) -> bytes:
-        """Return the value to record instead of a fingerprint once this cleanup may have deleted part of a directory.
+        """Return a value which records that this cleanup may have deleted a part of the target directory.
 
-        Pass `status` only before a rename, to tie the value to that directory. Without `status`, the value also matches
-        a copy of the directory, whose inodes differ. That matters when the root is moved to another disk.
+        The value is stored in the lock file, in place of the directory's fingerprint. With `status`, which is passed
+        only before a rename, it matches only that directory. Without `status`, it also matches a copy of the directory,
+        as after the root was moved to another disk.
         """
         suffix = b"" if status is None else fingerprint(status)
         return hashlib.blake2b(self._tombstone + suffix, digest_size=FINGERPRINT_BYTES).digest()
@@ -534,15 +542,15 @@ class Removal:
     def _finish_earlier_attempt(
         self, parent: int, left: os.stat_result, table: FenceTable, noted: bytes | None
     ) -> int | None:
-        """Delete the tombstone that an earlier attempt left behind, or rename it back if it is not the recorded target.
+        """Finish the work of an earlier attempt that had renamed the target to a reserved name, but had not deleted it.
 
-        Returns the inode of a directory that has to be emptied first, and otherwise None.
+        If the renamed file is not the recorded target, it is renamed back instead. Returns the inode of a directory
+        that has to be emptied first, and otherwise None.
         """
         if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._partial_deletion_mark(left)):
             if stat.S_ISDIR(left.st_mode) and lstat_at(parent, self.place.name) is None:
-                table.record_fingerprint(
-                    self.place.target, self._partial_deletion_mark()
-                )  # It may be a copy of the partly deleted directory.
+                # This directory may be a copy of the partly deleted target, so record it as partly deleted.
+                table.record_fingerprint(self.place.target, self._partial_deletion_mark())
             self._undo_rename(parent, "an interrupted attempt had renamed something other than the target")
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
         return self._delete_renamed_target(parent, left)
@@ -572,7 +580,7 @@ class Removal:
         return None
 
     def _undo_rename(self, parent: int, reason: str) -> None:
-        """Rename the tombstone back to its original name, because it must not be removed.
+        """Give a file that was renamed for deletion its original name back, because it must not be deleted after all.
 
         Always raises `AttemptError`.
         """
@@ -588,9 +596,9 @@ class Removal:
     def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> bool:
         """Move the target to the trash, verify that the right file was moved, and return True.
 
-        Returns False if the trash has no room and a minimum free space is configured, so the caller deletes the
-        target instead. A failed move counts as being below that minimum, because the disk's statistics do not show
-        quotas, and may look better a moment later.
+        Returns False if the trash has no room and a minimum free space is configured. The caller then deletes the
+        target instead. If the move fails for lack of room, the disk counts as below that minimum whatever its
+        statistics show, because they ignore quotas and may have changed since the failure.
         """
         key = self.call.idempotency_key
         note = None
@@ -670,7 +678,8 @@ class Removal:
         if not batch.has_trash() or not has_note(folders.root(), key, self._owner):
             return False
         if not folders.fresh:
-            # The caller retries with a reopened folder. A wrongly trashed file must not be restored into a cached one.
+            # Return early, so that the caller reopens the parent folder and retries. The code below may move a wrongly
+            # trashed file back, and the cached parent folder may no longer be at the right path.
             return True
         table.flush()
         with open_trash(folders.root(), owner=self._owner) as trash, trash.shard(key) as shard, shard.locked():
@@ -698,7 +707,8 @@ class Removal:
         return True
 
     def _is_note_about_other_file(self, shard: Shard, note: Note, parent: int | None) -> bool:
-        """Return True if the trash note under this cleanup's key describes a different file than the current target.
+        """Return True if the trash entry under this cleanup's idempotency key is a different file than the current
+        target.
 
         This happens when a cluster is restored from a backup, and then uses an idempotency key a second time.
         """
@@ -737,9 +747,10 @@ class Removal:
 
 
 def _check_token_attribute(descriptor: int, token: int) -> None:
-    """Raise `AttemptError` if the file's `STAMP` attribute holds a fencing token at least as high as the claim's.
+    """Raise `AttemptError` if the file was written under a lease that is newer than this claim.
 
-    An attribute that is unreadable or malformed also raises.
+    A writer may store its fencing token in the extended attribute `STAMP`. The error is raised if that token is at
+    least `token`, and also if the attribute is unreadable or malformed.
     """
     # `fgetxattr` does not accept an O_PATH descriptor, but the descriptor's path under /proc reaches the same file.
     path = f"/proc/self/fd/{descriptor}"

@@ -9,7 +9,7 @@ A folder is refused as a root if:
 - a worker or another cluster cleans the folder, or one above or below it, which has the same effect;
 - a trial cleanup fails there (see rehearsal.py).
 
-Must not know: targets, claims.
+This module does not deal with individual cleanups, their targets or their claims.
 """
 
 import contextlib
@@ -73,9 +73,10 @@ MOVED = "moved"
 Deleting the id file or the marker would not work, because running nodes would write it again.
 """
 WAIT_FOR_ID_S = 10.0
-"""How long a node waits before it generates an id for a root that has a marker but no id, and is new to the node.
+"""How long a node waits for a root's missing id file to reappear before it generates a new id.
 
-The wait gives the other nodes time to write the root's previous id back.
+The wait applies if the node sees the root for the first time, and the root has a marker file but no id. It gives the
+other nodes time to write the previous id back.
 """
 _SAFE_LOOKUPS = frozenset({"lookupcache=pos", "lookupcache=positive", "lookupcache=none"})
 """The NFS mount options that disable the caching of failed lookups.
@@ -89,7 +90,10 @@ _UNSAFE_OPTIONS = {
     **dict.fromkeys(("soft", "softerr"), "`soft` or `softerr`, so a deletion may take effect after it has failed"),
     "nocto": "`nocto`, so a node may not see what the others write",
 }
-"""Risky NFS mount options, with their explanations. They only cause a warning, since harm needs a second fault."""
+"""Risky NFS mount options, with their explanations.
+
+These options cause only a warning, because they do harm only if something else fails as well.
+"""
 NO_LOCKS = (
     "the kernel has no OFD locks, so a cleanup cannot see that a stopped program still uses a file, and cannot lock out"
     " nodes that mount this disk over NFS; use Linux 3.15 or newer, or update the sandbox, such as gVisor"
@@ -122,7 +126,9 @@ class Markers:
         self.owners: tuple[int, ...] = ()
         """The user ids that may own a root's lock file. If this is empty, any owner is trusted."""
         self.rivals: dict[str, str | None] = {}
-        """The latest result of `find_rival_cluster` for each root, by the root's real path."""
+        """For each root's real path, an error message if another running cluster also cleans there, and otherwise
+        None.
+        """
         self._folder = None if data_dir is None else data_dir / SEEN_FOLDER
         self._joined = joined
         self._seen: dict[str, str] = {}
@@ -158,7 +164,8 @@ class Markers:
         if self._joined and _is_empty(real):
             problem = f"the root {real} is empty, and no other node has left its marker there. {remedy}"
             return with_reason(problem, WarningReason.ROOT_NOT_MARKED)
-        # Only a new root needs this search for workers. A worker that starts later finds this root's marker itself.
+        # Search for workers' roots below this folder only while it has no marker. A worker that starts later finds
+        # the marker, and detects the overlap itself.
         below = (each for each in find_marks_below(real, mount_points()) if each.name == HOST_FILE)
         return next((format_overlap_error(real, each) for each in below), None)
 
@@ -294,10 +301,11 @@ class RootState:
 def examine_root(before: RootState, markers: Markers, *, closely: bool = False, with_trash: bool = False) -> RootState:
     """Check a root again, and return its current state.
 
-    If the path still leads to the same folder, this takes only a few system calls. A different folder is checked in
-    full. While the path leads nowhere, for example while a link is being replaced, the root keeps its last real path.
+    If the root's path still leads to the same folder, this takes only a few system calls. A different folder is checked
+    in full. If the path does not exist, as while a symbolic link is being replaced, the root keeps its last real path.
 
-    With `closely`, an unchanged folder's id is read again, and its file system gets a request that no cache can answer.
+    With `closely`, even an unchanged folder gets two more checks: its id is read again, and its file system is sent a
+    request that bypasses all caches.
     """
     root = before.root
     if root.configured != root.real:

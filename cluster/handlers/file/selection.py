@@ -43,9 +43,9 @@ class Selected:
     enclosed: list[tuple[str, Entry]] = field(default_factory=list)
     """The requested paths that exist only inside a trashed folder that was not selected, as (path, folder's entry)."""
     pathless: list[Entry] = field(default_factory=list)
-    """The unselected entries whose original path is unknown, because their note is lost.
+    """The trash entries that were not selected because their original path is lost.
 
-    The operator may mean these.
+    They might be the ones that the operator is looking for.
     """
 
     def sorted_for_purge(self) -> list[Entry]:
@@ -65,7 +65,9 @@ class RestorePlan:
     dry_run: bool
     entries: list[Entry] = field(default_factory=list)
     outdated: list[tuple[Entry, Entry]] = field(default_factory=list)
-    """The entries that are not restored, each paired with the selected folder that contains a newer version of it."""
+    """The trash entries that are skipped because a selected folder contains a newer version, as (entry, that
+    folder).
+    """
     rivals: dict[str, list[Entry]] = field(default_factory=dict)
     """For each entry name, the selected folders that contain another version of that entry's path."""
     restored: set[str] = field(default_factory=set)

@@ -16,7 +16,7 @@ from garbagetruck.base.privileged import pin_folder
 BLOCK_BYTES = 512
 """The size of the blocks that `st_blocks` counts."""
 ENTRIES_MAX = 10_000
-"""The maximum number of entries to scan in a folder while a cleanup is waiting for the result."""
+"""The maximum number of entries to scan when measuring a folder's size. A cleanup waits for that measurement."""
 
 
 class Size(NamedTuple):

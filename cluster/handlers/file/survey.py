@@ -16,24 +16,24 @@ from garbagetruck.cluster.handlers.file.walk import descriptor_path
 
 @dataclass(slots=True)
 class Survey:
-    """One incremental scan through all shards of a trash, which measures its size and finds its oldest entries."""
+    """One incremental scan through a trash, which measures its size and finds its oldest entries."""
 
     shards: list[str]
-    """The names of the shards that remain to be listed."""
+    """The names of the trash's subfolders (shards) that remain to be listed."""
     known: dict[str, Size]
-    """The folder sizes from the previous survey, which need not be measured again."""
+    """The sizes of the trashed folders that the previous scan has measured, so that they need not be measured again."""
     oldest_max: int
     entries: int = 0
     size: Size = field(default_factory=Size)
-    """The total size measured so far, including one inode for each entry's note."""
+    """The total size measured so far, including one inode for each trash entry's metadata."""
     file_bytes: int = 0
     """The total file length to show in reports. Unlike `size`, it includes trashed files with other hard links."""
     folders: dict[str, Size] = field(default_factory=dict)
     """The size of each trashed folder's contents, by entry name."""
     oldest: list[Entry] = field(default_factory=list)
-    """The oldest entries found, sorted oldest first once all shards are listed.
+    """The oldest trash entries found so far. The list is sorted, oldest first, once the whole trash has been listed.
 
-    Entries without a note are excluded, because only an operator may purge those.
+    Entries whose metadata is lost are excluded, because only an operator may purge those.
     """
     listing_s: float = 0.0
     _unmeasured: list[tuple[str, Iterator[Size]]] = field(default_factory=list)

@@ -17,7 +17,8 @@ Invariants:
 - Notes and entries change only under their shard's lock, so nodes and commands can work concurrently.
 - No symbolic link is followed, and no folder of another user is trusted.
 
-All functions block. Must not know: claims, when an entry is purged.
+All functions block.
+This module does not deal with the cluster's claims on cleanups, and does not decide when an entry is purged.
 """
 
 import contextlib
@@ -57,19 +58,20 @@ NAME = re.compile(r"(?P<key>[0-9a-f]{32})(?:\.(?P<part>[0-9]{1,18}|restored|purg
 """Matches the names of trashed files and their notes (metadata) within a shard of the trash."""
 NOTE_BYTES_MAX = 65_536
 PARTLY_PURGED_MTIME_S = 1_000_000_000
-"""The special mtime that marks a trash entry's note when its folder is partly purged but could not be renamed.
+"""A special mtime which, on a trash entry's metadata file, means that the trashed folder is partly purged.
 
-It is a time in 2001, which any file system can store, and to which no tool resets timestamps.
+It is used when the disk is too full to mark the folder by renaming it. The value is a time in 2001, which any file
+system can store, and to which no tool resets timestamps.
 """
 LOCK_POLL_S = 0.001
 LOCK_WAIT_S = 0.02
-"""How long a node waits for a shard's lock. The lock is normally held for only a few file system calls."""
+"""How long a node waits for the lock of a trash subfolder (shard), which is normally held for a few system calls."""
 
 _SHARD = re.compile(r"[0-9a-f]{2}")
 _NOTE_PREFIX = b"note/"
-"""The prefix of a note's content, which is stored as the target of a symbolic link.
+"""The text that precedes a trash entry's metadata, which is stored as the target of a symbolic link.
 
-No folder of this name exists, so a tool that follows the link finds nothing, whatever the note contains.
+No folder `note/` exists, so a tool that follows the link finds nothing, whatever the metadata contains.
 """
 _NO_LINK = frozenset({errno.ENAMETOOLONG, errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS})
 _FILE_FLAGS = os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK if IS_LINUX else 0
@@ -98,9 +100,10 @@ class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 def has_note(root: int, key: str, owner: int | None) -> bool:
-    """Return True if the trash may have a note for this idempotency key.
+    """Return True if the trash may contain a note (an entry's metadata) for this idempotency key.
 
-    No lock is needed, because a note is only ever renamed from the name checked first to the name checked second.
+    No lock is needed. A restore renames the note from `KEY` to `KEY.restored`, and the two names are checked in that
+    order, so a concurrent rename cannot hide the note.
     """
     try:
         with (
@@ -113,12 +116,12 @@ def has_note(root: int, key: str, owner: int | None) -> bool:
     except OSError as error:
         is_missing = error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.EXDEV)
         if is_missing or (error.errno == errno.EACCES and _is_foreign_trash(root, key, owner)):
-            return False  # The handler never uses such a folder as its trash, so the key cannot be in it.
+            return False  # The trash is missing or untrusted, so the handler cannot have moved the file there.
         raise
 
 
 def _is_foreign_trash(root: int, key: str, owner: int | None) -> bool:
-    """Return True if the trash, or the key's shard in it, is not a folder that belongs to `owner`.
+    """Return True if the trash, or its subfolder for `key`, is not a folder that belongs to `owner`.
 
     Raises `OSError` if the trash belongs to `owner` but cannot be entered.
     """
@@ -147,7 +150,10 @@ class Trash:
             yield Shard(folder, self._owner, self._lock_wait_s)
 
     def remove_if_empty(self, name: str) -> None:
-        """Remove a shard that contains only its lock file, to free two inodes. Errors and busy shards are ignored."""
+        """Remove a subfolder of the trash if it contains only its lock file, which frees two inodes.
+
+        Errors are ignored, and a subfolder that is locked is left alone.
+        """
         with contextlib.suppress(OSError, FenceBusyError):
             with self.shard(name) as shard:
                 if shard.contains_only_lock_file():
@@ -217,7 +223,7 @@ def _open_private_folder(above: int, name: str, owner: int, *, create: bool) -> 
         status = os.fstat(descriptor)
         if problem := _explain_if_untrusted(status, owner, device_of(status)):
             raise UntrustedTrashError(errno.EPERM, _format_untrusted_error(name, problem))
-        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):  # `chmod -R` or Kubernetes' `fsGroup` may add these bits.
+        if status.st_mode & (stat.S_IRWXG | stat.S_IRWXO):  # `chmod -R` or a pod's `fsGroup` may have opened it up.
             with contextlib.suppress(OSError):  # A trash on a read-only mount must still be listable.
                 os.fchmod(descriptor, stat.S_IRWXU)
         yield descriptor
@@ -289,7 +295,7 @@ class Shard:
         try:
             try:
                 self._write_note(key, text)
-            except FileExistsError:  # An earlier attempt wrote the note, but did not move the file.
+            except FileExistsError:  # An earlier attempt wrote the metadata, but did not move the file.
                 os.unlink(key, dir_fd=self.descriptor)
                 self._write_note(key, text)
             move(parent, name, self.descriptor, trash_entry_name(key, note).encode())
@@ -314,7 +320,7 @@ class Shard:
         self.drop_note(key, restored_too=True)
 
     def drop_note(self, key: str, *, restored_too: bool = False) -> None:
-        """Remove a key's note, unless its file or folder is still in the shard. Call this under the shard's lock."""
+        """Remove the metadata for `key`, unless the trashed file still exists. Call this under the shard's lock."""
         note = self.read_note(key)
         if note is not None and (self.lstat(trash_entry_name(key, note)) or self.lstat(f"{key}.{PURGING}")):
             return

@@ -19,7 +19,7 @@ from garbagetruck.cluster.handlers.file.walk import lstat_at
 from garbagetruck.cluster.handlers.witnesses import Locked, TimedWait
 
 WALK_S_MAX = 2.0
-"""The time limit for scanning a folder for recent changes. After it, the entries seen so far decide the result."""
+"""The time limit for scanning a folder for recent changes. Entries that are not reached in time are ignored."""
 NFS_DELAY_MS = 35_000
 """How long an NFS client may buffer writes to an open file before it sends them to the server."""
 STILL_WRITTEN = "the holder has died, but something still writes to the target"
@@ -27,12 +27,15 @@ WRITTEN_AFTER_RELEASE = "the last lease has ended, but something still writes to
 PAUSE_S_MIN = 10.0
 PAUSE_S_MAX = 60.0
 PAUSE_SHARE = 0.1
-"""How long a folder must be unchanged before its cleanup, as a fraction of the time since its last lease ended.
+"""How long a folder must have been unchanged before it is deleted, as a fraction of the time since its last lease.
 
-The result is clamped between `PAUSE_S_MIN` and `PAUSE_S_MAX`.
+The resulting duration is clamped between `PAUSE_S_MIN` and `PAUSE_S_MAX`.
 """
 BRIEF_ENTRIES_MAX = 64
-"""The most entries that a local folder may have to be scanned immediately, while the rest of its batch waits."""
+"""The size, in entries, of the largest local folder that is scanned for recent writes as part of a batch.
+
+The other cleanups in the batch have to wait for that scan, so a larger folder is scanned separately.
+"""
 
 
 class LongWalkError(Exception):
@@ -94,9 +97,9 @@ def require_no_write_after_release(
 
 
 def may_be_reused_from_cache(batch: Batch, place: Place, device: int) -> bool:
-    """Return True if an NFS client that has cached this name might lease it again.
+    """Return True if an NFS client that still has this file name in its cache might lease the same name again.
 
-    Random temporary names are excluded, because they are never reused.
+    This is never the case for a random temporary name, because such names are not reused.
     """
     return batch.has_nfs_clients(place.root.real, device) and not DRAWN_NAME.search(os.fsdecode(place.name))
 

@@ -8,7 +8,7 @@ Invariants:
 - On NFS, the client's cache is bypassed for each folder in a path, and for each file that is found.
 - Every descriptor is closed.
 
-Must not know: claims, tokens.
+This module does not deal with the cluster's claims on cleanups, or with fencing tokens.
 """
 
 import contextlib
@@ -151,10 +151,10 @@ def describe_file_type(status: os.stat_result) -> str:
 
 
 def identity(status: os.stat_result, ctime_ns: int | None = None) -> str:
-    """Return a file's identity, as committed with a claim: `device:inode:size:mtime_ns:ctime_ns:type`.
+    """Return a string that identifies this version of a file: `device:inode:size:mtime_ns:ctime_ns:type`.
 
-    Most file systems reuse inodes immediately, and a copy can keep the size and mtime. Nobody can set the ctime, so it
-    distinguishes a re-created file even then.
+    A claim records this string, so that the cleanup spares a file that was replaced later. The inode, size and mtime
+    would not be enough, because inodes are reused and a copy can keep the size and mtime. Nobody can set the ctime.
     """
     ctime_ns = status.st_ctime_ns if ctime_ns is None else ctime_ns
     return (
@@ -175,11 +175,12 @@ def is_same_after_rename(before: os.stat_result, after: os.stat_result) -> bool:
 
 
 def fingerprint(status: os.stat_result, device: int = 0) -> bytes:
-    """Return a short hash by which a later attempt can recognize the file or directory that an earlier one renamed.
+    """Return a short hash by which a later attempt can recognize the file or directory that an earlier attempt renamed.
 
-    Emptying a directory changes its size and mtime, so for a directory only the inode counts. The device number is
-    normally left at 0, because it differs between machines that share a disk. Pass `device` only to match fingerprints
-    of version 0.1, which included it.
+    For a directory only the inode is hashed, because emptying a directory changes its size and mtime.
+
+    `device` is normally left at 0, because device numbers differ between machines that share a disk. Pass it only to
+    match the fingerprints of version 0.1, which included the device number.
     """
     content = "" if stat.S_ISDIR(status.st_mode) else f"{status.st_size}, {status.st_mtime_ns}, "
     # Other versions compare against the stored hash, so this format must not change.
@@ -190,7 +191,10 @@ def fingerprint(status: os.stat_result, device: int = 0) -> bytes:
 # -- Opening and emptying folders --------------------------------------------------------------------------------------
 
 LISTED_MAX = 10_000
-"""The most subfolder names of one folder to keep in memory. The folder is listed again once those are removed."""
+"""The maximum number of subfolder names to keep in memory while a folder is emptied.
+
+Once those subfolders have been removed, the folder is listed again.
+"""
 SHOWN_CHARACTERS_MAX = 120
 """The maximum length of a path in an error message. Only the end of a longer path is shown."""
 
@@ -262,7 +266,7 @@ class Folders:
         self.clear_cache()
 
     def is_cached(self, parents: list[bytes]) -> bool:
-        """Return True if the folder that `parents` lead to is the cached one."""
+        """Return True if the folder with the path segments `parents` is already open in the cache."""
         return self._descriptor is not None and parents == self._parents
 
     def open_folder(self, parents: list[bytes]) -> int | None:
@@ -315,7 +319,10 @@ def _open_root(root: Root, expected: RootIdentity) -> int:
 
 
 def _open_below_root(root: int, device: int, parents: list[bytes]) -> int | None:
-    """Open the folder that `parents` lead to, or return None if it is missing. With no `parents`, return `root`."""
+    """Open the folder with the path segments `parents` below `root`, or return None if it does not exist.
+
+    If `parents` is empty, `root` itself is returned.
+    """
     if len(parents) > 1 and has_openat2():
         # Try the whole path in one call. The kernel refuses any link or mount point in it, and the loop below then
         # finds the segment that is responsible.
@@ -427,7 +434,7 @@ def _is_overlayfs_file(status: os.stat_result, parent: int, name: bytes, device:
     if os.major(device) != 0 or stat.S_ISDIR(status.st_mode):
         return False
     if not has_openat2():
-        return True  # This is safe even for a mount point, because the kernel refuses to rename one.
+        return True  # A mount point cannot be ruled out here, but the kernel would refuse to rename one anyway.
     descriptor = _openat2(parent, name, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
     if descriptor < 0:
         return ctypes.get_errno() != errno.EXDEV
@@ -626,7 +633,8 @@ def _open_to_empty(folder: int) -> int:
     status = os.fstat(folder)
     if status.st_mode & stat.S_IRWXU != stat.S_IRWXU:
         # `fchmod` does not accept an O_PATH descriptor, but the descriptor's path under /proc reaches the same folder.
-        with contextlib.suppress(PermissionError):  # Just try, since the file system may map owners differently.
+        # The folder's owner is not checked first, because some file systems map user ids.
+        with contextlib.suppress(PermissionError):
             Path(f"/proc/self/fd/{folder}").chmod(stat.S_IMODE(status.st_mode) | stat.S_IRWXU)
     return open_directory(folder, b".", to_list=True)
 

@@ -45,9 +45,10 @@ LEAVE_S = 2.5
 Any other running worker of that cluster renews the reservation within this time.
 """
 RIVALRIES_MAX = 10
-"""The number of consecutive checks for which a worker tolerates another cluster in its root.
+"""How many checks in a row may find another cluster in a worker's root before the worker reports an error.
 
-The other cluster may be a replacement at the worker's own endpoints, to which the worker is about to switch.
+The other cluster may just have replaced the worker's cluster at the same endpoints. In that case the worker is about to
+switch to it.
 """
 
 
@@ -70,9 +71,10 @@ class HostRoot(Markers):
         self._served: set[str] = set()
         self._rivalries = 0
         self._mount: Mount | None = None
-        """The mount at the root's path if the root is a mount point, as it is in a systemd unit, and otherwise None.
+        """The mount table's entry for the root, or None if the root is not a mount point. In a systemd unit, it is one.
 
-        Such a mount follows its source folder when that folder is moved, so `verify` checks for a move.
+        A bind mount keeps working when its source folder is moved elsewhere, so `verify` uses this entry to detect a
+        move.
         """
 
     def open(self, label: str = "") -> None:
@@ -94,7 +96,8 @@ class HostRoot(Markers):
         except OSError as error:
             raise HostError(f"the root {self.real} cannot be opened: {error.strerror}") from error
         above = str(Path(self.real).parent)
-        # An established root needs no search at or below it, since any later node or worker there finds its host id.
+        # Search for overlapping roots at or below this folder only if no worker has used it yet. Any node or worker
+        # that starts there later finds this root's host id, and detects the overlap itself.
         first_searched = above if has_id and is_bound else self.real
         marks = chain(find_host_files_above(above), find_markers_above(first_searched))
         if not is_bound:

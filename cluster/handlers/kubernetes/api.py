@@ -10,7 +10,7 @@ Invariants:
   repeated after each read, because a load balancer may switch to another cluster at any time (I16).
 - Only metadata is requested, so the content of a Secret is never received.
 
-Must not know: leases, claims, labels, how requests are authenticated.
+This module does not deal with leases, claims, the label that permits a deletion, or how requests are authenticated.
 """
 
 from dataclasses import dataclass
@@ -109,7 +109,7 @@ class Api:
         self.connection = connection
         self._required_uid = options.cluster if options.verify_cluster else ""
         self._uid = ""
-        """The UID of the Kubernetes cluster from the latest successful identification. Empty if it is unknown."""
+        """The UID of the Kubernetes cluster, as `identify_cluster` last read it. Empty if it is unknown."""
         self._bases = {NAMESPACES: "/api/v1"}
         """A cache of the API base path for each kind of object, such as `/apis/batch/v1`."""
 

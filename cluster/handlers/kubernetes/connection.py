@@ -10,7 +10,7 @@ Invariants:
 - An unsupported kubeconfig setting is rejected instead of ignored, because it might be meant to restrict the account.
 - No error contains a credential. Library error messages and a plug-in's output might contain one, so they are dropped.
 
-Must not know: what is requested.
+This module does not deal with the meaning of the requests that it sends.
 """
 
 import asyncio

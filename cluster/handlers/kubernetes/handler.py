@@ -9,7 +9,7 @@ Invariants:
   that have `blockOwnerDeletion`.
 - If somebody else is deleting the object, the cleanup waits for that, and does not count it as its own deletion.
 
-Must not know: URLs, lightkube.
+This module does not deal with the API's URLs (see api.py), or with the library lightkube (see connection.py).
 """
 
 import asyncio
@@ -198,7 +198,8 @@ def _result_if_not_deletable(found: FoundObject, call: CleanupCall, label: str) 
     """Return the attempt's result if no delete request should be sent for this object now, or None to go ahead."""
     metadata = found.metadata
     if metadata.deletion_timestamp is not None:
-        # `put_off` takes no credit for the deletion. GarbageTruck has recorded whether an earlier attempt requested it.
+        # Somebody else may have started this deletion, so `put_off` keeps it from counting as this attempt's work.
+        # If an earlier attempt requested the deletion, the GarbageTruck cluster has already recorded that.
         waits = f", and waits for the finalizers {', '.join(metadata.finalizers)}" if metadata.finalizers else ""
         return CleanupResult.accepted(f"the object is terminating{waits}", put_off=True)
     if (reason := _find_reason_not_to_delete(found, call, label)) is not None:

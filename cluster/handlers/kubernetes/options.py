@@ -9,7 +9,7 @@ Invariants:
 - A name is a single segment of a URL's path, and needs no encoding.
 - Nothing is taken from the environment. The operator names the server or the kubeconfig's context explicitly.
 
-Must not know: requests.
+This module does not deal with requests to the Kubernetes API.
 """
 
 import re

@@ -99,7 +99,7 @@ class Account:
     def _load_host_credentials(self) -> None:
         """Load the host's credentials through botocore, and record them or the reason for the failure. Blocks."""
         source = self._source
-        self._source = None  # if this load hangs or fails, the next load searches for a source again
+        self._source = None  # if this load hangs or fails, the next one searches for a credentials provider
         try:
             if source is None or self.is_stale:
                 session = get_session()  # a new session is needed, because botocore caches the files it has read

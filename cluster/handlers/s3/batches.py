@@ -10,7 +10,8 @@ Invariants:
 - An attempt's objects are sent only if that attempt may still proceed (I8).
 - After a batch or a probe has failed, the bucket gets no batch for `PAUSE_S`, and is then probed again.
 
-Must not know: botocore, claims. Runs on one event loop.
+This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
+one event loop.
 """
 
 import asyncio
@@ -33,12 +34,13 @@ OBJECTS_MAX = 125
 Stores accept 1,000, but may delete them sequentially, so several small batches are faster.
 """
 EXTRA_BATCHES_MAX = 8
-"""The maximum number of extra batches in flight across all attempts, beyond the one that each attempt may always send.
+"""The maximum number of additional concurrent `DeleteObjects` requests, shared by all attempts.
 
-More batches would only queue up in the store and time out.
+Each attempt may always have one request in flight, which does not count here. More requests would only queue up in the
+store and time out.
 """
 PAUSE_S = 60.0
-"""How long a bucket gets only single requests after a batch, a probe or a shared listing has failed."""
+"""How long to send only single-object requests to a bucket after a request for several objects, or its test, failed."""
 
 _AMBIGUOUS = re.compile(r"(?:^|/)\.{0,2}(?:/|$)|^ | $|[%+\\]")
 """Matches keys that a store might normalize, trim or URL-decode, and that must therefore stay out of batches.
@@ -52,7 +54,7 @@ def can_delete_in_batch(found: ObjectVersion) -> bool:
 
     The key must be printable, because XML forbids most control characters and alters the others.
     """
-    has_condition = bool(found.version_id or found.etag)  # with neither, the deletion would be unconditional
+    has_condition = bool(found.version_id or found.etag)  # the deletion needs one of these as its condition
     return has_condition and found.key.isprintable() and not _AMBIGUOUS.search(found.key)
 
 
@@ -76,11 +78,11 @@ class _Bucket:
     """The batching state of one bucket."""
 
     is_fenced: bool = False
-    """True if a probe has shown that the bucket enforces deletion conditions in batches."""
+    """True if a test has shown that the bucket checks version ids or ETags in `DeleteObjects` requests."""
     probe_at_s: float = 0.0
     probing: asyncio.Lock = field(default_factory=asyncio.Lock)
     gathered: list[_Part] = field(default_factory=list)
-    """The parts of the batch that is being collected. Other attempts can still join it."""
+    """Each attempt's objects for the next batch request. Other attempts can add theirs until it is sent."""
 
     def pause(self, duration_s: float) -> None:
         """Stop sending batches to this bucket, and probe it again after `duration_s`."""
@@ -99,9 +101,9 @@ class Batches:
 
     @contextmanager
     def reserve_slots(self, wanted: int) -> Iterator[int]:
-        """Reserve slots for up to `wanted` concurrent batches of one attempt, and yield the number reserved.
+        """Reserve capacity for up to `wanted` concurrent batch requests of one attempt, and yield how many it may send.
 
-        This never waits. The attempt always gets at least one slot.
+        This never waits. The attempt may always send at least one request.
         """
         extra = min(max(wanted - 1, 0), self._free_extra_slots)
         self._free_extra_slots -= extra

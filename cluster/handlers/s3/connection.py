@@ -6,7 +6,8 @@ Invariants:
 - Every request has a timeout.
 - No error contains a credential.
 
-Must not know: claims, what a response means for a cleanup. Runs on one event loop.
+This module does not deal with the cluster's claims on cleanups, or with what a response means for a cleanup. Its code
+runs on one event loop.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Defines the errors of S3 requests, and classifies the error codes that stores return.
 
-Must not know: claims.
+This module does not deal with the cluster's claims on cleanups.
 """
 
 import math
@@ -86,17 +86,18 @@ class StoreError(Exception):
     This does not count as a failed attempt.
     """
     may_have_acted: bool = False
-    """True if the store was unavailable but was not throttling, so the request may have been partly executed.
+    """True if the request may have been partly executed, because the store was unavailable rather than throttling.
 
-    It is set only together with `put_off`.
+    This flag is only ever set together with `put_off`.
     """
     again_in_s: float | None = None
     lock: Lock | None = None
     """The retention or hold that made the store refuse a deletion, if the response identified one."""
     may_be_lock: bool = False
-    """True if a deletion was denied and the response does not blame a missing permission, so the object may be locked.
+    """True if the store may have denied a deletion because the object is under a retention period or a hold.
 
-    SeaweedFS sends the same response for a lock and for a missing permission.
+    That is the case if the response does not name a missing permission. SeaweedFS sends the same response for both
+    causes.
     """
 
     @override

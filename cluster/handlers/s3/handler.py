@@ -17,7 +17,7 @@ Invariants:
   again after its deletions. An object that is still listed then counts as not deleted, whatever the store responded.
 - One attempt removes at most `objects_max` objects and `objects_max` uploads. With versions, the limit is at least two.
 
-Must not know: botocore.
+This module does not use botocore (the AWS library) directly.
 """
 
 import asyncio
@@ -245,23 +245,22 @@ class S3Handler(BatchHandler):
         if listing.place.is_prefix and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             result = await self._verify_prefix_deleted(listing) or result
             if result.verdict is Verdict.FAILED:
-                return result  # no size is reported, because the store's responses have proved unreliable
+                return result  # no freed size is reported, because objects that the store "deleted" are still listed
         if result.verdict is Verdict.GOES_ON:
             progress_key = (call.idempotency_key, call.identity)
-            if (
-                progress_key in self._partial_attempts
-            ):  # without this check, the cleanup would be retried forever with no delay
+            # Fail if the previous attempt saw the same objects, or the cleanup would be retried forever with no delay.
+            if progress_key in self._partial_attempts:
                 problem = "the store confirmed the previous attempt's deletions, but still lists the same objects"
                 return CleanupResult.failed(problem, of_target=True)
             self._partial_attempts.append(progress_key)
         return replace(result, removed_bytes=removal.removed_bytes)
 
     async def _verify_prefix_deleted(self, removed: Contents) -> CleanupResult | None:
-        """List a prefix again after its deletions. Return None if the cleanup is complete, or else a new result.
+        """List a prefix again after deleting its objects. Return None if the cleanup is complete, or else a new result.
 
         The attempt fails if a deleted object or upload is still listed. Another attempt is requested if the listing
-        fails, or shows objects that a deleted object had hidden. Any other objects were written after the claim, and
-        are left alone.
+        fails, or reveals objects that the store had hidden behind a deleted object. Any other objects were written
+        after the claim, and are left alone.
         """
         store = self._store
         bucket = removed.place.bucket

@@ -10,7 +10,8 @@ Invariants:
 - The cache can only delay a deletion. If it is lost, the store refuses the next attempt again.
 - A lock that cannot be read delays only one observation. After that, another deletion tests whether it still exists.
 
-Must not know: botocore, claims. Runs on one event loop.
+This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
+one event loop.
 """
 
 import asyncio
@@ -32,13 +33,17 @@ from garbagetruck.cluster.handlers.witnesses import TimedWait
 
 POLL_S_MIN = 5.0
 POLL_S_MAX = 3_600.0
-"""The longest interval between polls of a lock that can be removed early. The interval doubles from `POLL_S_MIN`."""
+"""The longest interval between checks of an S3 object lock that may be lifted early, such as a legal hold.
+
+The interval starts at `POLL_S_MIN`, and doubles after each check.
+"""
 READS_IN_FLIGHT_MAX = 8
 """The maximum number of concurrent requests that read the locks of one cleanup's objects."""
 REMEMBERED_MAX = 50_000
-"""The maximum number of object locks that are cached across all cleanups.
+"""The maximum number of S3 object locks that are cached across all cleanups.
 
-A cleanup whose locks do not fit stays in the "accepted" state, and polls by retrying its deletion.
+If a cleanup's locks do not fit into the cache, the cleanup stays in the "accepted" state, and retries its deletion to
+find out whether the locks have ended.
 """
 ABANDONED_S = 2 * RETRY_DELAY_S_MAX
 """How long cached locks are kept without being polled.
@@ -85,7 +90,7 @@ class _Wait:
     began_s: float
     polled_s: float
     has_raised_not_yet: bool = False
-    """True if an observation has raised `NotYet` since the store last refused the deletion."""
+    """True if `observe` has postponed the cleanup, by raising `NotYet`, since the store last refused the deletion."""
 
 
 class Locks:
@@ -102,8 +107,8 @@ class Locks:
     ) -> dict[ObjectVersion, Lock | None]:
         """Read the retention or hold of each object version concurrently, and return the results that arrived in time.
 
-        `named` are the versions for which the store has reported a lock, and `suspected` are those that may have one.
-        Reading stops at the timeout, or as soon as a suspected version turns out to have no readable lock.
+        `named` are the versions for which the store has reported a lock. `suspected` are the versions whose deletion
+        was denied without a clear reason. Reading stops at the timeout, or as soon as one of `suspected` shows no lock.
         """
         locks: dict[ObjectVersion, Lock | None] = {}
         waiting = [*named, *suspected]
@@ -131,7 +136,8 @@ class Locks:
             return self._compute_poll_delay_s(contents.locks.values(), POLL_S_MAX)
         self._waits[place] = _Wait(contents, began_s, polled_s=now_s)
         self._lock_count += len(contents.locks)
-        return RETRY_DELAY_S_MIN  # the delay is short, because only the next observation can raise `NotYet`
+        # Retry soon. The long wait begins at the next call of `observe`, since only that method may raise `NotYet`.
+        return RETRY_DELAY_S_MIN
 
     def forget(self, place: Place) -> None:
         """Remove the cached locks of a target, if there are any."""
@@ -150,9 +156,9 @@ class Locks:
         answers = await self.read_locks(place.bucket, (), suspected, SHARED_WAIT_S)
         confirmed = {found: lock for found, lock in answers.items() if lock is not None}
         if len(confirmed) < len(answers):
-            return  # a lock may have ended
+            return  # a lock may have ended, so let the deletion be tried again
         if wait.has_raised_not_yet and len(confirmed) < len(contents.locks):
-            return  # some locks could not be read, so a deletion has to test them
+            return  # some locks could not be read, so only another deletion can show whether they still exist
         wait.has_raised_not_yet = True
         contents = replace(contents, locks={**contents.locks, **confirmed})
         delay_s = self._compute_poll_delay_s(contents.locks.values(), wait.polled_s - wait.began_s)

@@ -11,7 +11,8 @@ Invariants:
 - A shared page never proves that an object is absent (I13), and is not used for a place that may extend past its end.
 - Shared pages are requested after the batch has formed, and are never reused for another batch.
 
-Must not know: botocore, claims. Runs on one event loop.
+This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
+one event loop.
 """
 
 import asyncio
@@ -33,17 +34,21 @@ from garbagetruck.cluster.handlers.s3.removal import Contents
 from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store, Upload
 
 FIRST_ENTRIES_PER_PLACE = 4
-"""The number of entries per target that a batch's first shared listing requests.
+"""The page size, per target, of the first listing request that a batch of cleanups shares.
 
-It is enough if the keys are adjacent.
+It is large enough to cover all targets if their keys are adjacent in the bucket.
 """
 ENTRIES_PER_PLACE_MAX = 100
-"""The number of listed entries that costs about as much as one separate listing request.
+"""The number of listed entries that costs about as much as one more listing request.
 
-A shared page counts as wasteful if it has more entries than this for each request that it saves.
+When several targets share a page of a listing, the page counts as wasteful if it has more entries than this for each
+request that it saves.
 """
 POOR_PAGES_MAX = 2
-"""The number of wasteful shared pages after which the remaining targets of a batch are listed separately."""
+"""How many wasteful pages a batch's shared listing may return before the remaining targets are listed separately.
+
+A page is wasteful if it consists mostly of unrelated keys (see `ENTRIES_PER_PLACE_MAX`).
+"""
 REMEMBERED_MAX = 4_096
 """The maximum number of objects that are cached between their observation and their deletion.
 
@@ -68,7 +73,8 @@ class Looks:
     def __init__(self, store: Store, options: S3Options) -> None:
         self._store = store
         self._options = options
-        # A key's latest version is deleted last, so a listing of versions needs room for an older version, too.
+        # List at least two versions. A key's latest version is deleted only after its older versions, so an attempt
+        # that saw only the latest version could delete nothing.
         limit_min = 2 if options.fence == "version" else 1
         self._limit = max(options.objects_max, limit_min)
         self._remembered: dict[Place, ObjectVersion] = {}
@@ -95,7 +101,8 @@ class Looks:
         Otherwise the target is listed separately.
         """
         place = parse_location(parameters, self._options.buckets)
-        confirm = identity != ABSENT  # if the target was absent, the listing before the claim has confirmed it
+        # Double-check an empty listing, unless the target was already confirmed to be absent before the claim.
+        confirm = identity != ABSENT
         seen = self._remembered.pop(place, None)
         if seen and place not in shared.found:
             is_unchanged = await self._try_optional_request(shared, self._store.is_unchanged, place.bucket, seen)
@@ -169,10 +176,10 @@ class Looks:
         return shared
 
     async def _prefetch_objects(self, bucket: str, prefix: str, places: list[Place], shared: Prefetched) -> None:
-        """List the objects of several targets, sorted by key, with shared pages, and record them in `shared`.
+        """Find the objects of several targets with one paginated listing, and record the objects in `shared`.
 
-        Each page starts at the first target that earlier pages did not cover, which skips the unrelated keys in
-        between.
+        `places` are the targets, sorted by key. Each page starts at the first target that the earlier pages did not
+        cover, which skips the unrelated keys in between.
         """
         size = FIRST_ENTRIES_PER_PLACE * len(places)
         poor_pages = 0
@@ -192,7 +199,9 @@ class Looks:
             size = ENTRIES_PER_PLACE_MAX * len(places)
 
     async def _prefetch_uploads(self, bucket: str, prefix: str, places: list[Place], shared: Prefetched) -> None:
-        """List the unfinished uploads of several targets together. Record them in `shared` unless truncated."""
+        """Find the unfinished uploads of several targets with one listing, and record them in `shared` if it is
+        complete.
+        """
         store = self._store
         limit = ENTRIES_PER_PLACE_MAX * len(places)
         if store.is_minio:  # MinIO cannot list uploads by prefix

@@ -11,7 +11,7 @@ Invariants:
 - The `fence` option has no default, so the operator has to choose one.
 - No error and no `repr` contains a credential.
 
-Must not know: requests.
+This module does not deal with requests to the S3 store.
 """
 
 import re

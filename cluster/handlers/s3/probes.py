@@ -2,7 +2,7 @@
 
 Invariant: a probe touches only reserved keys, which no client can name.
 
-Must not know: botocore, claims.
+This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups.
 """
 
 import contextlib
@@ -46,8 +46,9 @@ class Probes:
     async def enforces_fence_in_batches(self, bucket: str, prefix: str) -> bool:
         """Return True if a test shows that the store enforces version ids or ETags in `DeleteObjects` requests.
 
-        Batches need a separate test, because a store may handle them with different code than single deletions. With
-        `fence = "none"` there is nothing to enforce, and a batch cannot carry Google's generations.
+        Batches need a separate test, because a store may handle them with different code than single deletions. No test
+        is run for `fence = "none"`, which has no condition, or for `fence = "gcs"`, whose condition cannot be sent in a
+        batch.
         """
         match self._options.fence:
             case "version":

@@ -8,7 +8,7 @@ Invariants:
   response decides. There is no such retry after a throttling error, or after an error that reports a lock.
 - An attempt does not fail if object locks are its only obstacle. No request bypasses a lock.
 
-Must not know: botocore, how objects are listed.
+This module does not deal with botocore (the AWS library), or with how objects are listed.
 """
 
 import asyncio
@@ -31,7 +31,7 @@ from garbagetruck.cluster.handlers.settings import UNFENCED
 REQUESTS_IN_FLIGHT_MAX = 8
 """The maximum number of concurrent requests for one cleanup attempt."""
 RESERVE_SHARE = 0.25
-"""The final fraction of an attempt's time, which is reserved for reporting progress. No deletion starts in it."""
+"""The fraction of an attempt's time that is reserved at its end for reporting progress. No deletion starts then."""
 BATCH_SHARE = 0.6
 """The timeout of a batch deletion, as a fraction of the attempt's remaining time.
 
@@ -118,7 +118,7 @@ class Removal:
                     self._record_outcome(found, outcome)
                     settled.add(found)
                 elif outcome.retryable and not outcome.is_refusal:
-                    # The store neither refused the request nor rejected it as invalid, so it may have deleted this.
+                    # The store did not clearly reject the request, so it may have deleted the object anyway.
                     self._in_doubt.add(found)
 
         batches = list(batched(fitting, OBJECTS_MAX))

@@ -7,7 +7,8 @@ Invariants:
   `a/b` and `a.b`. `find_by_key` and `find_under_prefix` therefore double-check with other requests.
 - An object counts as deleted or gone only if the store reports that for exactly its key and version (I13).
 
-Must not know: botocore, claims, which objects may be removed. Runs on one event loop.
+This module does not deal with botocore (the AWS library) or the cluster's claims on cleanups, and does not decide which
+objects may be removed. Its code runs on one event loop.
 """
 
 import asyncio
@@ -46,9 +47,9 @@ BUCKET_UPLOADS_MAX = 100_000
 SHARED_WAIT_S = 2.0
 """The timeout for a request that several cleanup attempts share. After it, each attempt sends a separate request."""
 SETTLED_S = 2.0
-"""The age from which an overwrite of an object is certain to change its modification time.
+"""How old an object must be before overwriting it is certain to change its modification time.
 
-That time has a resolution of one second, and the extra second allows for a server whose clock lags slightly.
+Modification times have a resolution of one second. The other second allows for a server whose clock lags slightly.
 """
 
 NULL_VERSION = "null"
@@ -123,7 +124,10 @@ class Store:
         self._is_seaweedfs = self.is_minio = self._is_google = self._is_amazon = False
         """Which product the store is, as detected from the headers of the latest listing."""
         self._clock_ahead_s = math.nan
-        """A lower bound of the store's clock minus `time.monotonic()`. NaN while the store's time is unknown."""
+        """The offset to add to `time.monotonic()` to estimate the store's clock, erring early.
+
+        NaN while it is unknown.
+        """
         self._frees_space: dict[str, bool | None] = {}
         """For each bucket, whether deletions free space, as inferred from the responses to earlier deletions."""
         self._versioning_requests: dict[str, _VersioningRequest] = {}
@@ -176,7 +180,7 @@ class Store:
         by_version = self._fence == "version"
         listing = self.list_versions if by_version else self.list_objects
         marker = "key-marker" if by_version else "start-after"
-        # A listing starts after its marker, so the marker must sort slightly before `first`.
+        # A listing begins just after its start key, so pass a start key that sorts slightly before `first`.
         before = first[:-1]
         if "0" < first[-1] <= "z":
             before += chr(ord(first[-1]) - 1) + "~"
@@ -185,14 +189,14 @@ class Store:
         return sorted(found, key=lambda each: each.key), more
 
     def is_page_sufficient(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
-        """Return True if a shared page of `prefix` shows everything that a separate listing of `place` would show.
+        """Return True if a page from the listing of `prefix` shows all objects of the target `place`.
 
-        The page must extend past the place. `found` holds the page's entries for the place, and `is_cut` is True if
-        more pages follow.
+        The target then needs no separate listing. The page must extend past the target's keys. `found` holds the page's
+        entries for the target, and `is_cut` is True if more pages follow.
         """
         if self._is_seaweedfs:  # SeaweedFS does not list in key order
             return bool(found) and not place.is_prefix and not (is_cut and self._fence == "version")
-        # In MinIO, an object whose key is a parent folder of the place may hide the place from a wider listing.
+        # In MinIO, an object with the key `a` may hide a target such as `a/b` from the listing of a shorter prefix.
         may_be_hidden = not found and self.is_minio and not prefix.startswith(place.parent)
         return not may_be_hidden
 
@@ -352,7 +356,8 @@ class Store:
         listed = partial(self._collect_entries, "list_multipart_uploads", parse_page, limit, bucket, prefix=prefix)
         found, more = await listed()
         if self.is_minio and any(REPLACEMENT_CHARACTER in each.key for each in found):
-            # Only MinIO gets this request. SeaweedFS would declare the keys URL-encoded without encoding them.
+            # A key may be garbled, so list again with URL-encoded keys. This is done only for MinIO, because SeaweedFS
+            # would claim to have encoded the keys without doing so.
             return await listed(**{"encoding-type": "url"})
         return found, more
 
@@ -374,8 +379,8 @@ class Store:
     def lists_uploads_by_prefix(self, bucket: str) -> bool:
         """Return True if the bucket is known to support listing unfinished uploads by key prefix.
 
-        MinIO does not. Its listing for the whole bucket has only the uploads that the responding server began since it
-        started.
+        MinIO does not support that. Even its listing of a whole bucket is incomplete, because each server lists only
+        the uploads that it has begun since its last start.
         """
         return self._is_amazon or self._fence == "gcs" or self._is_seaweedfs or bucket in self._lists_by_prefix
 
@@ -448,7 +453,7 @@ class Store:
                 found += _check_keys_have_prefix(arguments["prefix"], operation, parse_page(page))
                 if len(found) > limit or (len(found) == limit and page.fields.get("IsTruncated") == "true"):
                     return found[:limit], True
-                if last := _find_garbled_next_key(page):  # with a garbled marker, the next page would skip keys
+                if last := _find_garbled_next_key(page):  # continuing from a garbled key would skip other keys
                     if found:
                         return found, True
                     problem = f"{operation}: the store cannot list what follows {last!r}, which has a control character"
@@ -530,7 +535,9 @@ class Store:
 
     def _record_whether_space_was_freed(self, bucket: str, *, is_marker: bool, version_id: str | None) -> None:
         """Record what the response to a deletion shows about whether deletions in this bucket free space."""
-        if is_marker:  # while versioning is suspended, a marker with the id `null` may or may not replace a version
+        if is_marker:
+            # A delete marker normally frees no space. But while versioning is suspended, the marker has the id `null`,
+            # and may have replaced a stored version, so the effect is unknown.
             self._frees_space[bucket] = None if version_id in (None, NULL_VERSION) else False
         else:
             self._frees_space.setdefault(bucket, True)
@@ -623,9 +630,8 @@ def _parse_batch_outcomes(
     def find_outcome(found: ObjectVersion) -> bool | StoreError:
         if (error := errors.get((found.key, found.version_id))) is not None:
             return False if isinstance(error, GoneError) else error
-        if (
-            error := errors.get((found.key, ""))
-        ) is not None:  # this error names no version, so its lock is not trusted
+        # An error without a version id may be about another version of the key, so any lock that it reports is ignored.
+        if (error := errors.get((found.key, ""))) is not None:
             return replace(error, lock=None)
         if (found.key, found.version_id) in deleted:
             return True
@@ -645,7 +651,10 @@ def _check_names_bucket(operation: str, answer: Answer) -> None:
 
 
 def _find_garbled_next_key(page: Answer) -> str:
-    """Return the page's continuation key if the store may have garbled a control character in it, and otherwise ""."""
+    """Return the key at which the next page of a listing starts, if the store may have garbled that key, or else "".
+
+    A store garbles a key by replacing a control character that XML cannot represent.
+    """
     is_doubtful = page.fields.get("IsTruncated") == "true" and page.fields.get("EncodingType") != "url"
     last = page.fields.get("NextKeyMarker", "")
     return last if is_doubtful and REPLACEMENT_CHARACTER in last else ""

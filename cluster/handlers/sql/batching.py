@@ -35,9 +35,10 @@ HELD_BACK = "a pause, a hold or a brake stopped the cleanup before its next batc
 
 
 class BatchedAttempt:
-    """One cleanup attempt that deletes rows in a series of transactions. It runs on the node's event loop.
+    """One cleanup attempt that deletes rows in a series of transactions (batches). It runs on the node's event loop.
 
-    If the call has no tally of reserved batches, as in a test of the handler alone, each step may commit one batch.
+    The call's `tally` says how many batches each step may commit. If there is no tally, as when the handler is tested
+    alone, each step may commit one batch.
     """
 
     def __init__(self, connections: Connections, statement: Statement, call: CleanupCall) -> None:
@@ -47,7 +48,7 @@ class BatchedAttempt:
         self._tally = call.tally if isinstance(call, BatchedCall) else Tally((1,) * len(statement.batches_max))
 
     async def run(self) -> CleanupResult:
-        """Commit batches until the statement is finished, or the attempt runs out of time or reserved batches."""
+        """Commit batches of deletions until all are done, time runs out, or the claim allows no more batches."""
         initial_remaining_s = self._call.remaining_s()
         turn_s = min(TURN_S_MAX, initial_remaining_s / 2)
         while True:

@@ -10,7 +10,8 @@ reads. `check_snapshot` therefore detects a rewrite afterwards.
 
 Each transaction first checks that it runs on a primary, and in the database whose id the caller passed (I16).
 
-No error contains a secret. Must not know: which statements there are. Runs on one event loop.
+No error contains a secret.
+This module does not deal with which statements the operator has configured. Its code runs on one event loop.
 """
 
 import asyncio
@@ -98,8 +99,9 @@ class Touched:
     def removed_rows(self) -> int:
         """The number of rows that the step cleaned up.
 
-        This is the total of its DELETEs, or else the count of its first UPDATE or MERGE, or else of its first INSERT.
-        The remaining parts are ignored, because they usually only update a counter or archive the same rows.
+        This is the total of the step's DELETEs. Without a DELETE, it is the row count of the first UPDATE or MERGE, and
+        without those, of the first INSERT. Other parts of the step are ignored, because they usually only update a
+        counter or archive the same rows.
         """
         if deleted := [rows for verb, rows in self.parts if verb == "DELETE"]:
             return sum(deleted)
@@ -285,7 +287,7 @@ class Connections:
             in_transaction={
                 "statement_timeout": str(statement_ms),
                 "lock_timeout": str(parse_duration_ms(options.lock_timeout)),
-                # A paused leader must not hold its locks for long.
+                # End idle transactions, so that a paused leader process cannot hold database locks for long.
                 "idle_in_transaction_session_timeout": str(statement_ms),
                 # This is PostgreSQL's default. With a lower value, two different floats can print as the same text.
                 "extra_float_digits": "1",
@@ -300,7 +302,7 @@ class Connections:
         self._transactions = 0
         """The number of transactions that are running or waiting for a connection."""
         self._is_identified = False
-        """True if `identify` has succeeded, and every later transaction has passed its check of the server."""
+        """True if `identify` has succeeded, and no transaction since then has failed to verify the database server."""
 
     async def open(self) -> None:
         """Open the pool. No connection is made until the first transaction."""
@@ -349,7 +351,7 @@ class Connections:
             failure = self._translate_error(error)
             if failure is None:
                 raise
-            # A row error during the commit, as from a deferred constraint, proves that the commit was rejected.
+            # If the commit fails because of particular rows, as with a deferred constraint, nothing was committed.
             if committing and not isinstance(error, _ROW_ERRORS):
                 failure = CommitUnknownError(str(failure), retryable=failure.retryable, of_target=failure.of_target)
             raise failure from None  # the original exception may contain a secret
@@ -371,11 +373,11 @@ class Connections:
             case asyncpg.ClientConfigurationError():
                 return self._build_redacted_error(error)
             case asyncpg.InterfaceError() if isinstance(error, ValueError):
-                return self._build_redacted_error(
-                    error, retryable=False, of_target=True
-                )  # the driver cannot bind a value
+                # The driver cannot bind one of the client's values, so a retry would fail too.
+                return self._build_redacted_error(error, retryable=False, of_target=True)
             case asyncpg.LockNotAvailableError():
-                # Table locks are taken during parsing, so their timeouts have a position in the SQL. Row locks do not.
+                # PostgreSQL takes table locks while it parses, so a timeout on a table lock reports a position in the
+                # SQL text. A timeout on a row lock reports none.
                 is_table_lock = error.position or error.internal_position
                 return self._build_redacted_error(error, of_target=not is_table_lock)
             case asyncpg.QueryCanceledError():

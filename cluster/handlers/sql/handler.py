@@ -16,7 +16,7 @@ Invariants:
 - `may_proceed` is checked before each step and before the commit.
 - A client's value is never part of a statement's text.
 
-Must not know: the driver.
+This module does not use the PostgreSQL driver directly (see connections.py).
 """
 
 from __future__ import annotations
@@ -204,7 +204,7 @@ async def _find_statement_problems(connections: Connections, statement: Statemen
     texts += statement.queries.items()
     problems = []
     async with connections.transaction(statement.parameters, readonly=True) as transaction:
-        # This raises any general database error, so that the errors below can be blamed on the statement.
+        # Check the database itself first, so that any error further down must be caused by the statement.
         await transaction.check_snapshot()
     for option, sql in texts:
         try:
@@ -217,7 +217,10 @@ async def _find_statement_problems(connections: Connections, statement: Statemen
 
 
 def _add_limit_advice(statement: Statement, error: AttemptError) -> AttemptError:
-    """If the error is about leftover rows and an unbatched step has a LIMIT, add advice that names that step."""
+    """If the error reports undeleted rows, add advice that names the step whose LIMIT may have caused them.
+
+    Only a step that runs once, without `batches_max`, is named.
+    """
     limited = next((each for each in statement.steps if each.unbatched_limit is not None), None)
     if limited is None or not isinstance(error, LeftoverError):
         return error

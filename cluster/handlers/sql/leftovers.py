@@ -27,19 +27,25 @@ async def is_batch_stuck(step: Step, values: Mapping[str, str], transaction: Tra
 
 
 class Leftovers:
-    """Tracks the unbatched steps of one transaction that reached their LIMIT, and may have left rows undeleted.
+    """Tracks the SQL steps of one transaction that ran only once and reached their LIMIT, so may have left rows.
 
-    Reaching the LIMIT is not yet an error, because a later step or a cascade may delete the remaining rows. So the step
-    gets another trial run after the last step. That run finds nothing if the step selects rows through a parent row
-    that has since been deleted. For that case, PostgreSQL's row change counters show whether the later steps have
-    changed enough rows in the step's tables.
+    Reaching the LIMIT is not yet an error, because a later step or a cascade may delete the remaining rows. So after
+    the last step, each such step is run again as a trial, and rolled back.
+
+    The trial finds nothing if the step selects its rows through a parent row that has since been deleted. To cover that
+    case, PostgreSQL's counters of changed rows must also show that later steps changed enough rows in the step's
+    tables.
     """
 
     def __init__(self, transaction: Transaction, values: Mapping[str, str]) -> None:
         self._transaction = transaction
         self._values = values
         self._suspects: dict[Step, dict[int, int]] = {}
-        """For each step that left rows, the value that each table's change counter reaches once they are deleted."""
+        """The steps that left rows undeleted because of their LIMIT.
+
+        Each step maps a table's OID to the value that PostgreSQL's count of changed rows in that table will reach once
+        the remaining rows are deleted.
+        """
 
     async def record_step(self, step: Step, touched: Touched) -> None:
         """Record a step that has just run, if it reached its LIMIT and a trial run finds more rows."""

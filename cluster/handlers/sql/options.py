@@ -9,7 +9,7 @@ Invariants:
 - A client chooses only a statement's name and its values. Every placeholder is declared.
 - A statement that is not fenced is rejected, unless the operator marks it `unfenced`.
 
-Must not know: connections.
+This module does not deal with database connections.
 """
 
 import re

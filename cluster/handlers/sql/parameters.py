@@ -8,7 +8,7 @@ Invariants:
 - No value ever becomes part of the SQL text.
 - Nothing inside a string, a quoted name or a comment counts as a placeholder.
 
-Must not know: which statements there are, connections.
+This module does not deal with database connections, or with which statements the operator has configured.
 """
 
 import decimal

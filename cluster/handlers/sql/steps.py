@@ -64,10 +64,10 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
 
 
 def _count_batch_rows(step: Step, touched: Touched) -> int:
-    """Return the number of rows that one batch cleaned up. Zero means that the batched step is finished.
+    """Return the number of rows that one run of a batched step cleaned up. Zero means that the step is finished.
 
-    If the step removed no rows, only its parts that changed a full batch are counted. A smaller part may just be
-    updating a counter, which it would do even when nothing is left.
+    If the step removed no rows, a part of its SQL counts only if it changed a full batch of rows. A part that changed
+    fewer may just be updating a counter, which it would do even when nothing is left to clean up.
     """
     return touched.removed_rows or sum(rows for _, rows in touched.parts if rows >= step.full_batch_rows)
 
@@ -118,7 +118,8 @@ def _did_target_exist(identity: str, ran: Mapping[Step, Touched]) -> bool:
     parts = [part for step, touched in ran.items() if not step.only_locks for part in touched.parts]
     if identity != NOT_OBSERVED:
         return identity != ABSENT or any(rows for verb, rows in parts if verb == "DELETE")
-    # An INSERT next to other statements only writes a record, so it is ignored. If there are only INSERTs, they count.
+    # An INSERT usually just logs the cleanup, so its rows do not show that the target existed. They count only if the
+    # cleanup consists of nothing but INSERTs.
     non_insert_rows = [rows for verb, rows in parts if verb != "INSERT"]
     if non_insert_rows:
         return any(non_insert_rows)

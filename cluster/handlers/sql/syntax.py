@@ -23,9 +23,9 @@ _BEFORE_PARENTHESIS = re.compile(r"(\w+)\s*\(")
 _HARMLESS = re.compile(
     r"AND|ANY|AS|CAST|COALESCE|EXISTS|FROM|IN|JOIN|NOT|ON|OR|SELECT|USING|WHERE|hashtext|set_config|pg_\w+", _FLAGS
 )
-"""Matches the words that may precede "(" without being a call that changes rows.
+"""Matches the words that may be followed by "(" although they do not call a function that changes rows.
 
-These are SQL keywords, and the functions that a first step uses to take a lock or configure its transaction.
+These are SQL keywords, and the functions that take a lock or configure the transaction.
 """
 _COUNT = re.compile(r"\s*(?:pg_catalog\.)?count\s*\([^()]*\)(?:\s*::\s*\w+)?(?:\s+AS)?\s*\w*\s*", _FLAGS)
 _AGGREGATE = re.compile(r"\b(?:count|min|max|sum|avg|\w+_agg)\s*\(", _FLAGS)

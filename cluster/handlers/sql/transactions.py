@@ -23,9 +23,10 @@ REPEATS_S_MAX = 0.5
 """The total time that failed retries may spend changing rows before the transaction is no longer retried."""
 LARGE_ROWS_MIN = 10_000
 LARGE_REPEATS_S_MAX = 0.1
-"""The total time that failed retries may spend changing rows if a step may affect `LARGE_ROWS_MIN` rows or more.
+"""A lower value of `REPEATS_S_MAX`, the time that failed retries may waste, for statements that change many rows.
 
-It is lower than `REPEATS_S_MAX`, because a large step writes WAL the whole time, whereas a small step mostly waits.
+It applies if a step may affect `LARGE_ROWS_MIN` rows or more. Such a step writes to PostgreSQL's write-ahead log the
+whole time, whereas a small step mostly waits.
 """
 CONFLICT_PAUSE_S_MIN = 0.005
 CONFLICT_PAUSE_S_MAX = 0.25
@@ -65,7 +66,7 @@ async def run_transaction_with_retries(
                 if error.of_target and call is not None:
                     raise with_advice(error, advice.LOCK_FIRST) from None
                 raise error from None
-        # Full jitter is the most effective way to spread out competing transactions.
+        # A delay that is random over its whole range spreads out competing transactions best.
         await asyncio.sleep(random.uniform(0, backoff.next_s()))
 
 
@@ -75,7 +76,7 @@ async def _run_and_check_snapshot(
     """Run `work`, and then raise `ConflictError` if a table rewrite may have hidden rows from it."""
     try:
         result = await work(transaction)
-    except (AttemptError, Keep, NotYet):  # these exceptions may also be based on an invalid snapshot
+    except (AttemptError, Keep, NotYet):  # `work` may have raised these because rows were hidden from it
         await transaction.check_snapshot()
         raise
     await transaction.check_snapshot()
