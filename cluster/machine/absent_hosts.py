@@ -24,7 +24,7 @@ Events and the history show this name where they would otherwise show an operato
 """
 
 
-def record_absence(state: State, operation: NoteAbsentHost) -> Acknowledged:
+def record_host_absence(state: State, operation: NoteAbsentHost) -> Acknowledged:
     """Record that a host has no connected worker, or remove that record.
 
     If the host is already recorded as absent, the time since which it has been absent is not changed.

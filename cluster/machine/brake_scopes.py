@@ -55,10 +55,10 @@ def count_distinct_holders(holders: Iterable[HolderKey]) -> int:
 
     With access control, one host uses several holder names for its temporary files. Those names count as one holder.
     """
-    return len({_source_key(each) for each in holders})
+    return len({_key_for_counting_holder(each) for each in holders})
 
 
-def _source_key(key: HolderKey) -> HolderKey:
+def _key_for_counting_holder(key: HolderKey) -> HolderKey:
     """Return the key under which a brake counts this holder.
 
     All holders of one host's temporary files share the host's key. Any other holder is counted under its own key.
@@ -71,11 +71,11 @@ def _source_key(key: HolderKey) -> HolderKey:
 def counted_namespaces(state: State, scope: str) -> list[Namespace]:
     """Return the namespaces whose holders the brake counts. `scope` is a namespace's name, or `FLEET` for all."""
     if scope == FLEET:
-        return [each for each in state.namespaces.values() if is_armed(each)]
+        return [each for each in state.namespaces.values() if can_brake_engage(each)]
     return [state.namespaces[scope]]
 
 
-def is_armed(namespace: Namespace) -> bool:
+def can_brake_engage(namespace: Namespace) -> bool:
     """Return True if the namespace's brake is enabled and not engaged.
 
     The cluster-wide brake counts the holders of such namespaces only.

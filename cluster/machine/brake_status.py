@@ -66,7 +66,7 @@ def needs_operator(state: State, scope: str) -> bool:
     if not state.features.scale_ins or _suspects_network_cut(state, review):
         return True
     if review.unconfirmed:
-        return not _is_about_to_be_confirmed(state, review)
+        return not _is_outage_about_to_be_ruled_out(state, review)
     return state.clock_ms >= review.renewed_ms + DEPLOYMENT_MS
 
 
@@ -84,7 +84,7 @@ def _suspects_network_cut(state: State, review: BrakeReview) -> bool:
     return silent > 0 and Missing(silent, count_missing(state, review.scope).exited).suggests_network_cut
 
 
-def _is_about_to_be_confirmed(state: State, review: BrakeReview) -> bool:
+def _is_outage_about_to_be_ruled_out(state: State, review: BrakeReview) -> bool:
     """Return True if the brake engaged recently, and an outage will probably be ruled out at the brake's next check.
 
     That is the case if, in every namespace where an outage is still possible, some holder has renewed since the others

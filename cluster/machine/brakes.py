@@ -78,11 +78,11 @@ def applies_to_orphan(state: State, orphan: Resource) -> bool:
     """
     if not orphan.lost_a_lease:
         return False
-    is_past_limit = 0 < delay_limit_ms(state, orphan) <= state.clock_ms
+    is_past_limit = 0 < latest_brake_delay_end_ms(state, orphan) <= state.clock_ms
     return not is_past_limit
 
 
-def delay_limit_ms(state: State, resource: Resource) -> int:
+def latest_brake_delay_end_ms(state: State, resource: Resource) -> int:
     """Return the time after which no brake may delay this orphan's cleanup, even if a brake engages again.
 
     Return 0 if there is no such time yet, for example because the resource still has leases.
@@ -137,15 +137,15 @@ def may_engage(state: State, namespace: Namespace) -> bool:
     name = namespace.name
     if state.fleet is not None and state.fleet.settings.enabled:
         unswept_names = {each for each, _ in state.timers.due_lanes(state.clock_ms)}.union(state.draining.ids)
-        return any(_may_lose_holder(state, each) for each in unswept_names)
+        return any(_has_unprocessed_holder_expiry(state, each) for each in unswept_names)
     losses_max = len(state.expired_holders.get(name, ())) + state.renewers_with_leases.get(name, 0)
     losses_max += len(state.idle_losses)
-    return losses_max >= namespace.brake.holders_min and _may_lose_holder(state, name)
+    return losses_max >= namespace.brake.holders_min and _has_unprocessed_holder_expiry(state, name)
 
 
-def _may_lose_holder(state: State, name: str) -> bool:
+def _has_unprocessed_holder_expiry(state: State, name: str) -> bool:
     """Return True if the namespace has an unprocessed lease or session expiry that a brake could count."""
-    if not state.renewers_with_leases.get(name) or not brake_scopes.is_armed(state.namespaces[name]):
+    if not state.renewers_with_leases.get(name) or not brake_scopes.can_brake_engage(state.namespaces[name]):
         return False
     # Only the oldest ended session has to be checked, because no further session expires until the leases of the
     # sessions that ended earlier have been removed.
@@ -179,8 +179,8 @@ def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
         return
     silent_since_ms = departures.record_lease_expiry(state, lease) if state.features.departures else None
     if silent_since_ms is not None:
-        if kind is HEARTBEAT and _is_straggler(state, lease, silent_since_ms):
-            _engage_for_straggler(state, lease.namespace)
+        if kind is HEARTBEAT and _was_silent_holder_overlooked(state, lease, silent_since_ms):
+            _engage_for_overlooked_holder(state, lease.namespace)
         if departures.went_silent_alone(state, lease):
             return
     recent = state.expired_holders.setdefault(lease.namespace, {})
@@ -255,7 +255,7 @@ def record_holder_return(state: State, name: str, holder: str) -> None:
         state.idle_losses.discard((name, holder))
     if holder in state.brake_missing.get(name, ()):
         del state.brake_missing[name][holder]
-        _release_if_returned(state, name)
+        _release_if_holders_returned(state, name)
 
 
 def _forget_old_expiries(state: State, namespace: Namespace) -> None:
@@ -309,7 +309,7 @@ def evaluate_fleet_brake(state: State, *, alarmed: bool) -> None:
         _engage_fleet_brake(state, loss)
     if state.fleet.engaged:
         release_if_timed_out_or_replaced(state, FLEET)
-        _release_fleet_if_returned(state, state.fleet)
+        _release_fleet_brake_if_holders_returned(state, state.fleet)
         scale_ins.review_if_due(state, FLEET)
 
 
@@ -345,7 +345,7 @@ def _engage_namespace_brake(state: State, namespace: Namespace, loss: MassLoss) 
     # If the brake is already engaged, `_record_missing_holder` has recorded the missing holders.
     if name not in state.brake_missing:
         state.brake_missing[name] = dict.fromkeys(holder for _, holder in loss.holders)
-    _begin_scale_in_review(state, name, loss)
+    _start_checking_for_scale_in(state, name, loss)
     brake_scopes.mark_engaged(state, name, reason, loss.known)
     state.emit(EventType.BRAKE_ENGAGED, name, detail=reason)
 
@@ -356,13 +356,13 @@ def _engage_fleet_brake(state: State, loss: MassLoss) -> None:
     # If the brake is already engaged, `_record_missing_holder` has recorded the missing holders.
     if brake_scopes.engaged_since_ms(state, FLEET) is None:
         state.fleet_missing = dict.fromkeys(loss.holders)
-        _choose_held_namespaces(state)
-    _begin_scale_in_review(state, FLEET, loss)
+        _choose_namespaces_to_pause(state)
+    _start_checking_for_scale_in(state, FLEET, loss)
     brake_scopes.mark_engaged(state, FLEET, reason, loss.known)
     state.emit(EventType.FLEET_BRAKE_ENGAGED, detail=reason)
 
 
-def _begin_scale_in_review(state: State, scope: str, loss: MassLoss) -> None:
+def _start_checking_for_scale_in(state: State, scope: str, loss: MassLoss) -> None:
     """Start the periodic check of whether these missing holders were shut down on purpose: see `scale_ins`.
 
     A brake that was already engaged may not be waiting for all of these holders yet, so they are first added to the
@@ -378,7 +378,7 @@ def _begin_scale_in_review(state: State, scope: str, loss: MassLoss) -> None:
     scale_ins.begin_review(state, scope, loss.holders)
 
 
-def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:
+def _was_silent_holder_overlooked(state: State, lease: Lease, heard_ms: int) -> bool:
     """Return True if the lease's holder had already stopped renewing, unnoticed, when a brake was released.
 
     This concerns brakes that were released because new holders had replaced the missing ones. Such a brake can overlook
@@ -391,12 +391,12 @@ def _is_straggler(state: State, lease: Lease, heard_ms: int) -> bool:
     return not was_known_to_be_silent
 
 
-def _engage_for_straggler(state: State, name: str) -> None:
+def _engage_for_overlooked_holder(state: State, name: str) -> None:
     """Engage a namespace's brake again, because a silent holder was overlooked when a brake was last released.
 
     The total number of holders is not recorded, so the brake waits until every missing holder has returned.
     """
-    if not brake_scopes.is_armed(state.namespaces[name]):
+    if not brake_scopes.can_brake_engage(state.namespaces[name]):
         return
     reason = sentences.describe_brake_engaged_again()
     state.brake_missing[name] = {}
@@ -432,10 +432,10 @@ def release_if_timed_out_or_replaced(state: State, scope: str) -> None:
             waits=False,
         )
     else:
-        _release_if_replaced(state, scope, since_ms)
+        _release_if_holders_replaced(state, scope, since_ms)
 
 
-def _release_if_replaced(state: State, scope: str, since_ms: int) -> None:
+def _release_if_holders_replaced(state: State, scope: str, since_ms: int) -> None:
     """Release the brake if all of its missing holders have exited, and enough new holders have replaced them."""
     missing = brake_scopes.count_awaited_holders(state, scope)
     all_may_have_exited = 0 < missing <= len(state.exits) and missing < brake_scopes.AWAITED_MAX
@@ -452,7 +452,7 @@ def _release_if_replaced(state: State, scope: str, since_ms: int) -> None:
         state.losses.put(scope, replace(losses, checked_ms=state.clock_ms))
 
 
-def _release_if_returned(state: State, name: str) -> None:
+def _release_if_holders_returned(state: State, name: str) -> None:
     """Release a namespace's brake if the holders that are still missing would be too few to engage it."""
     namespace = state.namespaces[name]
     missing = len(state.brake_missing[name])
@@ -462,7 +462,7 @@ def _release_if_returned(state: State, name: str) -> None:
         release(state, name, sentences.describe_holders_returned(missing, known), returning=True)
 
 
-def _release_fleet_if_returned(state: State, fleet: FleetBrake) -> None:
+def _release_fleet_brake_if_holders_returned(state: State, fleet: FleetBrake) -> None:
     """Release the cluster-wide brake if the holders that are still missing would be too few to engage it.
 
     The check has to sample sessions, so it runs at most once every `FLEET_CHECK_MS`.
@@ -543,7 +543,7 @@ def set_fleet_brake(state: State, operation: SetFleetBrake) -> Acknowledged:
     return Acknowledged(revision)
 
 
-def _choose_held_namespaces(state: State) -> None:
+def _choose_namespaces_to_pause(state: State) -> None:
     """Decide in which namespaces the cluster-wide brake pauses cleanups. Call this when the brake engages."""
     if not state.features.departures:
         return

@@ -62,7 +62,7 @@ def breaker_allows(state: State, handler: str) -> bool:
     return breaker is None or (not breaker.trial_token and breaker.trial_ms <= state.clock_ms)
 
 
-def breaker_refusal(state: State, handler: str) -> Refused | None:
+def refuse_if_breaker_open(state: State, handler: str) -> Refused | None:
     """Return a refusal if the handler's open breaker forbids starting a cleanup now, otherwise None."""
     breaker = state.breakers.get(handler)
     if breaker is None or breaker_allows(state, handler):

@@ -175,11 +175,11 @@ def apply_report(state: State, operation: ReportCleanup) -> CleanupReported | Re
         return reported
     if result in GONE_OUTCOMES:
         _shorten_embargo(state, resource, current_claim)
-        return _apply_gone_report(state, operation, resource, current_claim)
-    return _apply_not_gone_report(state, operation, resource, current_claim)
+        return _apply_target_gone_report(state, operation, resource, current_claim)
+    return _apply_report_without_deletion(state, operation, resource, current_claim)
 
 
-def _apply_not_gone_report(
+def _apply_report_without_deletion(
     state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim
 ) -> CleanupReported:
     """Apply a report that does not confirm the deletion: a failure, partial progress, a skipped attempt, or a keep."""
@@ -206,7 +206,7 @@ def _apply_not_gone_report(
     if result in _PROGRESS:
         if not untouched:
             resources.record_late_attempt(state, resource, current_claim, until_ms=state.time_after_ms(again_in_ms))
-        return _schedule_continuation(state, resource, result, error, again_in_ms, begun=not operation.put_off)
+        return _schedule_unfinished_cleanup(state, resource, result, error, again_in_ms, begun=not operation.put_off)
     if resource.key in state.pending_verdicts:
         return _record_report_with_pending_verdict(state, resource, current_claim, EventType.CLEANUP_FAILED, error)
     if result is ReportResult.NOT_ATTEMPTED:
@@ -298,7 +298,7 @@ def _apply_failure_report(
     return CleanupReported(changed.state, changed.due_ms)
 
 
-def _apply_gone_report(
+def _apply_target_gone_report(
     state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim
 ) -> CleanupReported:
     """Apply a report that the target was deleted, moved to a trash, or already gone."""
@@ -331,7 +331,7 @@ def _schedule_erase_from_trash(state: State, resource: Resource, until_ms: int) 
     resource = transitions.mark_possibly_deleted(
         state, resource, CleanupOutcome.DELETED, _trash_expiry_times(resource, until_ms)
     )
-    return _schedule_continuation(
+    return _schedule_unfinished_cleanup(
         state, resource, ReportResult.GOES_ON, sentences.describe_trashed_before_erasure(), 0, begun=True
     )
 
@@ -397,7 +397,7 @@ def _auto_retry_dead_letters(state: State, handler: str) -> None:
         state.emit_to_chronicle(EventType.CLEANUP_RETRIED, dead, sentences.describe_automatic_retry())
 
 
-def _schedule_continuation(
+def _schedule_unfinished_cleanup(
     state: State, resource: Resource, result: ReportResult, because: str, again_in_ms: int, *, begun: bool
 ) -> CleanupReported:
     """Schedule the next attempt of a cleanup that did not fail, but whose target is not known to be gone yet.
@@ -439,7 +439,7 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
 
     Nothing was deleted, so the resource can be leased.
     """
-    if refusal := _refuse_if_changed(state, operation, resource):
+    if refusal := _refuse_if_resource_changed(state, operation, resource):
         return refusal
     because = _truncate_error(operation.because)
     if resource.key in state.answers.locked and not operation.is_locked:
@@ -460,7 +460,9 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
     return CleanupReported(ResourceState.DUE, due_ms)
 
 
-def _refuse_if_changed(state: State, operation: PostponeCleanup | KeepCleanup, resource: Resource) -> Refused | None:
+def _refuse_if_resource_changed(
+    state: State, operation: PostponeCleanup | KeepCleanup, resource: Resource
+) -> Refused | None:
     """Return a refusal if the resource has changed since the leader read it, or its cleanup is not due. Else None."""
     is_unchanged = (resource.generation, resource.revision) == (operation.generation, operation.revision)
     if is_unchanged and resource.state is ResourceState.DUE and resource.due_ms <= state.clock_ms:
@@ -510,7 +512,7 @@ def expire_claim(state: State, resource: Resource) -> None:
     breakers.end_trial(state, resource, ReportResult.FAILED)
     row_batches.end_claim(state, resource, None)
     if pending := state.pending_verdicts.discard(resource.key):
-        _apply_verdict(state, resource, pending)
+        _apply_done_or_abandoned(state, resource, pending)
     else:
         resource = _record_possible_deletion(state, resource, current_claim, unanswered=True)
         _mark_for_auto_retry(state, _retry_or_dead_letter(state, resource, current_claim, error))
@@ -576,8 +578,8 @@ def _record_target_gone(
     if trash_until_ms:
         previous = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
         state.cleaned.put(resource.namespace, replace(previous, trashed=previous.trashed + 1))
-    size_bytes = _total_bytes(resource, last_bytes) if outcome is CleanupOutcome.DELETED else None
-    ending = endings.build_for_current_cleanup(
+    size_bytes = _total_removed_bytes(resource, last_bytes) if outcome is CleanupOutcome.DELETED else None
+    ending = endings.build_ending_for_current_cleanup(
         resource,
         state.clock_ms,
         End.from_outcome(outcome),
@@ -593,11 +595,11 @@ def _record_target_gone(
     if remaining is None:
         return _NO_CLEANUP_LEFT
     if pending is not None and pending.verdict is OperatorVerdict.ABANDONED:
-        _apply_verdict(state, remaining, pending)
+        _apply_done_or_abandoned(state, remaining, pending)
     return CleanupReported(remaining.state, remaining.due_ms)
 
 
-def _total_bytes(resource: Resource, last_bytes: int | None) -> int | None:
+def _total_removed_bytes(resource: Resource, last_bytes: int | None) -> int | None:
     """Return the total bytes that all attempts at the current cleanup removed.
 
     If the amount of any attempt is unknown, return the size of the target before the attempts instead.
@@ -814,7 +816,7 @@ def skip_kept_cleanup(state: State, operation: KeepCleanup, resource: Resource) 
     This happens if the target was made permanent, if the handler asks to keep the whole resource, or if the cleanup had
     already been done before a restore.
     """
-    if refusal := _refuse_if_changed(state, operation, resource) or _refuse_if_held(resource):
+    if refusal := _refuse_if_resource_changed(state, operation, resource) or _refuse_if_held(resource):
         return refusal
     assert resource.cleanup is not None, "a resource that is due must have a cleanup"
     if operation.whole:
@@ -825,7 +827,7 @@ def skip_kept_cleanup(state: State, operation: KeepCleanup, resource: Resource) 
                 Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept, so its cleanup cannot be skipped"
             )
         _update_outcome_counters(state, resource, KEPT)
-    ending = endings.build_for_current_cleanup(resource, state.clock_ms, End.KEPT, endings.KEPT)
+    ending = endings.build_ending_for_current_cleanup(resource, state.clock_ms, End.KEPT, endings.KEPT)
     remaining = _complete_current_cleanup(state, resource, KEPT, ending, sentences.NOTHING)
     return _NO_CLEANUP_LEFT if remaining is None else CleanupReported(remaining.state, remaining.due_ms)
 
@@ -904,7 +906,7 @@ def apply_operator_decision(state: State, operation: SettleCleanup, resource: Re
             metadata=(("generation", str(resource.generation)), ("revision", str(resource.revision))),
         )
     if operation.target is not None:
-        return _retarget(state, operation, resource, operation.target)
+        return _retry_with_new_target(state, operation, resource, operation.target)
     match operation.verdict:
         case OperatorVerdict.RETRY:
             return _retry_now(state, resource, operation.actor, operation.reason)
@@ -913,14 +915,14 @@ def apply_operator_decision(state: State, operation: SettleCleanup, resource: Re
         case OperatorVerdict.DISCARD:
             return _discard_dead_letter(state, operation, resource)
         case OperatorVerdict.DONE | OperatorVerdict.ABANDONED:
-            return _finish_by_operator(state, operation, resource)
+            return _mark_done_or_abandoned(state, operation, resource)
 
 
 def _discard_dead_letter(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
     """Give up a failed cleanup, and forget its resource without deleting anything."""
     if resource.state is not ResourceState.DEAD_LETTER:
         return _refuse_not_dead_letter(resource)
-    if refusal := _check_removal(state, resource):
+    if refusal := _check_operator_may_remove(state, resource):
         return refusal
     state.emit_to_chronicle(
         EventType.CLEANUP_DISCARDED, resource, sentences.from_operation(operation.reason), holder=operation.actor
@@ -930,7 +932,9 @@ def _discard_dead_letter(state: State, operation: SettleCleanup, resource: Resou
     return ResourceChanged(resource.revision + 1, ResourceState.DEAD_LETTER)
 
 
-def _retarget(state: State, operation: SettleCleanup, resource: Resource, target: str) -> ResourceChanged | Refused:
+def _retry_with_new_target(
+    state: State, operation: SettleCleanup, resource: Resource, target: str
+) -> ResourceChanged | Refused:
     """Point the cleanup at a new target and retry it.
 
     Refuse while an earlier attempt may still affect the old target.
@@ -946,7 +950,7 @@ def _retarget(state: State, operation: SettleCleanup, resource: Resource, target
             f"an earlier attempt may still delete {old.target!r}; retarget the cleanup once that is no longer possible"
         )
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", max(1, late_until_ms - state.clock_ms))
-    if refusal := _check_removal(state, resource) or resources.check_target_available(state, target):
+    if refusal := _check_operator_may_remove(state, resource) or resources.check_target_available(state, target):
         return refusal
     if keeps.contains_kept(state, target):
         why = f"the new target {target!r} contains something that was kept; discard the cleanup instead"
@@ -986,13 +990,13 @@ def _refuse_not_dead_letter(resource: Resource) -> Refused:
     )
 
 
-def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
+def _mark_done_or_abandoned(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
     """Mark a cleanup as DONE or ABANDONED. If an attempt is running, defer this until the attempt's claim ends.
 
     The response reports the state CLAIMED as long as any attempt may still take effect, even an attempt that was
     reported as failed.
     """
-    if refusal := _check_finish(state, resource):
+    if refusal := _check_operator_may_finish(state, resource):
         return refusal
     pending = PendingVerdict(resource.namespace, resource.name, operation.verdict, operation.actor, operation.reason)
     if resource.claim is None:
@@ -1001,7 +1005,7 @@ def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resour
             reported_state = ResourceState.CLAIMED
         detail = sentences.describe_verdict_given(pending.verdict, pending.reason)
         state.emit_to_chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
-        _apply_verdict(state, resource, pending)
+        _apply_done_or_abandoned(state, resource, pending)
         if resource.key in state.resources:  # the resource has a further cleanup, which is due now
             reported_state = ResourceState.DUE
         return ResourceChanged(resource.revision + 1, reported_state)
@@ -1015,7 +1019,7 @@ def _finish_by_operator(state: State, operation: SettleCleanup, resource: Resour
     return ResourceChanged(changed.revision, changed.state)
 
 
-def _check_finish(state: State, resource: Resource) -> Refused | None:
+def _check_operator_may_finish(state: State, resource: Resource) -> Refused | None:
     """Return a refusal if an operator may not mark this resource's cleanup as done or abandoned, otherwise None."""
     if resource.state is ResourceState.LIVE:
         return Refused(
@@ -1035,7 +1039,7 @@ def _check_finish(state: State, resource: Resource) -> Refused | None:
     return _refuse_if_held(resource) or _refuse_if_attempted_before_restore(state, resource)
 
 
-def _check_removal(state: State, resource: Resource) -> Refused | None:
+def _check_operator_may_remove(state: State, resource: Resource) -> Refused | None:
     """Return a refusal if an operator may not remove this unclaimed resource yet, otherwise None."""
     if not state.features.guarded_drops:
         return None
@@ -1071,7 +1075,7 @@ def _refuse_if_attempted_before_restore(state: State, resource: Resource) -> Ref
     )
 
 
-def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) -> None:
+def _apply_done_or_abandoned(state: State, resource: Resource, pending: PendingVerdict) -> None:
     """Apply an operator's decision: forget the resource for "abandoned", or complete its current cleanup for "done"."""
     detail = sentences.describe_verdict_carried_out(pending.verdict, pending.reason, pending.actor)
     why = Why(Cause.FINISHED, pending.actor, pending.reason)
@@ -1081,7 +1085,7 @@ def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) ->
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
     resources.embargo_for_late_attempts(state, resource)
-    ending = endings.build_for_current_cleanup(resource, state.clock_ms, End.from_outcome(outcome), why)
+    ending = endings.build_ending_for_current_cleanup(resource, state.clock_ms, End.from_outcome(outcome), why)
     _complete_current_cleanup(state, resource, outcome, ending, detail)
 
 
@@ -1093,7 +1097,7 @@ def _apply_verdict(state: State, resource: Resource, pending: PendingVerdict) ->
 
 def forget(state: State, operation: ForgetResource, resource: Resource) -> ResourceChanged | Refused:
     """Remove a resource from the cluster's records and end its leases, without deleting its target."""
-    if refusal := _check_forget(state, operation, resource):
+    if refusal := _check_resource_may_be_forgotten(state, operation, resource):
         return refusal
     holder = state.leases[resource.leases[-1]].holder if resource.leases else ""
     resources.record_abandoned_cleanups(
@@ -1111,7 +1115,7 @@ def forget(state: State, operation: ForgetResource, resource: Resource) -> Resou
     return ResourceChanged(resource.revision + 1, resource.state)
 
 
-def _check_forget(state: State, operation: ForgetResource, resource: Resource) -> Refused | None:
+def _check_resource_may_be_forgotten(state: State, operation: ForgetResource, resource: Resource) -> Refused | None:
     """Return a refusal if the resource may not be forgotten now, otherwise None."""
     if operation.generation not in (0, resource.generation):
         return Refused(
@@ -1139,4 +1143,4 @@ def _check_forget(state: State, operation: ForgetResource, resource: Resource) -
             "force",
             metadata=(("leases", str(len(resource.leases))),),
         )
-    return _check_removal(state, resource)
+    return _check_operator_may_remove(state, resource)

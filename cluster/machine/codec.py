@@ -76,7 +76,7 @@ def encode_batch(batch: Batch, *, lowest_format: bool = False) -> bytes:
     batch_format = batch.format
     if lowest_format:
         used_forms = [forms.OF_TAG[tag] for tag in {each[0] for each in arrays}]
-        batch_format = _required_format(used_forms, batch.operations, batch.unix_ms)
+        batch_format = _lowest_batch_format(used_forms, batch.operations, batch.unix_ms)
     fields = (batch_format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, arrays)
     return _encoder.encode((*fields, batch.unix_ms) if batch.unix_ms else fields)
 
@@ -113,14 +113,14 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
         raise FormatTooNew("batch", batch.format, level)
     operations = forms.arrays_to_operations(batch.operations)
     used_forms = [forms.OF_ARRAY[array] for array in set(map(type, batch.operations))]
-    if batch.format < _required_format(used_forms, operations, batch.unix_ms):
+    if batch.format < _lowest_batch_format(used_forms, operations, batch.unix_ms):
         raise Unreadable(f"not a batch: format {batch.format} is lower than its content requires")
     if not 0 <= batch.at_ms <= STAMP_MS_MAX or not 0 <= batch.unix_ms <= STAMP_MS_MAX:
         raise Unreadable(f"not a batch: its timestamp {batch.at_ms} or its time of day {batch.unix_ms} is out of range")
     return Batch(batch.format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, operations, batch.unix_ms)
 
 
-def _required_format(used_forms: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
+def _lowest_batch_format(used_forms: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
     """Return the lowest batch format that can hold these operations.
 
     This returns the same as `features.required_batch_format`, but is faster. For most operations, the wire format alone

@@ -63,7 +63,7 @@ class AbsenceTable(PlainTable[str, Absence]):
         self.from_sessions: Counter[HolderKey] = Counter()
         """For each holder, how many leases it has lost together with a session and may still reacquire."""
 
-    def of_resource(self, key: ResourceKey) -> Iterator[Absence]:
+    def iter_for_resource(self, key: ResourceKey) -> Iterator[Absence]:
         """Iterate over the records of the resource's lost leases, oldest first.
 
         Do not change the table while iterating.

@@ -75,16 +75,16 @@ def find_expired_lease_id(state: State, key: ResourceKey, generation: int, holde
     """Return the id of an expired lease that entitles the holder to reacquire this resource, or "" if there is none."""
     if not generation or not state.features.comebacks or is_too_late_to_reacquire(state, key, generation):
         return ""
-    for absence in state.absences.of_resource(key):
+    for absence in state.absences.iter_for_resource(key):
         if absence.holder == holder and absence.may_return:
             return absence.id
-    unswept_session_ids = _unswept_sessions(state, key[0], holder)
+    unswept_session_ids = _expired_sessions_with_leases(state, key[0], holder)
     return next(
         (each for each in state.resources[key].leases if state.leases[each].session_id in unswept_session_ids), ""
     )
 
 
-def _unswept_sessions(state: State, namespace: str, holder: str) -> set[str]:
+def _expired_sessions_with_leases(state: State, namespace: str, holder: str) -> set[str]:
     """Return the ids of the holder's expired sessions whose leases the sweep has not finished ending."""
     expired = (each for each in state.draining.values() if each.reason is EndReason.EXPIRED)
     return {each.id for each in expired if (each.namespace, each.holder) == (namespace, holder)}
@@ -92,7 +92,9 @@ def _unswept_sessions(state: State, namespace: str, holder: str) -> set[str]:
 
 def may_open_replacement_session(state: State, namespace: str, holder: str) -> bool:
     """Return True if the holder may open another session despite quotas, in order to reacquire its expired leases."""
-    allowance = state.absences.from_sessions[namespace, holder] + len(_unswept_sessions(state, namespace, holder))
+    allowance = state.absences.from_sessions[namespace, holder] + len(
+        _expired_sessions_with_leases(state, namespace, holder)
+    )
     return state.features.comebacks and state.returning.counts[namespace, holder] < allowance
 
 
@@ -160,7 +162,7 @@ def ticket_admits(state: State, namespace: str, ticket_id: str, resource: str | 
     ticket = state.leases.get(ticket_id) if state.features.ticket_admissions else None
     if ticket is None or ticket.namespace != namespace or kinds.kind_of(state, ticket) is not TICKET:
         return False
-    admission = _current_admission(state, ticket)
+    admission = _active_ticket_exemptions(state, ticket)
     if not admission.lease_id:
         if resource is None:
             return len(admission.session_ids) < SESSIONS_PER_TICKET_MAX
@@ -172,7 +174,7 @@ def ticket_admits(state: State, namespace: str, ticket_id: str, resource: str | 
 
 def record_ticket_admission(state: State, ticket_id: str, admitted: Lease | Session) -> None:
     """Record that a new lease or session was allowed to bypass limits because of this ticket."""
-    admission = _current_admission(state, state.leases[ticket_id])
+    admission = _active_ticket_exemptions(state, state.leases[ticket_id])
     if isinstance(admitted, Session):
         admission = replace(admission, session_ids=(*admission.session_ids, admitted.id))
     elif admission.lease_id:
@@ -182,7 +184,7 @@ def record_ticket_admission(state: State, ticket_id: str, admitted: Lease | Sess
     state.admissions.put(ticket_id, admission)
 
 
-def _current_admission(state: State, ticket: Lease) -> Admission:
+def _active_ticket_exemptions(state: State, ticket: Lease) -> Admission:
     """Return the lease, sessions and copies that this ticket has exempted from quotas, and that have not ended yet."""
     admission = state.admissions.get(ticket.id) or Admission(ticket.id)
     return Admission(

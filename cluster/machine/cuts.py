@@ -55,9 +55,12 @@ def evaluate_session_silence(state: State, session: Session) -> None:
     Call this when the session's TTL has passed and the cluster starts to wait for the silent holder. This reads every
     overdue session, and records the same result for all holders that went silent at about the same time.
     """
-    is_judged = _get_verdict(state, _silence_of_session(state.overdue[session.id])).in_namespace is not None
+    is_judged = (
+        _get_network_failure_verdict(state, _silent_holder_from_session(state.overdue[session.id])).in_namespace
+        is not None
+    )
     if not is_judged:
-        _evaluate_silences_near(state, session.namespace, state.last_heartbeat_ms(session))
+        _classify_silences_around_time(state, session.namespace, state.last_heartbeat_ms(session))
 
 
 def evaluate_idle_silences(state: State, name: str) -> None:
@@ -69,28 +72,28 @@ def evaluate_idle_silences(state: State, name: str) -> None:
         if loss.lost_ms < state.clock_ms:
             return
         if loss.is_silent and loss.namespace == name:
-            _evaluate_silences_near(state, name, loss.heard_ms)
+            _classify_silences_around_time(state, name, loss.heard_ms)
             return
 
 
-def _evaluate_silences_near(state: State, name: str, heard_ms: int) -> None:
+def _classify_silences_around_time(state: State, name: str, heard_ms: int) -> None:
     """Decide whether the holders that went silent around `heard_ms` did so in a network failure, and store the result.
 
     This covers every holder whose last heartbeat was within the brake's `window_ms` of `heard_ms`. The decision is made
     twice: for the namespace `name`, and for the whole cluster.
     """
-    silent = _group_by_scope(state, _all_silences(state))
+    silent = _group_by_scope(state, _iter_silent_holders(state))
     for scope in (name, FLEET):
         window_ms = _window_ms(state, scope)
         nearby = [each for each in silent[scope] if abs(each.heard_ms - heard_ms) <= window_ms]
-        cut = _find_cut(state, scope, nearby, silent[scope])
+        cut = _detect_network_failure(state, scope, nearby, silent[scope])
         for each in nearby:
-            _record_verdict(state, scope, each, cut)
+            _record_network_failure_verdict(state, scope, each, cut)
 
 
-def _record_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) -> None:
+def _record_network_failure_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) -> None:
     """Store whether this silent holder is part of a network failure in `scope`. A stored "yes" is never changed."""
-    verdict = _get_verdict(state, silent)
+    verdict = _get_network_failure_verdict(state, silent)
     if verdict.known_holders(scope):
         return
     known = NO_CUT if cut is None else cut.known
@@ -102,7 +105,7 @@ def _record_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) 
         state.streams.put(stream.id, replace(stream, verdict=verdict))
 
 
-def _get_verdict(state: State, silent: _Silent) -> CutVerdict:
+def _get_network_failure_verdict(state: State, silent: _Silent) -> CutVerdict:
     """Return the stored decision on whether this holder went silent in a network failure, or an empty `CutVerdict`."""
     if not silent.session_id:
         return state.idle_losses[silent.namespace, silent.holder].verdict
@@ -122,25 +125,27 @@ def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str
     brake is disabled.
     """
     silent_counts = {}
-    silences = [*map(_silence_of_session, sessions), *_idle_silences(state)]
+    silences = [*map(_silent_holder_from_session, sessions), *_iter_silent_idle_holders(state)]
     for scope, silent in _group_by_scope(state, silences).items():
-        candidates = [each for each in silent if _get_verdict(state, each).known_holders(scope) != NO_CUT]
-        if cut := _find_cut(state, scope, candidates, silent):
+        candidates = [
+            each for each in silent if _get_network_failure_verdict(state, each).known_holders(scope) != NO_CUT
+        ]
+        if cut := _detect_network_failure(state, scope, candidates, silent):
             silent_counts[scope] = cut.silent
     return silent_counts
 
 
 def has_pending_cut(state: State, scope: str) -> bool:
     """Return True if the scope has holders that went silent in a network failure, and are still being waited for."""
-    in_scope = (each for each in _all_silences(state) if scope in (FLEET, each.namespace))
-    verdicts = (_get_verdict(state, each) for each in in_scope)
+    in_scope = (each for each in _iter_silent_holders(state) if scope in (FLEET, each.namespace))
+    verdicts = (_get_network_failure_verdict(state, each) for each in in_scope)
     return any(each.in_namespace or each.in_fleet for each in verdicts)
 
 
 # -- Counting ----------------------------------------------------------------------------------------------------------
 
 
-def _find_cut(state: State, scope: str, candidates: list[_Silent], silent: list[_Silent]) -> Cut | None:
+def _detect_network_failure(state: State, scope: str, candidates: list[_Silent], silent: list[_Silent]) -> Cut | None:
     """Return a suspected network failure if enough `candidates` went silent together to engage the brake, else None.
 
     `silent` lists all silent holders of the scope, including the candidates.
@@ -158,7 +163,9 @@ def _find_cut(state: State, scope: str, candidates: list[_Silent], silent: list[
     missing = len(busy) + len(idle.silent)
     known_busy = _count_holders_with_leases(state, scope, len(busy), silent)
     known = known_busy + len(idle.silent) + idle.present
-    known = mass_losses.exclude_growth(known, scope, (_get_verdict(state, each) for each in together))
+    known = mass_losses.cap_at_earlier_holder_count(
+        known, scope, (_get_network_failure_verdict(state, each) for each in together)
+    )
     cut = Cut(missing, max(missing, known))
     return cut if brake_scopes.too_many_missing(settings, cut.silent, cut.known) else None
 
@@ -186,24 +193,26 @@ def _count_holders_with_leases(state: State, scope: str, missing: int, silent: l
     with_leases = sum(state.renewers_with_leases.get(each, 0) for each in names)
     silent_at_other_times = len(_holders_with_leases(silent)) - missing
     known = with_leases - silent_at_other_times
-    return mass_losses.exclude_replacements(known, missing, departures.count_newcomers(state, names))
+    return mass_losses.subtract_replacement_holders(known, missing, departures.count_newcomers(state, names))
 
 
 def _holders_with_leases(silent: Iterable[_Silent]) -> set[HolderKey]:
     return {(each.namespace, each.holder) for each in silent if each.session_id}
 
 
-def _all_silences(state: State) -> Iterator[_Silent]:
+def _iter_silent_holders(state: State) -> Iterator[_Silent]:
     """Yield the overdue sessions that have leases, and then the silent holders that have none."""
-    yield from (_silence_of_session(each) for each in state.overdue.values() if each.id in state.leases_by_session)
-    yield from _idle_silences(state)
+    yield from (
+        _silent_holder_from_session(each) for each in state.overdue.values() if each.id in state.leases_by_session
+    )
+    yield from _iter_silent_idle_holders(state)
 
 
-def _silence_of_session(session: Overdue) -> _Silent:
+def _silent_holder_from_session(session: Overdue) -> _Silent:
     return _Silent(session.heard_ms, session.id, session.namespace, session.holder)
 
 
-def _idle_silences(state: State) -> Iterator[_Silent]:
+def _iter_silent_idle_holders(state: State) -> Iterator[_Silent]:
     return (
         _Silent(each.heard_ms, "", each.namespace, each.holder) for each in idle_holders.awaited_silent_holders(state)
     )

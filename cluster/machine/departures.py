@@ -194,7 +194,7 @@ def record_lease_expiry(state: State, lease: Lease) -> int | None:
     heartbeat_gap_ms = _heartbeat_gap_ms_max(stream, lease.ttl_ms)
     if state.features.silence_waits:
         verdict = None if stream is None or stream.is_closed else stream.verdict
-        _record_silence_span(
+        _record_silence_time_range(
             state, lease.namespace, Span(heard_ms, heard_ms + heartbeat_gap_ms, state.clock_ms, verdict)
         )
     if stream is not None and stream.is_closed:
@@ -230,7 +230,7 @@ def _heartbeat_gap_ms_max(stream: SessionStream | None, ttl_ms: int) -> int:
     return stream.on_time_ms if stream is not None and 0 < stream.on_time_ms < ON_TIME_MS_MAX else ttl_ms
 
 
-def _record_silence_span(state: State, name: str, span: Span) -> None:
+def _record_silence_time_range(state: State, name: str, span: Span) -> None:
     """Record the time range in which a holder went silent, unless a very similar range was just recorded."""
     old = get_loss_record(state, name)
     window_ms = state.namespaces[name].brake.window_ms
@@ -239,11 +239,11 @@ def _record_silence_span(state: State, name: str, span: Span) -> None:
         difference_ms = max(span.lost_ms - each.lost_ms, each.from_ms - span.from_ms, span.to_ms - each.to_ms)
         if difference_ms <= step_ms and span.verdict == each.verdict:
             return
-    spans = (*_recent_spans(state, name), span)
+    spans = (*_recent_silence_time_ranges(state, name), span)
     state.losses.put(name, replace(old, spans=spans[-SPANS_MAX:]))
 
 
-def _recent_spans(state: State, name: str) -> list[Span]:
+def _recent_silence_time_ranges(state: State, name: str) -> list[Span]:
     """Return the time ranges in which the namespace's holders went silent, for the holders that lost a lease recently.
 
     "Recently" means within about the brake's `window_ms`.
@@ -258,7 +258,7 @@ def recent_silence_spans(state: State, recent: Mapping[str, Collection[str]]) ->
 
     `recent` maps each namespace to its holders whose leases expired recently.
     """
-    return [each for name, holders in recent.items() if holders for each in _recent_spans(state, name)]
+    return [each for name, holders in recent.items() if holders for each in _recent_silence_time_ranges(state, name)]
 
 
 def went_silent_alone(state: State, lease: Lease) -> bool:
@@ -279,7 +279,7 @@ def find_unrelated_silent_holders(state: State, recent: Mapping[str, Collection[
     holder in `recent`, by more than the brake's `window_ms`. `recent` maps each namespace that the brake counts to its
     holders whose leases expired.
     """
-    spans = [_recent_spans(state, name) for name, holders in recent.items() if holders]
+    spans = [_recent_silence_time_ranges(state, name) for name, holders in recent.items() if holders]
     if not all(spans):  # an expiry from before feature level 11 has no recorded time range to compare with
         return set()
     apart: dict[HolderKey, bool] = {}
@@ -392,10 +392,10 @@ def are_replaced(state: State, scope: str, since_ms: int) -> bool:
     if known := brake_scopes.holder_count_when_engaged(state, scope):
         may_stay_away = known - ceil(REPLACED_SHARE * known)
         needed = min(needed, known) - may_stay_away
-    return _count_replaced(state, brake_scopes.awaited_holders(state, scope), since_ms) >= max(1, needed)
+    return _count_replaced_holders(state, brake_scopes.awaited_holders(state, scope), since_ms) >= max(1, needed)
 
 
-def _count_replaced(state: State, missing: Iterable[HolderKey], since_ms: int) -> int:
+def _count_replaced_holders(state: State, missing: Iterable[HolderKey], since_ms: int) -> int:
     """Count the missing holders that can each be matched with a different replacement.
 
     A replacement is a holder that is renewing, and that first appeared both recently and later than the missing holder.

@@ -93,7 +93,7 @@ def were_all_leases_released(ends: LeaseEnds | None) -> bool:
     return ends is not None and not ends.expired and not ends.relied_until_ms
 
 
-def build_for_current_cleanup(
+def build_ending_for_current_cleanup(
     resource: Resource, at_ms: int, outcome: End, why: Why, trash_until_ms: int = 0, removed_bytes: int | None = None
 ) -> Ending:
     """Build the history record for the end of the resource's current cleanup."""
@@ -126,7 +126,7 @@ def build_for_remaining_cleanups(
     """
     if resource.cleanup is None:
         return []
-    first = build_for_current_cleanup(resource, at_ms, outcome, why)
+    first = build_ending_for_current_cleanup(resource, at_ms, outcome, why)
     last_holder = holder or first.last_holder
     return [
         msgspec.structs.replace(first, step=step, handler=each.handler, target=each.target, last_holder=last_holder)

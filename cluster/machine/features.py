@@ -428,7 +428,7 @@ def format_members_behind(behind: Iterable[str], level: int) -> str:
     return f"{', '.join(names)} {verb} the cluster at feature level {level}"
 
 
-def _required_readers(members: tuple[MemberRecord, ...], operation: Operation) -> tuple[MemberRecord, ...]:
+def _members_that_must_read(members: tuple[MemberRecord, ...], operation: Operation) -> tuple[MemberRecord, ...]:
     """Return the members that must be able to read `operation`: all members, except one that the operation removes.
 
     The member that is being removed may be dead or may never have started, so its low feature level must not block its
@@ -447,7 +447,7 @@ def refuse_if_not_enabled(members: Iterable[MemberRecord], used: int, operation:
     needed = required_feature_level(operation)
     if needed == LEVEL_OLDEST:
         return None
-    readers = _required_readers(tuple(members), operation)
+    readers = _members_that_must_read(tuple(members), operation)
     level = cluster_level(readers, used)
     if needed <= level:
         return None

@@ -51,13 +51,13 @@ def record_session_expiry(state: State, session: Session) -> bool:
     is_silent = not has_exited and departures.is_exit_detectable(state, session)
     gone_ms = state.streams[session.id].closed_ms if has_exited else heard_ms
     departures.record_departure_time(state, session.namespace, gone_ms)
-    _forget_old_losses(state)
+    _forget_old_session_expiries(state)
     state.idle_losses.discard(key)  # reinsert the holder, to keep the table ordered by expiry time
     state.idle_losses.put_and_evict(key, IdleLoss(*key, heard_ms, state.clock_ms, is_silent, has_exited), COUNTED_MAX)
     return is_silent
 
 
-def _forget_old_losses(state: State) -> None:
+def _forget_old_session_expiries(state: State) -> None:
     """Remove old records of holders whose sessions expired while they had no leases.
 
     A record is needed until the leases of all holders that went silent at the same time have expired.
@@ -116,7 +116,7 @@ def find_exited_if_nobody_renews(
     }
     for key, loss in state.idle_losses.rows.items():
         is_counted = loss.namespace in names and _is_idle(state, key)
-        if is_counted and loss.has_exited and _was_last_heard_near(state, loss, times_ms):
+        if is_counted and loss.has_exited and _was_last_heartbeat_near_any(state, loss, times_ms):
             exited.add(key)
     return sorted(exited)
 
@@ -133,7 +133,7 @@ def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Ite
     renewing: set[HolderKey] = set()
     not_renewing: set[HolderKey] = set()
     for session in _idle_sessions(state, names):
-        if _renews_after_silence(state, session, times_ms[0]):
+        if _renewed_after_others_went_silent(state, session, times_ms[0]):
             renewing.add((session.namespace, session.holder))
         else:
             not_renewing.add((session.namespace, session.holder))
@@ -141,7 +141,7 @@ def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Ite
     silent = []
     for key, loss in state.idle_losses.rows.items():
         is_counted = loss.namespace in names and key not in renewing and _is_idle(state, key)
-        if is_counted and _was_last_heard_near(state, loss, times_ms):
+        if is_counted and _was_last_heartbeat_near_any(state, loss, times_ms):
             not_renewing.add(key)
             if loss.is_silent:
                 silent.append(key)
@@ -173,7 +173,7 @@ def _is_idle(state: State, key: HolderKey) -> bool:
     return holder not in state.expired_holders.get(name, ()) and holder not in state.overdue.holders.get(name, ())
 
 
-def _renews_after_silence(state: State, session: Session, silent_since_ms: int) -> bool:
+def _renewed_after_others_went_silent(state: State, session: Session, silent_since_ms: int) -> bool:
     """Return True if the session's heartbeats are on time, and one arrived after the missing holders went silent.
 
     `silent_since_ms` is the last heartbeat of the missing holders. They went silent at most half a TTL later, and at
@@ -184,7 +184,7 @@ def _renews_after_silence(state: State, session: Session, silent_since_ms: int) 
     return departures.is_renewing(state, session, began_by_ms)
 
 
-def _was_last_heard_near(state: State, loss: IdleLoss, times_ms: Sequence[int]) -> bool:
+def _was_last_heartbeat_near_any(state: State, loss: IdleLoss, times_ms: Sequence[int]) -> bool:
     """Return True if the holder's last heartbeat was within the brake's `window_ms` of any of the sorted `times_ms`."""
     window_ms = state.namespaces[loss.namespace].brake.window_ms
     first = bisect_left(times_ms, loss.heard_ms - window_ms)

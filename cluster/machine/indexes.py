@@ -902,7 +902,7 @@ class Timers:
         """
         if self._new_ms <= clock_ms:
             self._flush_new_entries()
-        fronts = self._first_deadlines()
+        fronts = self._earliest_deadline_per_lane()
         if not fronts or fronts[0][0] > clock_ms:
             return set()
         return {lane for _, lane in fronts[: bisect_left(fronts, (clock_ms + 1,))]}
@@ -939,7 +939,7 @@ class Timers:
 
     def earliest_ms(self) -> int | None:
         """Return a lower bound on the time at which the next timer is due, or None if there are no timers."""
-        return self._first_deadlines()[0][0] if self else None
+        return self._earliest_deadline_per_lane()[0][0] if self else None
 
     def compact(self, living: int) -> None:
         """Remove some obsolete timer entries, if they outnumber the timers that are still needed (`living`).
@@ -973,7 +973,7 @@ class Timers:
         self._flush_new_entries()
         return self._agenda.entries() + self._old.entries()
 
-    def _first_deadlines(self) -> list[tuple[int, Lane]]:
+    def _earliest_deadline_per_lane(self) -> list[tuple[int, Lane]]:
         """Update and return the sorted list of (earliest deadline, lane) pairs."""
         while self._changed:
             lane = self._changed.pop()

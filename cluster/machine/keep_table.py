@@ -82,7 +82,7 @@ class BlockIndex:
         bucket_number = fingerprint[0] << 8 | fingerprint[1]
         bucket = self._buckets[bucket_number]
         size = self.PAIR.size
-        start = _find_aligned(bucket, self.PAIR.pack(fingerprint[2:], number), size)
+        start = _find_field_offset(bucket, self.PAIR.pack(fingerprint[2:], number), size)
         assert start >= 0, "every fingerprint of a block must be in the index"
         self._buckets[bucket_number] = bucket[:start] + bucket[start + size :]
 
@@ -101,11 +101,11 @@ class BlockIndex:
         bucket = self._buckets[fingerprint[0] << 8 | fingerprint[1]]
         size = self.PAIR.size
         start = -size
-        while (start := _find_aligned(bucket, fingerprint[2:4], size, start + size)) >= 0:
+        while (start := _find_field_offset(bucket, fingerprint[2:4], size, start + size)) >= 0:
             yield self.PAIR.unpack_from(bucket, start)[1]
 
 
-def _find_aligned(rows: bytes, field: bytes, size: int, start: int = 0) -> int:
+def _find_field_offset(rows: bytes, field: bytes, size: int, start: int = 0) -> int:
     """Return the offset of `field` in the packed `rows`, or -1 if it is not found.
 
     Only the offsets `start`, `start + size`, `start + 2 * size` and so on count as matches.
@@ -116,20 +116,20 @@ def _find_aligned(rows: bytes, field: bytes, size: int, start: int = 0) -> int:
     return found
 
 
-def _contains(block: KeepBlock, fingerprint: bytes) -> bool:
+def _block_contains_fingerprint(block: KeepBlock, fingerprint: bytes) -> bool:
     """Return True if the block contains this hash (fingerprint) as the hash of a folder, a name or a target."""
     return (
-        _find_aligned(block.folders, fingerprint, FOLDER.size) >= 0
-        or _find_aligned(block.keeps, fingerprint, KEEP.size) >= 0
-        or _find_aligned(block.keeps, fingerprint, KEEP.size, FINGERPRINT_BYTES) >= 0
+        _find_field_offset(block.folders, fingerprint, FOLDER.size) >= 0
+        or _find_field_offset(block.keeps, fingerprint, KEEP.size) >= 0
+        or _find_field_offset(block.keeps, fingerprint, KEEP.size, FINGERPRINT_BYTES) >= 0
     )
 
 
 def _is_folder_unused(keeps: bytes, folders: bytes, folder: bytes) -> bool:
     """Return True if no entry in the packed `keeps` or `folders` lies directly in `folder`."""
     return (
-        _find_aligned(keeps, folder, KEEP.size, 2 * FINGERPRINT_BYTES) < 0
-        and _find_aligned(folders, folder, FOLDER.size, FINGERPRINT_BYTES) < 0
+        _find_field_offset(keeps, folder, KEEP.size, 2 * FINGERPRINT_BYTES) < 0
+        and _find_field_offset(folders, folder, FOLDER.size, FINGERPRINT_BYTES) < 0
     )
 
 
@@ -175,14 +175,14 @@ class KeepTable(Table[int, KeepBlock]):
         if self._index is None or fingerprint not in self._index:
             return ()
         found = map(self.rows.get, self._index.candidate_block_numbers(fingerprint))
-        return (block for block in found if block is not None and _contains(block, fingerprint))
+        return (block for block in found if block is not None and _block_contains_fingerprint(block, fingerprint))
 
     def fingerprints_kept_under_name(self, name: bytes) -> set[bytes]:
         """Return the hashes of the targets that were kept under this resource name, and of their parent folders."""
         starts: deque[tuple[KeepBlock, int]] = deque(maxlen=TARGETS_READ_MAX)
         for block in deque(self.blocks_containing(name), maxlen=TARGETS_READ_MAX):
             start = -KEEP.size
-            while (start := _find_aligned(block.keeps, name, KEEP.size, start + KEEP.size)) >= 0:
+            while (start := _find_field_offset(block.keeps, name, KEEP.size, start + KEEP.size)) >= 0:
                 starts.append((block, start))
         found = {NOTHING}
         for block, start in starts:
@@ -190,7 +190,7 @@ class KeepTable(Table[int, KeepBlock]):
             found.add(target)
             while folder not in found:
                 found.add(folder)
-                folder = FOLDER.unpack_from(block.folders, _find_aligned(block.folders, folder, FOLDER.size))[1]
+                folder = FOLDER.unpack_from(block.folders, _find_field_offset(block.folders, folder, FOLDER.size))[1]
         return found - {NOTHING}
 
     def find_within(self, namespace: str, target: bytes, folder: bytes) -> Iterator[Keep]:
@@ -201,7 +201,7 @@ class KeepTable(Table[int, KeepBlock]):
         """
         for fingerprint in target, folder:
             for block in (each for each in self.blocks_containing(fingerprint) if each.namespace == namespace):
-                for position in _positions_within(block, target, folder):
+                for position in _keep_positions_at_or_under(block, target, folder):
                     yield Keep._make(KEEP.unpack_from(block.keeps, position * KEEP.size))
 
     def oldest(self, namespace: str) -> KeepBlock:
@@ -215,17 +215,17 @@ class KeepTable(Table[int, KeepBlock]):
 
         `folders` contains the fingerprints of the target's parent folders, nearest first.
         """
-        self.discard_pair(keep.name, keep.target)
+        self.discard_by_name_and_target(keep.name, keep.target)
         numbers = self._blocks.get(namespace)
         block = self.rows[next(reversed(numbers))] if numbers else None
         if block is None or len(block.keeps) == KEEPS_PER_BLOCK_MAX * KEEP.size:
-            block = KeepBlock(self._newest_number() + 1, namespace, b"", b"")
+            block = KeepBlock(self._newest_block_number() + 1, namespace, b"", b"")
         index = self._index = self._index or BlockIndex()
         fingerprints = {keep.name, keep.target} - {NOTHING}
-        unindexed = [each for each in fingerprints if each not in index or not _contains(block, each)]
+        unindexed = [each for each in fingerprints if each not in index or not _block_contains_fingerprint(block, each)]
         folder_rows = block.folders
         for folder, parent in zip(folders, (*folders[1:], NOTHING), strict=False):
-            if _find_aligned(folder_rows, folder, FOLDER.size) >= 0:
+            if _find_field_offset(folder_rows, folder, FOLDER.size) >= 0:
                 break  # the block already lists this folder, and therefore all of its parents
             folder_rows += FOLDER.pack(folder, parent)
             unindexed.append(folder)
@@ -233,10 +233,10 @@ class KeepTable(Table[int, KeepBlock]):
             index.add(each, block.number)
         self.put(block.number, replace(block, keeps=block.keeps + KEEP.pack(*keep), folders=folder_rows))
 
-    def discard_pair(self, name: bytes, target: bytes) -> None:
+    def discard_by_name_and_target(self, name: bytes, target: bytes) -> None:
         """Remove the keep of this name and target, if there is one."""
         for block in islice(self.blocks_containing(name), REPEATS_SOUGHT_MAX):
-            if (start := _find_aligned(block.keeps, name + target, KEEP.size)) >= 0:
+            if (start := _find_field_offset(block.keeps, name + target, KEEP.size)) >= 0:
                 self._remove(block, start)
                 return
 
@@ -245,7 +245,7 @@ class KeepTable(Table[int, KeepBlock]):
         removed: list[Keep] = []
         for fingerprint in target, folder:
             for block in (each for each in self.blocks_containing(fingerprint) if each.namespace == namespace):
-                positions = islice(reversed(_positions_within(block, target, folder)), limit - len(removed))
+                positions = islice(reversed(_keep_positions_at_or_under(block, target, folder)), limit - len(removed))
                 removed += [self._remove(self.rows[block.number], each * KEEP.size) for each in positions]
                 if len(removed) == limit:
                     return removed
@@ -255,7 +255,7 @@ class KeepTable(Table[int, KeepBlock]):
         """Replace the name fingerprint `name` with `new_name` in all keeps that have it."""
         for block in self.blocks_containing(name):
             assert self._index is not None, "the index must be built once the table has a block"
-            if not _contains(block, new_name):
+            if not _block_contains_fingerprint(block, new_name):
                 self._index.add(new_name, block.number)
             self._index.remove(name, block.number)
             keeps = (each._replace(name=new_name) if each.name == name else each for each in unpack_keeps(block))
@@ -281,12 +281,12 @@ class KeepTable(Table[int, KeepBlock]):
         folder = keep.folder
         while folder != NOTHING and _is_folder_unused(keeps, folders, folder):
             removed_fingerprints.add(folder)
-            position = _find_aligned(folders, folder, FOLDER.size)
+            position = _find_field_offset(folders, folder, FOLDER.size)
             folder = FOLDER.unpack_from(folders, position)[1]
             folders = folders[:position] + folders[position + FOLDER.size :]
         updated = replace(block, keeps=keeps, folders=folders)
         for each in removed_fingerprints:
-            if not _contains(updated, each):
+            if not _block_contains_fingerprint(updated, each):
                 self._index.remove(each, block.number)
         if keeps:
             self.put(block.number, updated)
@@ -294,7 +294,7 @@ class KeepTable(Table[int, KeepBlock]):
             self.pop(block.number)
         return keep
 
-    def _newest_number(self) -> int:
+    def _newest_block_number(self) -> int:
         return next(reversed(self.rows), 0)
 
     # -- rows -------------------------------------------------------------------------------------------------
@@ -306,7 +306,7 @@ class KeepTable(Table[int, KeepBlock]):
         """
         for row in rows:
             has_partial_entry = len(row.keeps) % KEEP.size or len(row.folders) % FOLDER.size
-            if has_partial_entry or not row.keeps or not self._newest_number() < row.number < 1 << 32:
+            if has_partial_entry or not row.keeps or not self._newest_block_number() < row.number < 1 << 32:
                 raise ValueError(f"block {row.number} of the keeps is malformed, or out of order")
             self.put(row.number, row)
 
@@ -344,7 +344,7 @@ class KeepTable(Table[int, KeepBlock]):
         self.size_bytes += sign * weight
 
 
-def _positions_within(block: KeepBlock, target: bytes, folder: bytes) -> list[int]:
+def _keep_positions_at_or_under(block: KeepBlock, target: bytes, folder: bytes) -> list[int]:
     """Return the positions of the block's keeps whose target is `target` or lies anywhere under `folder`."""
     parents = dict(FOLDER.iter_unpack(block.folders))
 

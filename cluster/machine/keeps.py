@@ -146,7 +146,7 @@ def _are_keeps_remembered(state: State) -> bool:
     return state.keeping is not None and state.keeping.mib_max > 0
 
 
-def _keeping_namespaces(state: State, fingerprint: bytes) -> Iterator[str]:
+def _namespaces_with_fingerprint(state: State, fingerprint: bytes) -> Iterator[str]:
     """Iterate over the namespaces that have a keep with this fingerprint. A namespace may appear more than once."""
     keep_blocks = state.keeps.blocks_containing(fingerprint) if _are_keeps_remembered(state) else ()
     return (each.namespace for each in keep_blocks)
@@ -156,21 +156,21 @@ def is_kept(state: State, target: str, *, besides: str = "") -> bool:
     """Return True if a namespace other than `besides` has made the target permanent."""
     if not state.keeps.rows:
         return False
-    keepers = _keeping_namespaces(state, _target_fingerprints(state, target).itself)
+    keepers = _namespaces_with_fingerprint(state, _target_fingerprints(state, target).itself)
     return any(each != besides for each in keepers)
 
 
 def namespaces_keeping(state: State, target: str) -> set[str]:
     """Return the namespaces that have made the target, or one of its parent folders, permanent."""
     fingerprints = (_target_fingerprints(state, each).itself for each in (target, *parent_paths(target)))
-    return {name for each in fingerprints for name in _keeping_namespaces(state, each)}
+    return {name for each in fingerprints for name in _namespaces_with_fingerprint(state, each)}
 
 
 def contains_kept(state: State, target: str, *, besides: str = "") -> bool:
     """Return True if a namespace other than `besides` has made something inside the target permanent."""
     if not state.keeps.rows:
         return False
-    keepers = _keeping_namespaces(state, _target_fingerprints(state, target).as_folder)
+    keepers = _namespaces_with_fingerprint(state, _target_fingerprints(state, target).as_folder)
     return any(each != besides for each in keepers)
 
 
@@ -207,7 +207,7 @@ def is_name_kept(state: State, namespace: str, name: str) -> bool:
     if not state.keeps.rows:
         return False
     fingerprint = _name_fingerprint(state, namespace, name)
-    if not any(_keeping_namespaces(state, fingerprint)):
+    if not any(_namespaces_with_fingerprint(state, fingerprint)):
         return False
     being_unkept = (each for key in state.unkeepings if key[0] == namespace for each in state.resources[key].cleanups)
     kept_fingerprints = state.keeps.fingerprints_kept_under_name(fingerprint) if state.unkeepings.rows else set()
@@ -216,7 +216,7 @@ def is_name_kept(state: State, namespace: str, name: str) -> bool:
 
 def kept_targets(state: State, resource: Resource) -> tuple[str, ...]:
     """Return the targets of the resource's remaining cleanups that will be skipped because they are permanent."""
-    besides = _unkeeping_namespace(state, resource)
+    besides = _namespace_if_unkeep_pending(state, resource)
     return tuple(each.target for each in resource.cleanups_left if is_kept(state, each.target, besides=besides))
 
 
@@ -225,7 +225,7 @@ def targets_contain_keeps(state: State, resource: Resource) -> bool:
 
     Keeps that the resource itself is in the process of removing do not count.
     """
-    besides = _unkeeping_namespace(state, resource)
+    besides = _namespace_if_unkeep_pending(state, resource)
     return any(contains_kept(state, each.target, besides=besides) for each in resource.cleanups_left)
 
 
@@ -247,10 +247,10 @@ def get_kept_flags(state: State, resource: Resource) -> tuple[bool, bool]:
 
 def stays_kept(state: State, owner: Resource, target: str) -> bool:
     """Return True if the target is permanent, and the resource that owns it is not making it temporary again."""
-    return is_kept(state, target, besides=_unkeeping_namespace(state, owner))
+    return is_kept(state, target, besides=_namespace_if_unkeep_pending(state, owner))
 
 
-def _unkeeping_namespace(state: State, resource: Resource) -> str:
+def _namespace_if_unkeep_pending(state: State, resource: Resource) -> str:
     """Return the resource's namespace if the resource's targets are still being made temporary again, otherwise ""."""
     return resource.namespace if resource.key in state.unkeepings.rows else ""
 
@@ -325,7 +325,7 @@ def add_targets_to_kept_name(state: State, resource: Resource) -> None:
     then has no target, or has the targets of an earlier generation that the backup contained.
     """
     name = _name_fingerprint(state, *resource.key)
-    if resource.cleanup is None or not any(_keeping_namespaces(state, name)):
+    if resource.cleanup is None or not any(_namespaces_with_fingerprint(state, name)):
         return
     restore = state.restores.get(state.incarnation)
     kept_times_s = (
@@ -398,7 +398,7 @@ def check_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[Clean
     own_reading = state.readings.get(key)
     for each in cleanups:
         fingerprints = _target_fingerprints(state, each.target)
-        keepers = chain.from_iterable(_keeping_namespaces(state, fingerprint) for fingerprint in fingerprints)
+        keepers = chain.from_iterable(_namespaces_with_fingerprint(state, fingerprint) for fingerprint in fingerprints)
         is_kept_only_elsewhere = next(keepers, namespace) != namespace and namespace not in keepers
         if is_kept_only_elsewhere:
             why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
@@ -431,7 +431,7 @@ def _check_keeps_of_other_names(state: State, key: ResourceKey, cleanups: Iterab
     name = _name_fingerprint(state, *key)
     for each in cleanups:
         itself, as_folder = _target_fingerprints(state, each.target)
-        is_kept_itself = key[0] in _keeping_namespaces(state, itself)
+        is_kept_itself = key[0] in _namespaces_with_fingerprint(state, itself)
         found = state.keeps.find_within(key[0], itself, as_folder) if is_kept_itself else ()
         if any(keep.name not in (name, _partly_unkept_fingerprint(name)) for keep in found):
             why = f"the target {each.target!r}, or something within it, is kept under another name than {key[1]!r}"
@@ -445,7 +445,7 @@ def unkeep(state: State, resource: Resource) -> None:
 
     If there are many keeps, later sweeps remove the rest.
     """
-    state.keeps.discard_pair(_name_fingerprint(state, *resource.key), NOTHING)
+    state.keeps.discard_by_name_and_target(_name_fingerprint(state, *resource.key), NOTHING)
     if not _remove_keeps(state, resource, UNKEPT_PER_ACQUIRE_MAX):
         state.unkeepings.put(resource.key, Marked(*resource.key))
 

@@ -36,7 +36,7 @@ def oldest_due_times(state: State, missing: Mapping[str, Wait]) -> dict[tuple[st
 
     `missing` maps each handler that cannot run to the reason why.
     """
-    return _earliest_by_reason(state, _oldest_of_each_group(state), missing)
+    return _earliest_time_by_wait_reason(state, _oldest_waiting_cleanup_per_group(state), missing)
 
 
 def oldest_stuck_times(
@@ -53,32 +53,36 @@ def oldest_stuck_times(
     """
     needs_operator = cache(partial(brake_status.needs_operator, state))
     stuck = []
-    for resource, own_reason, due_ms in _oldest_of_each_group(state):
+    for resource, own_reason, due_ms in _oldest_waiting_cleanup_per_group(state):
         stops = obstacles.find_stops(state, resource) if _awaits_attempt(own_reason) else []
         if stops:
-            is_stuck = not all(_stop_ends_by_itself(state, resource, each, needs_operator) for each in stops)
+            is_stuck = not all(_wait_ends_without_operator(state, resource, each, needs_operator) for each in stops)
         else:
             is_intended = _is_wait_intended(state, resource, own_reason)
-            is_stuck = not is_intended and not _awaits_discard(state, resource, own_reason, missing, discarding)
+            is_stuck = not is_intended and not _will_be_discarded_for_absent_host(
+                state, resource, own_reason, missing, discarding
+            )
         if is_stuck:
-            stuck.append((resource, own_reason, max(due_ms, _last_stop_ended_ms(state, resource))))
-    return _earliest_by_reason(state, stuck, missing)
+            stuck.append((resource, own_reason, max(due_ms, _brake_or_restore_wait_end_ms(state, resource))))
+    return _earliest_time_by_wait_reason(state, stuck, missing)
 
 
-def _earliest_by_reason(
+def _earliest_time_by_wait_reason(
     state: State, candidates: Iterable[tuple[Resource, Wait, int]], missing: Mapping[str, Wait]
 ) -> dict[tuple[str, Wait], int]:
     """Return the earliest time among the candidates for each (namespace, reason for waiting)."""
     found: dict[tuple[str, Wait], int] = {}
     for resource, own_reason, since_ms in candidates:
-        key = resource.namespace, _effective_reason(state, resource, own_reason, missing)
+        key = resource.namespace, _effective_wait_reason(state, resource, own_reason, missing)
         # Skip times in the future, which occur while the grace period after a hold is still running.
         if since_ms <= found.get(key, state.clock_ms):
             found[key] = since_ms
     return found
 
 
-def _stop_ends_by_itself(state: State, resource: Resource, stop: Wait, needs_operator: Callable[[str], bool]) -> bool:
+def _wait_ends_without_operator(
+    state: State, resource: Resource, stop: Wait, needs_operator: Callable[[str], bool]
+) -> bool:
     """Return True if `stop`, a reason that pauses a namespace's cleanups, will end without an operator's action."""
     match stop:
         case Wait.BRAKE:
@@ -100,7 +104,7 @@ def _is_wait_intended(state: State, resource: Resource, own_reason: Wait) -> boo
     return own_reason is Wait.HOLD
 
 
-def _awaits_discard(
+def _will_be_discarded_for_absent_host(
     state: State, resource: Resource, own_reason: Wait, missing: Mapping[str, Wait], discarding: Container[str] | None
 ) -> bool:
     """Return True if the cleanup is waiting for a host that has no worker, and will be discarded automatically.
@@ -117,7 +121,7 @@ def _awaits_discard(
     return cleanup.handler in discarding and missing.get(cleanup.handler) is Wait.NO_WORKER
 
 
-def _last_stop_ended_ms(state: State, resource: Resource) -> int:
+def _brake_or_restore_wait_end_ms(state: State, resource: Resource) -> int:
     """Return when a brake, or the wait after a restore, last stopped delaying this resource's cleanup, or 0 if
     never.
     """
@@ -127,7 +131,7 @@ def _last_stop_ended_ms(state: State, resource: Resource) -> int:
         fleet = state.fleet or FleetBrake()
         ends_ms += [namespace.cleanups_not_before_ms, fleet.cleanups_not_before_ms]
         if namespace.brake_engaged or fleet.engaged:
-            ends_ms.append(brakes.delay_limit_ms(state, resource))
+            ends_ms.append(brakes.latest_brake_delay_end_ms(state, resource))
     return max((each for each in ends_ms if each <= state.clock_ms), default=0)
 
 
@@ -137,11 +141,11 @@ def oldest_claimable_ms(state: State) -> int | None:
     Cleanups that need the worker of a specific host are ignored.
     """
     ready = _first_of_each_ready_queue(state, "")
-    claimable = (each for each in ready if _effective_reason(state, each, Wait.DUE, {}) is Wait.DUE)
+    claimable = (each for each in ready if _effective_wait_reason(state, each, Wait.DUE, {}) is Wait.DUE)
     return min((each.due_ms for each in claimable), default=None)
 
 
-def _oldest_of_each_group(state: State) -> Iterator[tuple[Resource, Wait, int]]:
+def _oldest_waiting_cleanup_per_group(state: State) -> Iterator[tuple[Resource, Wait, int]]:
     """Yield (resource, reason for waiting, due time) for the oldest resource in each group of similar waiting cleanups.
 
     The reason is derived from the resource alone, and ignores pauses, brakes and unavailable handlers.
@@ -176,7 +180,7 @@ def _awaits_attempt(own_reason: Wait) -> bool:
     return own_reason is Wait.DUE or own_reason in REPEATED
 
 
-def _effective_reason(state: State, resource: Resource, own_reason: Wait, missing: Mapping[str, Wait]) -> Wait:
+def _effective_wait_reason(state: State, resource: Resource, own_reason: Wait, missing: Mapping[str, Wait]) -> Wait:
     """Return the reason to report for a waiting cleanup.
 
     If the cleanup is waiting for an attempt, anything that would block that attempt takes precedence over `own_reason`:

@@ -143,7 +143,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         stores.record_handler_use(state, (operation.cleanup, *operation.later))
     _emit_lease_event(state, _ACQUIRED, lease)
     if is_back:
-        _consume_comeback(state, lease, resource)
+        _mark_expired_lease_as_replaced(state, lease, resource)
     elif is_admitted:
         comebacks.record_ticket_admission(state, operation.ticket_id, lease)
     if operation.renewed:
@@ -151,10 +151,10 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         if state.features.causes and not kind:
             resource = transitions.mark_renewed(state, state.resources[resource.key], lease.token)
     brakes.record_holder_return(state, namespace, holder)
-    return _build_grant(state, view_lease(state, lease, state.clock_ms), resource)
+    return _build_acquire_response(state, view_lease(state, lease, state.clock_ms), resource)
 
 
-def _consume_comeback(state: State, lease: Lease, resource: Resource) -> None:
+def _mark_expired_lease_as_replaced(state: State, lease: Lease, resource: Resource) -> None:
     """Mark the expired lease that the new `lease` replaces as used, so that it exempts only one acquire from quotas."""
     expired_id = comebacks.find_expired_lease_id(state, resource.key, resource.generation, lease.holder)
     if expired_id in state.leases:
@@ -162,7 +162,7 @@ def _consume_comeback(state: State, lease: Lease, resource: Resource) -> None:
     comebacks.record_lease_reacquired(state, lease, expired_id)
 
 
-def _build_grant(state: State, lease: LeaseView, resource: Resource | None) -> LeaseGranted:
+def _build_acquire_response(state: State, lease: LeaseView, resource: Resource | None) -> LeaseGranted:
     """Build the response to an acquire, including whether the resource is permanent or contains something permanent."""
     if resource is None or not state.features.generations:
         return LeaseGranted(lease)
@@ -267,7 +267,7 @@ def respond_to_retried_acquire(state: State, operation: AcquireLease, lease_id: 
     if is_active and view.session_id in state.overdue.rows:
         view = replace(view, remaining_ms=overdue.promised_remaining_ms(state, view.session_id))
     resource = state.resources[operation.namespace, operation.resource] if is_active else None
-    return _build_grant(state, view, resource)
+    return _build_acquire_response(state, view, resource)
 
 
 def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
@@ -301,7 +301,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
             latest_ttl_ms = ttl_ms
             deadline_ms = clock_ms + ttl_ms
         if deadline_ms < lease.deadline_ms:
-            if _was_delayed(state, operation, lease.deadline_ms - lease.ttl_ms, 0):
+            if _was_received_before_change(state, operation, lease.deadline_ms - lease.ttl_ms, 0):
                 remaining.append(lease.deadline_ms - clock_ms)
                 continue
             # The deadline moves earlier, so the existing timer would fire too late.
@@ -327,7 +327,9 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     return LeasesRenewed(tuple(remaining), tuple(refusals))
 
 
-def _was_delayed(state: State, operation: RenewLeases | ReleaseHolder, applied_ms: int, tolerance_ms: int) -> bool:
+def _was_received_before_change(
+    state: State, operation: RenewLeases | ReleaseHolder, applied_ms: int, tolerance_ms: int
+) -> bool:
     """Return True if the operation is older than a change that was applied at `applied_ms`.
 
     The operation counts as older if a node received it more than `tolerance_ms` before that time.
@@ -371,7 +373,7 @@ def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Ref
             return _check_repeated_release(state, ended, keep=operation.keep_resource)
         return refuse_ended_lease(state, lease_id, operation.namespace)
     if operation.keep_resource and not state.features.keep_while_in_use:
-        if refusal := _check_legacy_keep(state, lease):
+        if refusal := _check_keep_at_old_feature_level(state, lease):
             return refusal
         for each in _other_leases_of_ended_sessions(state, lease):
             end_with_session(state, each)
@@ -392,7 +394,7 @@ def release_holder(state: State, operation: ReleaseHolder) -> LeasesReleased:
     chosen: list[str] = []
     includes_all = True
     for lease_id in state.leases_by_holder.values(key):
-        if _was_delayed(state, operation, state.leases.rows[lease_id].created_ms, ENTRY_LAG_MS):
+        if _was_received_before_change(state, operation, state.leases.rows[lease_id].created_ms, ENTRY_LAG_MS):
             break  # this lease and all following ones are newer than the request
         if len(chosen) == limit:
             includes_all = False
@@ -498,7 +500,7 @@ def remove_lease(
     """
     state.drop_lease(lease)
     if state.lockouts.rows:
-        lockouts.remove_lease_marks(state, lease)
+        lockouts.remove_lease_lockout_records(state, lease)
     ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
     state.ended_leases.put_and_evict(
         lease.id, _build_ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max
@@ -544,7 +546,7 @@ def _other_leases_of_ended_sessions(state: State, lease: Lease) -> list[Lease]:
     return [each for each in others if has_session_ended(state, each)]
 
 
-def _check_legacy_keep(state: State, lease: Lease) -> Refused | None:
+def _check_keep_at_old_feature_level(state: State, lease: Lease) -> Refused | None:
     """Return a refusal if other leases or a hold prevent making the resource permanent, otherwise None.
 
     This restriction applies only at feature levels without `Features.keep_while_in_use`.

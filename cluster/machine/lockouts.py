@@ -86,7 +86,7 @@ def _prefix_key(namespace: str, prefix: str) -> str:
     return f"{namespace}\n\n{prefix}"
 
 
-def _any_prefix_key(namespace: str) -> str:
+def _latest_prefix_refusal_key(namespace: str) -> str:
     """Return the key in `State.lockouts` of a copy of the namespace's latest refusal record for any holder prefix.
 
     This is a shortcut: if the copy shows no recent refusal, an expiry does not have to look up every prefix of its
@@ -95,7 +95,7 @@ def _any_prefix_key(namespace: str) -> str:
     return _prefix_key(namespace, "\n")
 
 
-def _cause_key(cause: LockoutCause) -> str:
+def _connection_failure_key(cause: LockoutCause) -> str:
     """Return the key in `State.lockouts` of the record that holders could not connect for this cause."""
     return _prefix_key("", cause.value)
 
@@ -119,7 +119,7 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
     Also place a hold on each resource that needs protection immediately.
     """
     why = sentences.describe_holder_refused(refusal.grant)
-    for key, subject in _find_unmarked_keys(state, refusal):
+    for key, subject in _find_keys_without_refusal_record(state, refusal):
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, refusal.grant))
         event_type = EventType.HOLDER_REFUSED
         namespace = refusal.namespace
@@ -129,16 +129,16 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
             state.emit(event_type, namespace, subject.resource, lease_id=subject.id, holder=subject.holder, detail=why)
         else:
             state.emit(event_type, namespace, session_id=subject.id, holder=subject.holder, detail=why)
-    for prefix in _find_unmarked_prefixes(state, refusal):
-        for key in _prefix_key(refusal.namespace, prefix), _any_prefix_key(refusal.namespace):
+    for prefix in _find_prefixes_without_refusal_record(state, refusal):
+        for key in _prefix_key(refusal.namespace, prefix), _latest_prefix_refusal_key(refusal.namespace):
             state.lockouts.put(key, Lockout(key, 0, state.clock_ms, refusal.grant))
         state.emit(EventType.HOLDER_REFUSED, refusal.namespace, holder=f"{prefix}*", detail=why)
-    if refusal.cause and _cause_needs_mark(state, refusal.cause):
-        key = _cause_key(refusal.cause)
+    if refusal.cause and _should_record_connection_failure(state, refusal.cause):
+        key = _connection_failure_key(refusal.cause)
         state.lockouts.put(key, Lockout(key, 0, state.clock_ms, "", refusal.cause))
     for lease, hold_id in _find_leases_needing_hold(state, refusal):
         _place_hold_for_lease(state, lease, hold_id, why)
-    for awaited in _find_holds_to_await(state, refusal):
+    for awaited in _find_holds_for_lost_resources(state, refusal):
         state.awaited_holds.put_and_evict((awaited.namespace, awaited.name), awaited, AWAITED_HOLDS_MAX)
         place_awaited_hold(state, (awaited.namespace, awaited.name))
     for resource, holder in _find_orphans_needing_hold(state, refusal):
@@ -148,17 +148,17 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
 
 def would_change_state(state: State, refusal: NoteRefusal) -> bool:
     """Return True if applying this refusal with `note_refusal` would change the state."""
-    if refusal.cause and _cause_needs_mark(state, refusal.cause):
+    if refusal.cause and _should_record_connection_failure(state, refusal.cause):
         return True
-    if _find_unmarked_prefixes(state, refusal) or any(_find_unmarked_keys(state, refusal)):
+    if _find_prefixes_without_refusal_record(state, refusal) or any(_find_keys_without_refusal_record(state, refusal)):
         return True
-    if any(_find_orphans_needing_hold(state, refusal)) or any(_find_holds_to_await(state, refusal)):
+    if any(_find_orphans_needing_hold(state, refusal)) or any(_find_holds_for_lost_resources(state, refusal)):
         return True
     leases_to_hold = _find_leases_needing_hold(state, refusal)
     return any(_find_unprotected_resource(state, lease, hold_id) for lease, hold_id in leases_to_hold)
 
 
-def _find_holds_to_await(state: State, refusal: NoteRefusal) -> Iterator[AwaitedHold]:
+def _find_holds_for_lost_resources(state: State, refusal: NoteRefusal) -> Iterator[AwaitedHold]:
     """Yield the pending holds to record when access control refuses a call that repeats what a restore has lost.
 
     The call tried to lease or keep resources again. Each hold is placed once its resource is registered again. A
@@ -191,15 +191,15 @@ def place_awaited_hold(state: State, key: ResourceKey) -> None:
             _place_hold(state, resource, awaited.hold_id, sentences.describe_lost_in_restore(), "")
 
 
-def _cause_needs_mark(state: State, cause: LockoutCause) -> bool:
+def _should_record_connection_failure(state: State, cause: LockoutCause) -> bool:
     """Return True if this reason for failed connections should be recorded now.
 
     That is the case if there are leases to protect, and it has not already been recorded at the current cluster time.
     """
-    return bool(state.leases.rows) and not _find_refusal_since(state, _cause_key(cause), state.clock_ms)
+    return bool(state.leases.rows) and not _find_refusal_since(state, _connection_failure_key(cause), state.clock_ms)
 
 
-def _find_unmarked_prefixes(state: State, refusal: NoteRefusal) -> list[str]:
+def _find_prefixes_without_refusal_record(state: State, refusal: NoteRefusal) -> list[str]:
     """Return the refusal's holder name prefixes that match a holder with leases, and have no recent refusal record."""
     namespace = refusal.namespace
     since_ms = state.clock_ms - MARK_UPDATE_INTERVAL_MS
@@ -255,7 +255,7 @@ def _find_leases_needing_hold(state: State, refusal: NoteRefusal) -> Iterator[tu
         yield ended, REFUSED_HOLD
 
 
-def _find_unmarked_keys(
+def _find_keys_without_refusal_record(
     state: State, refusal: NoteRefusal
 ) -> Iterator[tuple[str, Lease | Session | EndedSession | None]]:
     """Yield (key, subject) for each record that this refusal still has to write to `State.lockouts`.
@@ -316,7 +316,7 @@ def _find_refusal_since(state: State, key: str, since_ms: int) -> Lockout | None
 # -- Ends of leases and sessions ---------------------------------------------------------------------------------------
 
 
-def remove_lease_marks(state: State, lease: Lease) -> None:
+def remove_lease_lockout_records(state: State, lease: Lease) -> None:
     """Remove the lockout record of a lease that has just ended, and its holder's record if that was the last lease."""
     state.lockouts.discard(lease.id)
     if (lease.namespace, lease.holder) not in state.leases_by_holder:
@@ -329,7 +329,7 @@ def note_session_end(state: State, session: Session, heard_ms: int) -> None:
     This cannot wait until the session's leases expire, because an ended session does not store its last renewal.
     """
     key = session_key(session.id)
-    if mark := _find_shared_mark(state, session, key, heard_ms):
+    if mark := _find_group_refusal_record(state, session, key, heard_ms):
         state.lockouts.put(key, Lockout(key, 0, mark.refused_ms, mark.grant, mark.cause))
 
 
@@ -340,11 +340,12 @@ def is_refused(state: State, session: Session) -> bool:
     """
     key = session_key(session.id)
     return bool(
-        _find_refusal_since(state, key, 0) or _find_shared_mark(state, session, key, state.last_heartbeat_ms(session))
+        _find_refusal_since(state, key, 0)
+        or _find_group_refusal_record(state, session, key, state.last_heartbeat_ms(session))
     )
 
 
-def _find_shared_mark(state: State, subject: Lease | Session, key: str, since_ms: int) -> Lockout | None:
+def _find_group_refusal_record(state: State, subject: Lease | Session, key: str, since_ms: int) -> Lockout | None:
     """Return a refusal record from `since_ms` or later that covers a group of leases including this subject's, or None.
 
     The record can be for the subject's holder, for a prefix of the holder's name, or for all holders that connect in
@@ -354,16 +355,16 @@ def _find_shared_mark(state: State, subject: Lease | Session, key: str, since_ms
     holder = subject.holder
     own_mark = state.lockouts.get(key)
     keys = [_holder_key(namespace, holder)]
-    if _find_refusal_since(state, _any_prefix_key(namespace), since_ms):
+    if _find_refusal_since(state, _latest_prefix_refusal_key(namespace), since_ms):
         keys += [_prefix_key(namespace, holder[:end]) for end in range(len(holder) + 1)]
     used_certificate = own_mark is not None and own_mark.expires_unix_ms
     if used_certificate:
-        keys.append(_cause_key(LockoutCause.AUTHORITY_REMOVED))
+        keys.append(_connection_failure_key(LockoutCause.AUTHORITY_REMOVED))
     marks = (_find_refusal_since(state, each, since_ms) for each in keys)
     mark = next(filter(None, marks), None)
     if isinstance(subject, Lease) and brakes.is_timer(state, subject):
         since_ms = max(since_ms, state.clock_ms - TIMERS_MS_MAX)
-    return mark or _find_refusal_since(state, _cause_key(LockoutCause.API_CERTIFICATE), since_ms)
+    return mark or _find_refusal_since(state, _connection_failure_key(LockoutCause.API_CERTIFICATE), since_ms)
 
 
 def hold_if_locked_out(state: State, lease: Lease) -> None:
@@ -377,7 +378,7 @@ def hold_if_locked_out(state: State, lease: Lease) -> None:
     else:
         key = lease.id
         since_ms = lease.deadline_ms - lease.ttl_ms
-    mark = _find_shared_mark(state, lease, key, since_ms) or state.lockouts.get(key)
+    mark = _find_group_refusal_record(state, lease, key, since_ms) or state.lockouts.get(key)
     if mark is None:
         return
     if mark.cause is LockoutCause.API_CERTIFICATE:

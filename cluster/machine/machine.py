@@ -181,7 +181,7 @@ class Machine(Queries):
         requests.evict(state)
         is_sweep_behind = sweep.sweep(state)
         # Every member can read a feature level that is already in use, so such a batch needs no level check.
-        apply_one = _apply if batch.format <= state.features.level else _apply_if_enabled
+        apply_one = _apply if batch.format <= state.features.level else _apply_if_feature_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
         state.digest.flush_if_needed()
         endings = tuple(state.endings)
@@ -233,7 +233,7 @@ class Machine(Queries):
 # -- One operation -----------------------------------------------------------------------------------------------------
 
 
-def _apply_if_enabled(state: State, operation: Operation) -> Outcome:
+def _apply_if_feature_enabled(state: State, operation: Operation) -> Outcome:
     """Apply an operation if all members can read it, and on success raise the feature level in use to its level."""
     outcome = features.refuse_if_not_enabled(state.members.values(), state.level_used, operation) or _apply(
         state, operation
@@ -265,7 +265,7 @@ def _claim_cleanup(state: State, operation: operations.ClaimCleanup) -> Outcome:
     return cleanups.grant_claim(state, operation, sweep_behind=sweep.blocks_all_claims(state))
 
 
-def _with_resource(effect: Callable[[State, Any, Resource], Outcome]) -> Callable[[State, Any], Outcome]:
+def _wrap_with_resource_lookup(effect: Callable[[State, Any, Resource], Outcome]) -> Callable[[State, Any], Outcome]:
     """Wrap `effect` so that it also receives the operation's resource. The wrapper refuses an unknown resource."""
 
     def apply(state: State, operation: Any) -> Outcome:
@@ -287,16 +287,16 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.NoteStreamClosed: departures.record_stream_closed,
     operations.CloseSession: leases.close_session,
     operations.NoteRefusal: lockouts.note_refusal,
-    operations.PlaceHold: _with_resource(resources.place_hold),
-    operations.RemoveHold: _with_resource(resources.remove_hold),
-    operations.ForgetResource: _with_resource(cleanups.forget),
+    operations.PlaceHold: _wrap_with_resource_lookup(resources.place_hold),
+    operations.RemoveHold: _wrap_with_resource_lookup(resources.remove_hold),
+    operations.ForgetResource: _wrap_with_resource_lookup(cleanups.forget),
     operations.ClaimCleanup: _claim_cleanup,
     operations.ReportCleanup: cleanups.apply_report,
-    operations.PostponeCleanup: _with_resource(cleanups.postpone),
-    operations.KeepCleanup: _with_resource(cleanups.skip_kept_cleanup),
-    operations.SettleCleanup: _with_resource(cleanups.apply_operator_decision),
-    operations.NoteAbsentHost: absent_hosts.record_absence,
-    operations.DiscardAbsent: _with_resource(absent_hosts.discard),
+    operations.PostponeCleanup: _wrap_with_resource_lookup(cleanups.postpone),
+    operations.KeepCleanup: _wrap_with_resource_lookup(cleanups.skip_kept_cleanup),
+    operations.SettleCleanup: _wrap_with_resource_lookup(cleanups.apply_operator_decision),
+    operations.NoteAbsentHost: absent_hosts.record_host_absence,
+    operations.DiscardAbsent: _wrap_with_resource_lookup(absent_hosts.discard),
     operations.PauseCleanups: namespaces.pause_cleanups,
     operations.ResumeCleanups: namespaces.resume_cleanups,
     operations.SetNamespace: namespaces.set_namespace,

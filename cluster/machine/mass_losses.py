@@ -91,13 +91,13 @@ class _Evidence(NamedTuple):
 
 def find_mass_loss(state: State, scope: str) -> MassLoss | None:
     """Return the missing holders if there are enough of them to engage this brake, and otherwise None."""
-    evidence = _gather_evidence(state, scope)
+    evidence = _collect_missing_holder_facts(state, scope)
     if evidence is None or not _may_be_mass_loss(state, scope, evidence):
         return None
     loss = _count_busy_holders(state, evidence)
     loss = _add_idle_holders(state, scope, evidence, loss)
     if loss.known > loss.missing:
-        loss = loss._replace(known=max(loss.missing, exclude_growth(loss.known, scope, evidence.verdicts)))
+        loss = loss._replace(known=max(loss.missing, cap_at_earlier_holder_count(loss.known, scope, evidence.verdicts)))
     settings = brake_scopes.get_brake_settings(state, scope)
     if not too_many_missing(settings, loss.missing, loss.known):
         return None
@@ -107,7 +107,7 @@ def find_mass_loss(state: State, scope: str) -> MassLoss | None:
     return loss
 
 
-def _gather_evidence(state: State, scope: str) -> _Evidence | None:
+def _collect_missing_holder_facts(state: State, scope: str) -> _Evidence | None:
     """Collect the facts about a scope's missing holders. Return None if no holder has recently lost a lease."""
     names = [each.name for each in brake_scopes.counted_namespaces(state, scope)]
     lost = {name: state.expired_holders.get(name, {}) for name in names}
@@ -139,16 +139,16 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     missing_max = lost + _count_holders(evidence.unheard) + evidence.estimated + idle_missing_max
     counted_twice_max = sum(_upper_bound_of_lost_with_leases(state, name) for name in evidence.lost)
     known_min = lost + max(0, evidence.with_leases - counted_twice_max)
-    known_min = exclude_growth(known_min, scope, evidence.verdicts)
+    known_min = cap_at_earlier_holder_count(known_min, scope, evidence.verdicts)
 
-    def may_engage_with(newcomers: int) -> bool:
-        return too_many_missing(settings, missing_max, exclude_replacements(known_min, missing_max, newcomers))
+    def may_engage_given_newcomers(newcomers: int) -> bool:
+        return too_many_missing(settings, missing_max, subtract_replacement_holders(known_min, missing_max, newcomers))
 
     # Counting the new holders that may be replacements is expensive. So first try with an upper bound: the number of
     # all holders whose arrival is recorded.
-    if not may_engage_with(len(state.arrivals)):
+    if not may_engage_given_newcomers(len(state.arrivals)):
         return False
-    return may_engage_with(departures.count_newcomers(state, list(evidence.lost)))
+    return may_engage_given_newcomers(departures.count_newcomers(state, list(evidence.lost)))
 
 
 def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
@@ -165,7 +165,7 @@ def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
     unrelated_with_leases = sum(holder in state.renewed_leases[name] for name, holder in unrelated_silent)
     counted_twice = sum(_count_lost_with_leases(state, name) for name in names)
     known = len(lost) + max(0, evidence.with_leases - unrelated_with_leases - counted_twice)
-    known = exclude_replacements(known, missing, departures.count_newcomers(state, names))
+    known = subtract_replacement_holders(known, missing, departures.count_newcomers(state, names))
     return MassLoss(lost, unheard, evidence.estimated, known)
 
 
@@ -202,7 +202,7 @@ def _count_holders(holders: ByNamespace) -> int:
 # -- The known holders -------------------------------------------------------------------------------------------------
 
 
-def exclude_replacements(known: int, missing: int, newcomers: int) -> int:
+def subtract_replacement_holders(known: int, missing: int, newcomers: int) -> int:
     """Return the total number of holders (`known`) without the new holders that probably replace missing ones.
 
     At most one new holder is subtracted for each missing holder.
@@ -210,7 +210,7 @@ def exclude_replacements(known: int, missing: int, newcomers: int) -> int:
     return known - min(missing, newcomers)
 
 
-def exclude_growth(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> int:
+def cap_at_earlier_holder_count(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> int:
     """Return the total number of holders (`known`), capped at the total from the time when the holders went silent.
 
     `verdicts` contains that earlier total. The leases of silent holders expire only after a long wait. Without the cap,
@@ -279,17 +279,17 @@ def estimate_silent_holders(state: State) -> int:
     heard: set[HolderKey] = set()
     for session in sample:
         key = (session.namespace, session.holder)
-        if _counts_in_estimate(state, key):
+        if _is_holder_included_in_estimate(state, key):
             holders.add(key)
             if not misses_heartbeats(state, session):
                 heard.add(key)
     return len(holders - heard) * len(state.sessions) // len(sample)
 
 
-def _counts_in_estimate(state: State, key: HolderKey) -> bool:
+def _is_holder_included_in_estimate(state: State, key: HolderKey) -> bool:
     """Return True if the cluster-wide brake counts this holder, and has not yet recorded it as missing or overdue."""
     name, holder = key
-    if not brake_scopes.is_armed(state.namespaces[name]) or holder not in state.renewed_leases[name]:
+    if not brake_scopes.can_brake_engage(state.namespaces[name]) or holder not in state.renewed_leases[name]:
         return False
     has_lost = holder in state.expired_holders.get(name, ()) or key in state.fleet_missing
     return not has_lost and holder not in state.overdue.holders.get(name, ())

@@ -320,7 +320,7 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
         detail = sentences.describe_digests_differ(noted, node_id, digest)
         state.emit(EventType.DIGESTS_DIFFER, holder=node_id, detail=detail)
         if not had_mismatch:
-            _pause_for_mismatch(state, detail)
+            _pause_cleanups_for_digest_mismatch(state, detail)
     return Acknowledged()
 
 
@@ -356,7 +356,7 @@ def majority_digest(noted: DigestNote, voters: frozenset[str]) -> int | None:
     return None
 
 
-def _pause_for_mismatch(state: State, detail: str) -> None:
+def _pause_cleanups_for_digest_mismatch(state: State, detail: str) -> None:
     """Pause all cleanups of the cluster because of a digest mismatch, keeping the reason of any earlier pause."""
     earlier_reason = state.cleanups_pause_reason if state.cleanups_paused else ""
     reason = sentences.combine_pause_reasons(detail, earlier_reason)

@@ -270,7 +270,7 @@ def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | R
         return _end_restore_wait(state, operation)
     if not namespace.paused and not releases_brake:
         advice = "; its brake is engaged: to release it, set release_brake" if namespace.brake_engaged else ""
-        if quarantine.may_end_early(state, namespace.name):
+        if quarantine.can_end_wait_early(state, namespace.name):
             advice += "; it waits after a restore: to end that wait, set end_wait"
         return Refused(
             Reason.NOT_PAUSED, f"cleanups of namespace {namespace.name!r} are not paused{advice}", "namespace"
@@ -296,9 +296,9 @@ def _end_restore_wait(state: State, operation: ResumeCleanups) -> Acknowledged |
     Any pause stays in force, so that the preview of deletions that the operator has seen remains accurate.
     """
     name = operation.namespace
-    if not quarantine.may_end_early(state, name):
+    if not quarantine.can_end_wait_early(state, name):
         return Refused(Reason.NOT_PAUSED, f"namespace {name!r} has no wait after a restore to end", "namespace")
-    quarantine.end_early(state, name)
+    quarantine.end_wait_early(state, name)
     state.emit(
         EventType.CLEANUPS_RESUMED,
         name,

@@ -5,7 +5,7 @@ first of these reasons that applies:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 2. The resource has a hold.
 3. A *stop* applies, which is an obstacle that concerns a whole namespace: a pause, a brake that is engaged or may be
-   about to engage, a quarantine, a doubt, or a reused root. See `_find_namespace_stops`.
+   about to engage, a quarantine, a doubt, or a reused root. See `_find_namespace_wait_reasons`.
 4. The expiry sweep is behind, at a feature level without `Features.fair_sweep`.
 5. The circuit breaker of the resource's handler is open.
 
@@ -63,7 +63,7 @@ _RETIMING_MESSAGE = "the namespace's new minimum grace is still being applied"
 _UNSWEPT_MESSAGE = "many leases are still being expired, which may engage a brake"
 
 
-def _find_namespace_stops(
+def _find_namespace_wait_reasons(
     state: State,
     namespace: Namespace,
     *,
@@ -80,7 +80,7 @@ def _find_namespace_stops(
     stops = []
     if state.cleanups_paused or namespace.paused:
         stops.append(Wait.PAUSED)
-    if with_wait and state.quarantine and _waits_after_restore(state, namespace.name):
+    if with_wait and state.quarantine and _is_blocked_after_restore(state, namespace.name):
         stops.append(Wait.RESTORED)
     if with_brakes and brakes.delays_cleanups(state, namespace, with_scale_ins=with_scale_ins):
         stops.append(Wait.BRAKE)
@@ -94,7 +94,7 @@ def _find_namespace_stops(
     return stops
 
 
-def _waits_after_restore(state: State, name: str) -> bool:
+def _is_blocked_after_restore(state: State, name: str) -> bool:
     """Return True if a restore still blocks cleanups in the namespace, until a wait ends or an operator approves."""
     return bool(state.in_doubt.get(name)) or quarantine.wait_left_ms(state, name) is not None
 
@@ -102,10 +102,10 @@ def _waits_after_restore(state: State, name: str) -> bool:
 def find_stops(state: State, resource: Resource) -> list[Wait]:
     """Return the namespace-wide reasons, such as a pause or a brake, that block this resource's cleanup."""
     namespace = state.namespaces.rows[resource.namespace]
-    if not _find_namespace_stops(state, namespace):
+    if not _find_namespace_wait_reasons(state, namespace):
         return []
     with_wait = quarantine.blocks_cleanup(state, resource) or doubts.is_in_doubt(state, resource)
-    return _find_namespace_stops(
+    return _find_namespace_wait_reasons(
         state,
         namespace,
         with_brakes=brakes.applies_to_orphan(state, resource),
@@ -130,7 +130,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
     if stops := find_stops(state, resource):
-        return _refusal_for_stops(state, resource, stops)
+        return _refuse_blocked_claim(state, resource, stops)
     if sweep_behind:
         # The brakes have not counted all expiries yet, so this orphan may still turn out to be part of a mass loss.
         return Refused(Reason.SWEEP_BEHIND, "the cluster is still processing expired leases", retry_after_ms=0)
@@ -139,10 +139,10 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
         return Refused(Reason.INVALID_ARGUMENT, f"duration_ms: must be from 1 to {claim_ms_max}")
     if operation.embargo_ms is not None and not 0 < operation.embargo_ms <= EMBARGO_MS_MAX:
         return Refused(Reason.INVALID_ARGUMENT, f"embargo_ms: must be from 1 to {EMBARGO_MS_MAX}")
-    return breakers.breaker_refusal(state, resource.cleanup.handler) if state.breakers.rows else None
+    return breakers.refuse_if_breaker_open(state, resource.cleanup.handler) if state.breakers.rows else None
 
 
-def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> Refused:
+def _refuse_blocked_claim(state: State, resource: Resource, stops: list[Wait]) -> Refused:
     """Return the refusal for a claim that is blocked by these namespace-wide reasons, such as a pause or a brake.
 
     The refusal suggests a retry delay only if all of the reasons end without an operator's action.
@@ -166,10 +166,10 @@ def _refusal_for_stops(state: State, resource: Resource, stops: list[Wait]) -> R
     if Wait.BRAKE in stops:
         why = f"namespace {namespace.name!r} waits for holders that may still come back"
         return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=namespace.cleanups_not_before_ms - state.clock_ms)
-    return Refused(Reason.SWEEP_BEHIND, _describe_sweep_stop(state, namespace), retry_after_ms=0)
+    return Refused(Reason.SWEEP_BEHIND, _describe_expiry_backlog(state, namespace), retry_after_ms=0)
 
 
-def _describe_sweep_stop(state: State, namespace: Namespace) -> str:
+def _describe_expiry_backlog(state: State, namespace: Namespace) -> str:
     """Return the message that explains that the namespace's cleanups wait until a backlog of expiries is processed."""
     return _RETIMING_MESSAGE if namespace.name in state.retimings else _UNSWEPT_MESSAGE
 
@@ -197,20 +197,20 @@ def find_claimable_queues(state: State, name: str, host: str = "") -> list[Queue
     """
     queues = state.ready.queues(name, host)
     namespace = state.namespaces[name]
-    if not _find_namespace_stops(state, namespace):
+    if not _find_namespace_wait_reasons(state, namespace):
         return list(queues)
-    if _find_namespace_stops(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
+    if _find_namespace_wait_reasons(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
         return []  # Every resource in the namespace is blocked, so none has to be decoded and checked.
-    return [each for each in queues if next(iter_until_stopped(state, name, each, host), None) is not None]
+    return [each for each in queues if next(iter_cleanups_until_blocked(state, name, each, host), None) is not None]
 
 
-def iter_until_stopped(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
+def iter_cleanups_until_blocked(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
     """Iterate over a queue of ready cleanups, up to the first one that a pause, a brake or a similar reason blocks.
 
     The cleanups behind that one became due even later, so they are blocked too.
     """
     waiting = (state.resources[name, each] for each in state.ready.queues(name, host)[queue])
-    if not _find_namespace_stops(state, state.namespaces[name]):
+    if not _find_namespace_wait_reasons(state, state.namespaces[name]):
         return waiting
     return takewhile(lambda each: not find_stops(state, each), waiting)
 
@@ -240,7 +240,7 @@ class Obstacle:
 
 def find_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
     """Yield every obstacle that keeps the resource from being cleaned now, starting with those from its own state."""
-    yield from _find_own_obstacles(state, resource, sweep_behind=sweep_behind)
+    yield from _find_lifecycle_obstacles(state, resource, sweep_behind=sweep_behind)
     yield from _find_external_obstacles(state, resource)
     late_until_ms = resources.late_attempts_end_ms(state, resource)
     # Whoever placed a hold assumes that the target is safe, so warn of earlier attempts that may still delete it.
@@ -294,14 +294,14 @@ def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obsta
     elif state.keeps.rows or state.blocked.rows:
         yield from _find_keep_obstacles(state, resource)
     for hold in resource.holds:
-        yield _hold_obstacle(state, resource, hold)
-    yield from _find_stop_obstacles(state, resource)
+        yield _build_hold_obstacle(state, resource, hold)
+    yield from _find_namespace_wide_obstacles(state, resource)
     if resource.cleanup is not None and resource.cleanup.handler in state.breakers:
         why = f"the breaker of handler {resource.cleanup.handler!r} is open, because its attempts keep failing"
         yield Obstacle(Wait.BREAKER, why)
 
 
-def _hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstacle:
+def _build_hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstacle:
     """Return the obstacle for a hold.
 
     For a hold with an end time, the obstacle lasts until the following grace ends.
@@ -333,11 +333,11 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
         yield Obstacle(Wait.KEPT, why, advice=(UNKEEP,))
 
 
-def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
+def _find_namespace_wide_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
     """Yield an obstacle for each namespace-wide reason, such as a pause or a brake, that blocks this cleanup."""
 
     def cap_at_brake_limit(ends_ms: int) -> int:
-        return min(ends_ms, brakes.delay_limit_ms(state, resource) or ends_ms)
+        return min(ends_ms, brakes.latest_brake_delay_end_ms(state, resource) or ends_ms)
 
     namespace = state.namespaces[resource.namespace]
     stops = find_stops(state, resource)
@@ -374,10 +374,10 @@ def _find_stop_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     if resource.cleanup is not None and reused_roots.blocks_cleanup(state, resource):
         yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says what to do", advice=("status",))
     if Wait.SWEEP in stops:
-        yield Obstacle(Wait.SWEEP, _describe_sweep_stop(state, namespace))
+        yield Obstacle(Wait.SWEEP, _describe_expiry_backlog(state, namespace))
 
 
-def _find_own_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
+def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
     """Yield the obstacles that follow from the resource's own state, such as its leases, its grace or its claim."""
     if resource.cleanup is None:
         yield Obstacle(Wait.NO_CLEANUP, "no cleanup is registered")
@@ -386,13 +386,13 @@ def _find_own_obstacles(state: State, resource: Resource, *, sweep_behind: bool)
         yield Obstacle(Wait.RELEASED, why, resource.ends.relied_until_ms)
     match resource.state:
         case ResourceState.LIVE:
-            yield _lease_obstacle(state, [state.leases[each] for each in resource.leases])
+            yield _build_lease_obstacle(state, [state.leases[each] for each in resource.leases])
             for silence in overdue.list_silences(state, resource):
                 yield Obstacle(Wait.SILENT, silence.describe(state.clock_ms), silence.until_ms, (silence.advice,))
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
-            yield _grace_obstacle(state, resource)
+            yield _build_grace_obstacle(state, resource)
         case ResourceState.DUE if resource.due_ms > state.clock_ms:
-            yield _retry_obstacle(state, resource)
+            yield _build_retry_obstacle(state, resource)
         case ResourceState.CLAIMED:
             claim = resource.claim
             assert claim is not None, "a claimed resource must have a claim"
@@ -413,7 +413,7 @@ def _find_own_obstacles(state: State, resource: Resource, *, sweep_behind: bool)
             pass
 
 
-def _grace_obstacle(state: State, resource: Resource) -> Obstacle:
+def _build_grace_obstacle(state: State, resource: Resource) -> Obstacle:
     """Return the obstacle that describes the remaining grace period of an orphan."""
     if resource.grace_ended:
         return Obstacle(Wait.GRACE, "an operator ended its grace", resource.due_ms)
@@ -422,7 +422,7 @@ def _grace_obstacle(state: State, resource: Resource) -> Obstacle:
     return Obstacle(Wait.GRACE, why, resource.due_ms)
 
 
-def _lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
+def _build_lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
     """Return the obstacle for a resource that has leases.
 
     It counts them by kind, and lasts until the latest deadline.
@@ -438,7 +438,7 @@ def _lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
     return Obstacle(Wait.LEASE, f"it is protected by {'; and by '.join(parts)}", last_ms)
 
 
-def _retry_obstacle(state: State, resource: Resource) -> Obstacle:
+def _build_retry_obstacle(state: State, resource: Resource) -> Obstacle:
     """Return the obstacle that explains why a due resource's next attempt is delayed."""
     answer = state.answers.get(resource.key)
     if answer is None:

@@ -135,8 +135,6 @@ class NameIncarnation(Entry, frozen=True):
     """Set the random id of the cluster's current incarnation (its life since the founding or the last restore).
 
     The id can be set only once. The storage uses it to distinguish incarnations with the same number.
-
-    The storage uses the id to distinguish incarnations with the same number.
     """
 
     id: str

@@ -45,7 +45,7 @@ def stream_renewal_due_in_ms(state: State, session: Session, clock_ms: int) -> i
     not renew the session at present, the result is half of the TTL, after which the caller checks again.
     """
     is_needed = session.id in state.leases_by_session or _is_idle(state, session)
-    if not is_needed or session.deadline_ms >= _latest_deadline_ms(state, session):
+    if not is_needed or session.deadline_ms >= _stream_renewal_limit_ms(state, session):
         return session.ttl_ms // 2
     return session.deadline_ms - session.ttl_ms // 2 - clock_ms
 
@@ -71,12 +71,12 @@ def renew_by_stream(state: State, session: Session) -> int:
     if _mark_overdue(state, session):
         brakes.evaluate_namespace_brake(state, session.namespace)
         brakes.evaluate_fleet_brake(state, alarmed=True)
-    deadline_ms = min(state.clock_ms + session.ttl_ms, _latest_deadline_ms(state, session))
+    deadline_ms = min(state.clock_ms + session.ttl_ms, _stream_renewal_limit_ms(state, session))
     state.sessions.prolong({session.id: replace(session, deadline_ms=deadline_ms)})
     return max(0, deadline_ms - state.clock_ms)
 
 
-def _latest_deadline_ms(state: State, session: Session) -> int:
+def _stream_renewal_limit_ms(state: State, session: Session) -> int:
     """Return the latest deadline that renewals by its stream can give the session."""
     return state.last_heartbeat_ms(session) + session.ttl_ms + POSTPONED_MS_MAX
 

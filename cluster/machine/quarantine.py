@@ -39,7 +39,7 @@ def begin_waits(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) 
     restored.
     """
     claimed = ((CLUSTER, each.deadline_ms - state.clock_ms) for each in claims)
-    earlier_waits = [(name, _find_wait(state, name)) for name in (CLUSTER, *state.namespace_waits)]
+    earlier_waits = [(name, _find_restore_wait(state, name)) for name in (CLUSTER, *state.namespace_waits)]
     unfinished = (
         (name, wait.wait_ms) for name, wait in earlier_waits if wait and _remaining_ms(state, wait) is not None
     )
@@ -61,7 +61,7 @@ def start_waits_on_first_resume(state: State) -> None:
             state.namespace_waits.put(each.namespace, replace(each, until_ms=state.time_after_ms(each.wait_ms)))
 
 
-def end_early(state: State, namespace: str) -> None:
+def end_wait_early(state: State, namespace: str) -> None:
     """Shorten a namespace's wait after a restore, at an operator's request.
 
     The wait then ends together with the cluster-wide wait, or `RETURN_MS` after cleanups were resumed, whichever is
@@ -86,7 +86,7 @@ def wait_left_ms(state: State, namespace: str = CLUSTER) -> int | None:
 
     Until an operator resumes cleanups, the whole wait remains.
     """
-    return None if state.quarantine is None else _remaining_ms(state, _find_wait(state, namespace))
+    return None if state.quarantine is None else _remaining_ms(state, _find_restore_wait(state, namespace))
 
 
 def blocks_cleanup(state: State, resource: Resource) -> bool:
@@ -94,11 +94,11 @@ def blocks_cleanup(state: State, resource: Resource) -> bool:
     return resource.drawn_in != state.incarnation and wait_left_ms(state, resource.namespace) is not None
 
 
-def may_end_early(state: State, namespace: str) -> bool:
-    """Return True if `end_early` would shorten this namespace's wait after a restore, or approve any cleanups."""
+def can_end_wait_early(state: State, namespace: str) -> bool:
+    """Return True if `end_wait_early` would shorten this namespace's wait after a restore, or approve any cleanups."""
     if namespace in state.doubts:
         return True
-    wait = _find_wait(state, namespace)
+    wait = _find_restore_wait(state, namespace)
     cluster = state.quarantine
     if wait is None or cluster is None or _remaining_ms(state, wait) is None:
         return False
@@ -110,7 +110,7 @@ def wait_end_ms(state: State, namespace: str) -> int:
 
     Return 0 if the cluster was never restored, or if no operator has resumed cleanups since the restore.
     """
-    wait = _find_wait(state, namespace)
+    wait = _find_restore_wait(state, namespace)
     if wait is None or wait.until_ms is None:
         return 0
     return wait.until_ms
@@ -124,7 +124,7 @@ def is_restore_recent(state: State) -> bool:
     return restore is not None and state.clock_ms <= restore.clock_ms + RECENT_MS
 
 
-def _find_wait(state: State, namespace: str) -> Quarantine | NamespaceWait | None:
+def _find_restore_wait(state: State, namespace: str) -> Quarantine | NamespaceWait | None:
     """Return the namespace's own wait after a restore if it has one, and otherwise the cluster-wide wait."""
     return state.namespace_waits.rows.get(namespace) or state.quarantine
 
@@ -153,18 +153,18 @@ def ttls_in_state(state: State) -> Iterator[Ttl]:
     leases: Iterable[Lease | EndedLease] = chain(state.leases.values(), recent)
     for each in leases:
         kind = each.kind or kinds.infer_kind_if_renewed(each.holder, each.ttl_ms, is_promised=bool(each.session_id))
-        yield _ttl_with_namespace(each, kind)
+        yield _namespace_and_ttl_to_wait_for(each, kind)
 
 
 def ttls_in_operations(operations: Iterable[Operation]) -> Iterator[Ttl]:
     """Yield the TTL that each acquire, lease renewal or new session among these operations requests."""
     for each in operations:
         if isinstance(each, AcquireLease):
-            yield _ttl_with_namespace(
+            yield _namespace_and_ttl_to_wait_for(
                 each, kinds.infer_kind_if_renewed(each.holder, each.ttl_ms, is_promised=each.renewed)
             )
         elif isinstance(each, RenewLeases):
-            yield _ttl_with_namespace(each, kinds.infer_kind_if_renewed("", each.ttl_ms, is_promised=False))
+            yield _namespace_and_ttl_to_wait_for(each, kinds.infer_kind_if_renewed("", each.ttl_ms, is_promised=False))
         elif isinstance(each, OpenSession):
             yield CLUSTER, each.ttl_ms
 
@@ -183,7 +183,7 @@ def longest_wait_ms(waits: dict[str, int]) -> int:
     return max(waits.values(), default=0)
 
 
-def _ttl_with_namespace(lease: Lease | EndedLease | AcquireLease | RenewLeases, kind: LeaseKind) -> Ttl:
+def _namespace_and_ttl_to_wait_for(lease: Lease | EndedLease | AcquireLease | RenewLeases, kind: LeaseKind) -> Ttl:
     """Return (namespace, TTL) for a lease, where the namespace is the one that must wait that long after a restore.
 
     For a heartbeat lease the namespace is `CLUSTER`, because all namespaces must wait for it.

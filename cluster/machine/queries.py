@@ -284,7 +284,7 @@ def _claimable_namespaces(state: State) -> Iterator[str]:
 
 def _merge_by_due_time(state: State, name: str, queues: list[Queue], host: str = "") -> Iterator[Resource]:
     """Merge the claimable cleanups from these queues of a namespace into one iterator, the earliest due first."""
-    waiting = (obstacles.iter_until_stopped(state, name, each, host) for each in queues)
+    waiting = (obstacles.iter_cleanups_until_blocked(state, name, each, host) for each in queues)
     return iter(heapq.merge(*waiting, key=lambda each: each.due_ms))
 
 
@@ -867,7 +867,7 @@ class Queries:
         The resource must have no other lease, no hold, no keep, and no earlier holder that may still come back for it.
         """
         is_alone = resource.leases == (lease_id,) and not resource.holds and self.will_be_cleaned(resource)
-        return is_alone and not any(each.may_return for each in self._state.absences.of_resource(resource.key))
+        return is_alone and not any(each.may_return for each in self._state.absences.iter_for_resource(resource.key))
 
     def handler_answer(self, resource: Resource) -> HandlerAnswer | None:
         """Return the handler's latest response about this resource, if its cleanup has neither finished nor failed."""
