@@ -173,7 +173,7 @@ class MissingParts:
             raise ModuleNotFoundError(f"{path} is not part of garbagetruck-client; install garbagetruck-cluster")
 
 
-def _installed_versions(distributions: list[str], prefix: str) -> set[str]:
+def _find_installed_versions(distributions: list[str], prefix: str) -> set[str]:
     return {each.removeprefix(prefix) for each in distributions if each.startswith(prefix)}
 
 
@@ -188,8 +188,8 @@ def refuse_mixed_versions() -> None:
     except OSError:  # the package is imported from an archive, such as a zip file
         return
     names = [each.removesuffix(".dist-info") for each in found if each.endswith(".dist-info")]
-    client = _installed_versions(names, "garbagetruck_client-")
-    cluster = _installed_versions(names, "garbagetruck_cluster-")
+    client = _find_installed_versions(names, "garbagetruck_client-")
+    cluster = _find_installed_versions(names, "garbagetruck_cluster-")
     if client and cluster and client.isdisjoint(cluster):
         raise ImportError(
             f"garbagetruck-client {max(client)} and garbagetruck-cluster {max(cluster)} overwrite each other; "

@@ -34,7 +34,7 @@ class AttemptError(ObservationError):
         return CleanupResult.failed(str(self), retryable=self.retryable, of_target=self.of_target, untouched=untouched)
 
 
-def identity_changed_error(was: str, now: str) -> AttemptError:
+def build_identity_changed_error(was: str, now: str) -> AttemptError:
     """Build the error for a target that was modified or replaced after the handler inspected it for the claim."""
     message = f"changed since it was observed: it was {was or 'absent'}, and is {now or 'absent'}"
     return AttemptError(message, of_target=True)

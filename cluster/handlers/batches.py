@@ -52,7 +52,7 @@ async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].observe_all(parameters, answer)
         return
-    async with running_calls_as_tasks(answer) as start:
+    async with open_call_task_group(answer) as start:
         for position, (handler, each) in enumerate(zip(handlers, parameters, strict=True)):
             start(position, partial(handler.observe, each))
 
@@ -65,7 +65,7 @@ async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], a
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].clean_all(calls, answer)
         return
-    async with running_calls_as_tasks(answer) as start:
+    async with open_call_task_group(answer) as start:
         for position, (handler, call) in enumerate(zip(handlers, calls, strict=True)):
             start(position, partial(_clean_if_permitted, handler, call))
 
@@ -77,7 +77,7 @@ async def _clean_if_permitted(handler: Handler, call: CleanupCall) -> CleanupRes
 
 
 @asynccontextmanager
-async def running_calls_as_tasks(answer: OnAnswer) -> AsyncIterator[Callable[[int, Call], None]]:
+async def open_call_task_group(answer: OnAnswer) -> AsyncIterator[Callable[[int, Call], None]]:
     """Yield a function `start(position, call)` that runs a call in a new task and passes its outcome to `answer`.
 
     Leaving the block waits for all started tasks.
@@ -109,7 +109,7 @@ async def run_in_two_phases(
     tasks = [asyncio.create_task(first) for first in first_phases]
     waiting = dict(enumerate(tasks))
     try:
-        async with running_calls_as_tasks(answer) as start:
+        async with open_call_task_group(answer) as start:
             while waiting:
                 await asyncio.wait(waiting.values(), timeout=wait_s)
                 finished = [position for position, task in waiting.items() if task.done()]

@@ -162,9 +162,9 @@ class GatheredCalls(Generic[SharedT]):
         self._waiting.append((call, inbox, number))
         if not self._is_start_scheduled:
             self._is_start_scheduled = True
-            asyncio.get_running_loop().call_soon(self._start_thread_hops)
+            asyncio.get_running_loop().call_soon(self._dispatch_waiting_calls)
 
-    def _start_thread_hops(self) -> None:
+    def _dispatch_waiting_calls(self) -> None:
         """Send the waiting calls to threads, in batches called hops.
 
         No new hop starts while a running hop is making fast progress, or while `HOPS_MAX` hops are running.
@@ -175,10 +175,10 @@ class GatheredCalls(Generic[SharedT]):
                 return
             hop = _Hop(self._waiting.popleft() for _ in range(min(len(self._waiting), self._calls_per_hop)))
             hop.is_slow = self._calls_per_hop == 1
-            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run_hop_in_thread(hop))
-            task.add_done_callback(partial(self._on_hop_done, hop))
+            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run_batch_in_thread(hop))
+            task.add_done_callback(partial(self._on_thread_batch_done, hop))
 
-    async def _run_hop_in_thread(self, hop: "_Hop[SharedT]") -> None:
+    async def _run_batch_in_thread(self, hop: "_Hop[SharedT]") -> None:
         """Run a hop (a batch of blocking calls) in a thread, and deliver the results.
 
         If the hop is slow, its calls that have not started are put back into the queue.
@@ -199,7 +199,7 @@ class GatheredCalls(Generic[SharedT]):
                 if hop.deliver_results() < CALLS_PER_CHECK_MIN:
                     hop.is_slow = True
                     self._waiting.extendleft(hop.remove_unstarted_calls())
-                    self._start_thread_hops()
+                    self._dispatch_waiting_calls()
             running.result()
         except BaseException as failure:
             if running is not None:
@@ -208,11 +208,11 @@ class GatheredCalls(Generic[SharedT]):
             raise
         hop.deliver_results()
 
-    def _on_hop_done(self, hop: "_Hop[SharedT]", task: asyncio.Task[None]) -> None:
+    def _on_thread_batch_done(self, hop: "_Hop[SharedT]", task: asyncio.Task[None]) -> None:
         del self._hops[hop]
         if not task.cancelled():
             task.exception()  # Mark the exception as retrieved. Every waiting caller has already received an error.
-        self._start_thread_hops()
+        self._dispatch_waiting_calls()
 
 
 class _Hop(Generic[SharedT]):
@@ -237,7 +237,7 @@ class _Hop(Generic[SharedT]):
 
     def run(self, enter: Callable[[], AbstractContextManager[SharedT]], afterwards: Callable[[SharedT], None]) -> None:
         with enter() as shared:
-            for call, inbox, number in chain([self._first], _drain(self._unstarted.popleft)):
+            for call, inbox, number in chain([self._first], _pop_until_empty(self._unstarted.popleft)):
                 try:
                     self._answers.append((number, call(shared) if inbox.is_open else None, None))
                 except Exception as error:  # noqa: BLE001 - the caller receives it, and the other calls must run
@@ -247,11 +247,11 @@ class _Hop(Generic[SharedT]):
 
     def remove_unstarted_calls(self) -> list[_Waiting[SharedT]]:
         """Remove the calls that have not started, and return them in reverse order."""
-        return [self.unanswered.pop() for _ in _drain(self._unstarted.pop)]
+        return [self.unanswered.pop() for _ in _pop_until_empty(self._unstarted.pop)]
 
     def deliver_results(self) -> int:
         """Put the outcomes of the finished calls into their inboxes, and return how many there were."""
-        answers = list(_drain(self._answers.popleft))
+        answers = list(_pop_until_empty(self._answers.popleft))
         for answer in answers:
             _, inbox, _ = self.unanswered.popleft()
             inbox.put(answer)
@@ -265,7 +265,7 @@ class _Hop(Generic[SharedT]):
             inbox.put((number, None, error))
 
 
-def _drain(pop: Callable[[], ResultT]) -> Iterator[ResultT]:
+def _pop_until_empty(pop: Callable[[], ResultT]) -> Iterator[ResultT]:
     """Yield items by calling a deque's `pop` until the deque is empty. Another thread may pop concurrently."""
     with suppress(IndexError):
         while True:

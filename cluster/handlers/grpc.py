@@ -302,7 +302,7 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        request = _build_request(self._name, "/".join(services.path_segments(call.parameters)), call)
+        request = _build_request(self._name, "/".join(services.parse_path_segments(call.parameters)), call)
         try:
             async with self._resolving:  # The lock keeps concurrent attempts from all calling a hanging resolver.
                 channels = await self._refresh_channels()

@@ -547,7 +547,7 @@ def _connect_to_any(addresses: Sequence[str], port: int) -> socket.socket:
 def _encode_path(parameters: Mapping[str, str]) -> str:
     """Return the URL-encoded form of the client's `path` parameter. Raises `InvalidParametersError`."""
     path = "/".join(
-        quote(segment, safe=SAFE_IN_SEGMENT) for segment in services.path_segments(parameters, slash_at_end=True)
+        quote(segment, safe=SAFE_IN_SEGMENT) for segment in services.parse_path_segments(parameters, slash_at_end=True)
     )
     return f"{path}/" if parameters["path"].endswith("/") else path
 

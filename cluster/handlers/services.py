@@ -340,7 +340,7 @@ PATH_BYTES_MAX = 2_048
 SEGMENTS_MAX = 64
 
 
-def path_segments(parameters: Mapping[str, str], *, slash_at_end: bool = False) -> list[str]:
+def parse_path_segments(parameters: Mapping[str, str], *, slash_at_end: bool = False) -> list[str]:
     """Validate the cleanup parameter `path`, which must be the only parameter, and split it into segments.
 
     The rules are strict, so that two different paths cannot name the same thing. `slash_at_end` allows a trailing
@@ -420,14 +420,14 @@ def load_context(handler: str, options: TlsOptions) -> ssl.SSLContext:
         with pem_path(options.authority) if options.authority else nullcontext() as authority:
             context = ssl.create_default_context(cafile=authority)
     except (OSError, ValueError) as error:
-        raise _unusable_file_error(handler, "authority", options.authority) from error
+        raise _build_unusable_file_error(handler, "authority", options.authority) from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if options.certificate:
         try:
             with pem_path(options.certificate) as certificate, pem_path(options.key) as key:
                 context.load_cert_chain(certificate, key, password=_reject_encrypted_key)
         except (OSError, ValueError) as error:
-            raise _unusable_file_error(handler, "certificate", options.certificate) from error
+            raise _build_unusable_file_error(handler, "certificate", options.certificate) from error
     return context
 
 
@@ -440,7 +440,7 @@ def read_pems(handler: str, options: TlsOptions) -> dict[str, bytes]:
         except FileError as error:
             raise HandlerSettingsError(handler, f"tls.{name}", error.what, error.remedy) from error
         if b"-----BEGIN " not in pems[name]:
-            raise _unusable_file_error(handler, name, path)
+            raise _build_unusable_file_error(handler, name, path)
     return pems
 
 
@@ -449,7 +449,7 @@ def _reject_encrypted_key() -> str:
     raise ValueError("the key is encrypted")
 
 
-def _unusable_file_error(handler: str, name: str, path: str) -> HandlerSettingsError:
+def _build_unusable_file_error(handler: str, name: str, path: str) -> HandlerSettingsError:
     remedy = "use valid PEM files, with a key that matches the certificate and has no password"
     return HandlerSettingsError(handler, f"tls.{name}", f"{path} cannot be used", remedy)
 
@@ -500,7 +500,7 @@ class ServiceHandler(Handler, Generic[OptionsT]):
 
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
-        path = "/".join(path_segments(parameters, slash_at_end=self.slash_at_end))
+        path = "/".join(parse_path_segments(parameters, slash_at_end=self.slash_at_end))
         return f"{self.scheme}:/{self._name}/{path}"
 
     @override

@@ -43,17 +43,17 @@ def at_fork(step: ForkStep, *, before: Hook = None, in_parent: Hook = None, in_c
     Call this when the feature is first used, never at import time.
     """
     _HOOKS[step] = {"before": before, "after_in_parent": in_parent, "after_in_child": in_child}
-    _register_with_os()
+    _register_os_fork_hooks()
 
 
 @cache
-def _register_with_os() -> None:
+def _register_os_fork_hooks() -> None:
     if hasattr(os, "register_at_fork"):
         moments = ("before", "after_in_parent", "after_in_child")
-        os.register_at_fork(**{moment: partial(_run_steps, moment) for moment in moments})
+        os.register_at_fork(**{moment: partial(_run_fork_callbacks, moment) for moment in moments})
 
 
-def _run_steps(moment: str) -> None:
+def _run_fork_callbacks(moment: str) -> None:
     # ExitStack runs its callbacks in reverse order, and runs them all even after an exception such as Ctrl-C.
     steps = reversed(ForkStep) if moment == "before" else ForkStep
     with ExitStack() as stack:

@@ -78,11 +78,11 @@ def parse_moment(text: str, now: dt.datetime) -> Moment:
                 comparable_now = now.astimezone() if parsed.tzinfo else now
                 whole_days = (comparable_now - parsed) // day
                 parsed += whole_days * day
-            return Moment(_to_unix_ms(parsed), _find_last_ms(parsed, found))
+            return Moment(_to_unix_ms(parsed), _compute_period_end_ms(parsed, found))
     raise MomentError(f"{reprlib.repr(text)} is not a time; write it as in {FORMS}")
 
 
-def _find_last_ms(first: dt.datetime, typed: re.Match[str]) -> int:
+def _compute_period_end_ms(first: dt.datetime, typed: re.Match[str]) -> int:
     """Return the last millisecond of the second, day or week that the user typed."""
     if typed["fraction"]:
         return _to_unix_ms(first)

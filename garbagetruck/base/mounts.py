@@ -116,7 +116,7 @@ def find_equivalent_paths(path: Path) -> list[tuple[Path, Mount]]:
     return found
 
 
-def mounts_at(path: str) -> dict[str, Mount]:
+def find_mounts_at(path: str) -> dict[str, Mount]:
     """Return the mounts whose mount point is this resolved path, by mount id."""
     return {each.id: each for each in read_mounts() if each.point == path}
 

@@ -27,7 +27,7 @@ def is_nfs(device: int) -> bool:
     return get_remote_fs_type(device) in ("nfs", "nfs4")
 
 
-def refresh_name(name: str | bytes | Path, folder: int | None = None) -> None:
+def refresh_cached_name(name: str | bytes | Path, folder: int | None = None) -> None:
     """Make the NFS client fetch a name's current directory entry, size and timestamps from the server.
 
     Like a rename, this locks the folder on this machine until the server responds, so do not use it for polling.
@@ -75,4 +75,4 @@ def refresh_path(path: str | Path, *, is_polling: bool = False) -> None:
                 with suppress(PermissionError):  # even a denied open makes the kernel contact the server
                     os.close(os.open(step.parent, os.O_RDONLY | os.O_DIRECTORY))
                 if not is_polling:
-                    refresh_name(os.path.normpath(step))
+                    refresh_cached_name(os.path.normpath(step))

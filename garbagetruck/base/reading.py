@@ -196,7 +196,7 @@ def parse_toml(text: str) -> dict[str, Any]:
     if re.search(_LONG_KEY, bare):
         raise TextError(f"has a key of more than {KEY_PARTS_MAX} dotted parts", _RIGHT_FILE)
     # Counting the punctuation estimates the number of values without parsing the text.
-    check_bounds(values=sum(bare.count(sign) for sign in ",=.["))
+    check_document_limits(values=sum(bare.count(sign) for sign in ",=.["))
     try:
         table = tomllib.loads(text)
     except RecursionError:
@@ -212,7 +212,7 @@ def parse_toml(text: str) -> dict[str, Any]:
 def check_value(value: object, depth: int = 0) -> None:
     """Raise `TextError` if parsed TOML or JSON is nested too deeply, or contains too large an integer."""
     if isinstance(value, dict | list):
-        check_bounds(depth=depth + 1)
+        check_document_limits(depth=depth + 1)
         children = value.values() if isinstance(value, dict) else value
         for each in children:
             check_value(each, depth + 1)
@@ -220,7 +220,7 @@ def check_value(value: object, depth: int = 0) -> None:
         raise _build_huge_number_error()
 
 
-def check_bounds(*, depth: int = 0, values: int = 0) -> None:
+def check_document_limits(*, depth: int = 0, values: int = 0) -> None:
     """Raise `TextError` if a document's nesting depth or number of values exceeds the limit."""
     if depth > DEPTH_MAX:
         raise _build_nesting_error()

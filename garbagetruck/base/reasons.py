@@ -60,7 +60,7 @@ def with_reason(text: str, reason: WarningReason | None) -> str:
 
 
 def reason_of(problem: object) -> WarningReason | None:
-    """Return the reason code that `with_reason` attached to a message or to an exception's message, or None."""
+    """Return the reason code that `with_reason` added to a message or to an exception's message, or None."""
     if isinstance(problem, Exception) and problem.args:
         problem = problem.args[0]
     return problem.reason if isinstance(problem, _TaggedText) else None

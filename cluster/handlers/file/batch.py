@@ -106,7 +106,7 @@ class Batch:
         return self._table
 
     def unlock(self, *, free_now: bool = False) -> None:
-        """Release the lock if it is held, and close the descriptors that were passed to `close_later`.
+        """Release the lock if it is held, and close the descriptors that were passed to `close_after_unlock`.
 
         The disk blocks of removed files are normally freed later, by `free_disk_blocks`. With `free_now`, they are
         freed immediately.
@@ -139,15 +139,15 @@ class Batch:
         for each in self._sockets:
             each.close()
 
-    def close_later(self, descriptor: int) -> None:
+    def close_after_unlock(self, descriptor: int) -> None:
         """Close a descriptor later, when the root's lock is released.
 
         Closing the last descriptor of a removed file frees its disk blocks, which can be slow.
         """
         self._descriptors.append(descriptor)
 
-    def close_last(self) -> None:
-        """Immediately close the descriptor that was most recently passed to `close_later`."""
+    def close_last_deferred_descriptor(self) -> None:
+        """Immediately close the descriptor that was most recently passed to `close_after_unlock`."""
         os.close(self._descriptors.pop())
 
     def has_trash(self) -> bool:

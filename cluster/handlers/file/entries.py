@@ -18,7 +18,7 @@ from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
 from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
-from garbagetruck.cluster.handlers.file.sizes import Size, freed_size
+from garbagetruck.cluster.handlers.file.sizes import Size, compute_freed_size
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
     PURGING,
@@ -107,7 +107,7 @@ class RootTrash:
 
     def is_marked(self) -> bool:
         """Return True if a node or worker has ever used this folder as a root."""
-        with _as_trash_error(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
+        with _convert_to_trash_error(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
             return any(each.name.startswith(RESERVED_PREFIX) for each in entries)
 
     def path_in_trash(self, entry: Entry) -> str:
@@ -125,7 +125,7 @@ class RootTrash:
         """Yield all entries of the trash, in no particular order."""
         if self._trash is None:
             return
-        with _as_trash_error(f"the trash of {self.root.real} cannot be read: "):
+        with _convert_to_trash_error(f"the trash of {self.root.real} cannot be read: "):
             for name in self._trash.shards():
                 with contextlib.suppress(FileNotFoundError), self._trash.shard(name) as shard:
                     yield from read_shard_entries(shard)
@@ -133,7 +133,7 @@ class RootTrash:
     def check_restorable(self, entry: Entry) -> None:
         """Raise `TrashError`, as `restore` would, if the entry is damaged or its path is taken. Changes nothing."""
         note, parents, name = self._resolve_destination(entry)
-        with _as_trash_error(), self._open_parent_folder(parents, note, None) as parent:
+        with _convert_to_trash_error(), self._open_parent_folder(parents, note, None) as parent:
             if parent is not None and lstat_at(parent, name) is not None:
                 raise FileExistsError
 
@@ -141,7 +141,7 @@ class RootTrash:
         """Move an entry back to its original path, and create any missing parent folders."""
         assert self._trash is not None, "the trash must be open if it has an entry"
         note, parents, name = self._resolve_destination(entry)
-        with _as_trash_error(), self._trash.shard(entry.key) as shard, shard.locked():
+        with _convert_to_trash_error(), self._trash.shard(entry.key) as shard, shard.locked():
             if shard.lstat(entry.name) is None:
                 raise TrashError("another process has just purged or restored this entry")
             if shard.is_partly_purged(entry.key):
@@ -158,7 +158,7 @@ class RootTrash:
     def purge(self, entry: Entry) -> None:
         """Delete an entry permanently."""
         assert self._trash is not None, "the trash must be open if it has an entry"
-        with _as_trash_error(), contextlib.suppress(FileNotFoundError), self._trash.shard(entry.key) as shard:
+        with _convert_to_trash_error(), contextlib.suppress(FileNotFoundError), self._trash.shard(entry.key) as shard:
             was_purged = shard.purge(entry.name) or shard.purge(f"{entry.key}.{PURGING}")
             if not was_purged and shard.lstat(f"{entry.key}.{RESTORED}") is not None:
                 raise TrashError("another process has just restored this entry")
@@ -206,7 +206,7 @@ def open_root_trash(folder: str) -> Iterator[RootTrash]:
     root = Root("", os.path.abspath(folder), os.path.realpath(folder))  # noqa: PTH100 - links must stay unresolved
     refresh_path(Path(root.real, TRASH))
     with contextlib.ExitStack() as opened:
-        with _as_trash_error(f"{folder}: "):
+        with _convert_to_trash_error(f"{folder}: "):
             descriptor = opened.enter_context(closing(os.open(root.real, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)))
             trash = None
             if (found := lstat_at(descriptor, TRASH.encode())) is not None:
@@ -254,9 +254,9 @@ def read_shard_entries(shard: Shard) -> Iterator[Entry]:
             note = None  # The stored metadata does not match this entry's name, so it cannot be trusted.
         trashed_ms = status.st_ctime_ns // 1_000_000 if note is None else note.trashed_ms
         if stat.S_ISDIR(status.st_mode):
-            yield Entry(name, note, trashed_ms, None, shard.is_partly_purged(found["key"]), freed_size(status))
+            yield Entry(name, note, trashed_ms, None, shard.is_partly_purged(found["key"]), compute_freed_size(status))
         else:
-            yield Entry(name, note, trashed_ms, status.st_size, gain=freed_size(status))
+            yield Entry(name, note, trashed_ms, status.st_size, gain=compute_freed_size(status))
 
 
 def _create_folder(above: int, name: bytes, temporary_name: bytes, mode: int, user: int, group: int) -> None:
@@ -281,7 +281,7 @@ def _create_folder(above: int, name: bytes, temporary_name: bytes, mode: int, us
 
 
 @contextlib.contextmanager
-def _as_trash_error(subject: str = "") -> Iterator[None]:
+def _convert_to_trash_error(subject: str = "") -> Iterator[None]:
     """Convert file system and lock errors in this block to a `TrashError` with advice. `subject` prefixes its text."""
     try:
         yield

@@ -39,7 +39,7 @@ from collections.abc import Collection
 from typing import Any
 
 from garbagetruck.base.in_use import UNSUPPORTED
-from garbagetruck.base.nfs import get_remote_fs_type, refresh_name
+from garbagetruck.base.nfs import get_remote_fs_type, refresh_cached_name
 from garbagetruck.base.platforms import F_OFD_SETLK, fcntl
 from garbagetruck.base.privileged import open_regular_file, pin_folder
 from garbagetruck.base.reasons import WarningReason, with_reason
@@ -104,13 +104,13 @@ def try_lock(descriptor: int, device: int) -> bool:
     """
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        _lock_bytes(descriptor, device, fcntl.F_WRLCK)
+        _set_byte_range_lock(descriptor, device, fcntl.F_WRLCK)
     except BlockingIOError:
         return False
     return True
 
 
-def _lock_bytes(descriptor: int, device: int, kind: int) -> None:
+def _set_byte_range_lock(descriptor: int, device: int, kind: int) -> None:
     """Set or release a byte-range (OFD) lock on the whole of a local file.
 
     If the kernel lacks such locks, only the `flock` applies, and the node reports a warning about the root.
@@ -250,7 +250,7 @@ class Fence:
             try:
                 self._table.flush()
             finally:
-                _lock_bytes(self._descriptor, self._file[0], fcntl.F_UNLCK)
+                _set_byte_range_lock(self._descriptor, self._file[0], fcntl.F_UNLCK)
                 fcntl.flock(self._descriptor, fcntl.LOCK_UN)
         finally:
             self._mutex.release()
@@ -281,17 +281,17 @@ class Fence:
         if self._closed:
             raise FenceBusyError("the handler has been stopped")
         try:
-            while not self._lock_current_file():
+            while not self._lock_and_verify_file():
                 self._close_file()
             if not self._checked:
                 self._check_format()
-                self._forget_earlier_cluster()
+                self._clear_earlier_cluster_tokens()
                 self._checked = True
         except BaseException:
             self._close_file()  # Closing the file releases the lock, for which another node may be waiting.
             raise
 
-    def _lock_current_file(self) -> bool:
+    def _lock_and_verify_file(self) -> bool:
         """Lock the open lock file, and return True if it has not been removed or replaced since it was opened.
 
         Without this check, two processes could each lock a different file, and both believe that they hold the lock.
@@ -301,7 +301,7 @@ class Fence:
         if not try_lock(self._descriptor, self._file[0]):
             raise LockHeldError(self._path)
         if get_remote_fs_type(self._file[0]):
-            refresh_name(self._path)
+            refresh_cached_name(self._path)
         try:
             at_path = os.lstat(self._path)
         except FileNotFoundError:
@@ -340,7 +340,7 @@ class Fence:
         os.posix_fallocate(self._descriptor, 0, _FILE_BYTES)
         os.pwrite(self._descriptor, _MAGIC, 0)
 
-    def _forget_earlier_cluster(self) -> None:
+    def _clear_earlier_cluster_tokens(self) -> None:
         """Empty the table of fencing tokens if it was written by an earlier cluster with the same id.
 
         The earlier cluster's higher tokens would otherwise cause every new claim to be refused.

@@ -30,7 +30,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import TemporaryRoot
-from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, running_calls_as_tasks
+from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, open_call_task_group
 from garbagetruck.cluster.handlers.blocking import (
     CALLS_PER_HOP_MAX,
     GatheredCalls,
@@ -52,7 +52,7 @@ from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_r
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.uses import (
     LongWalkError,
-    may_be_reused_from_cache,
+    may_be_reused_from_nfs_cache,
     require_no_write_after_release,
     require_unused,
 )
@@ -314,7 +314,7 @@ class FileHandler(BatchHandler):
 
         Targets that need more than a quick check fall back to `observe`.
         """
-        async with running_calls_as_tasks(answer) as start:
+        async with open_call_task_group(answer) as start:
             with Inbox() as inbox:
                 for position, each in enumerate(parameters):
                     try:
@@ -339,7 +339,7 @@ class FileHandler(BatchHandler):
         """
         states = self._states.copy()
         removals = dict[int, Removal]()
-        async with running_calls_as_tasks(answer) as start:
+        async with open_call_task_group(answer) as start:
             with Inbox() as inbox:
                 for position, call in enumerate(calls):
                     if (removal := self._create_quick_removal(call)) is None:
@@ -398,7 +398,7 @@ class FileHandler(BatchHandler):
             queue = self._choose_observation_queue(place.root, parameters)
             return await queue(self._make_observation_call(parameters, place))
         except LongWalkError:
-            slow_queue = self._get_queue(self._walks, place.root, 1)
+            slow_queue = self._get_or_create_queue(self._walks, place.root, 1)
             return await slow_queue(self._make_observation_call(parameters, place, is_brief=False))
 
     def _make_observation_call(
@@ -431,7 +431,7 @@ class FileHandler(BatchHandler):
             # A file's size is reported only if the file has no other hard links.
             has_other_links = size_bytes is None and is_file_identity(found)
             inode_survives = found != ABSENT and (self._trash_ms > 0 or has_other_links)
-            if inode_survives and may_be_reused_from_cache(batch, place, device):
+            if inode_survives and may_be_reused_from_nfs_cache(batch, place, device):
                 return CachedIdentity(found, size_bytes)
             return found
 
@@ -442,7 +442,7 @@ class FileHandler(BatchHandler):
 
     def _create_removal(self, call: CleanupCall, place: Place) -> Removal:
         device, _ = self._get_root_identity(place.root.name)
-        _check_target(place, call.target)
+        _require_committed_target(place, call.target)
         return Removal(
             place,
             device,
@@ -472,7 +472,7 @@ class FileHandler(BatchHandler):
             except RootChangedError as error:
                 if removal.untouched:
                     raise
-                return removal.interrupted_result(str(error))
+                return removal.build_interrupted_result(str(error))
             except FenceBusyError as error:
                 initial_s = 2 * reserve_s
                 has_waited_too_long = call.remaining_s() < max(reserve_s, initial_s - LOCK_WAIT_S_MAX)
@@ -482,7 +482,7 @@ class FileHandler(BatchHandler):
                     raise WrongStore(str(error)) from error
                 wait_s = backoff.next_s()
                 if call.remaining_s() <= wait_s or not call.may_proceed():
-                    return removal.interrupted_result(str(error))
+                    return removal.build_interrupted_result(str(error))
                 await asyncio.sleep(wait_s)
             else:
                 if result.verdict is not Verdict.GOES_ON or call.remaining_s() <= reserve_s or not call.may_proceed():
@@ -494,15 +494,15 @@ class FileHandler(BatchHandler):
 
     def _choose_observation_queue(self, root: Root, parameters: Mapping[str, str]) -> GatheredCalls[Batch]:
         if isinstance(parameters, Doubted) and parameters.quiet_ms:  # This may scan a large folder, which is slow.
-            return self._get_queue(self._walks, root, 1)
-        return self._get_queue(self._observations, root, CALLS_PER_HOP_MAX)
+            return self._get_or_create_queue(self._walks, root, 1)
+        return self._get_or_create_queue(self._observations, root, CALLS_PER_HOP_MAX)
 
     def _choose_removal_queue(self, removal: Removal) -> GatheredCalls[Batch]:
         if removal.expects_quick_removal():
-            return self._get_queue(self._removals, removal.place.root, CALLS_PER_HOP_MAX)
-        return self._get_queue(self._emptyings, removal.place.root, 1)
+            return self._get_or_create_queue(self._removals, removal.place.root, CALLS_PER_HOP_MAX)
+        return self._get_or_create_queue(self._emptyings, removal.place.root, 1)
 
-    def _get_queue(
+    def _get_or_create_queue(
         self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int
     ) -> GatheredCalls[Batch]:
         """Return the root's queue in `queues`, creating it if necessary."""
@@ -670,7 +670,7 @@ def _run_purge_slice(purger: Purger, folders: Folders, fences: Sequence[Fence]) 
         return purger.run_time_slice(folders.root())
 
 
-def _check_target(place: Place, committed: str) -> None:
+def _require_committed_target(place: Place, committed: str) -> None:
     """Raise `RootChangedError` if the path now resolves to a different target than the one that was committed."""
     if place.target != committed:
         former = committed.removeprefix(f"{SCHEME}:").removesuffix(f"/{place.path}")

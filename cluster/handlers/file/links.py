@@ -29,7 +29,7 @@ class OwnChanges:
 
     def record(self, before: os.stat_result, after: os.stat_result) -> None:
         """Record that this handler has removed one hard link of a file, given the file's status before and after."""
-        since_ns = self._ctime_before_own_changes(before)
+        since_ns = self._get_ctime_before_own_changes(before)
         if len(self._spans) >= FILES_MAX:
             self._spans.clear()
         self._spans[before.st_ino] = since_ns, after.st_ctime_ns
@@ -38,12 +38,12 @@ class OwnChanges:
         """Return True if only this handler's link removals have changed the file since it was `observed`."""
         match observed.split(":"):
             case [_, _, _, _, changed_ns, "file"] if changed_ns.isdecimal():
-                is_in_span = self._ctime_before_own_changes(status) <= int(changed_ns) <= status.st_ctime_ns
+                is_in_span = self._get_ctime_before_own_changes(status) <= int(changed_ns) <= status.st_ctime_ns
                 return is_in_span and observed == identity(status, int(changed_ns))
             case _:
                 return False
 
-    def _ctime_before_own_changes(self, status: os.stat_result) -> int:
+    def _get_ctime_before_own_changes(self, status: os.stat_result) -> int:
         """Return the file's ctime from before this handler's latest series of link removals.
 
         If somebody else has changed the file since, return its current ctime.

@@ -31,7 +31,7 @@ def add_permission_advice(problem: str, root: str, path: str) -> str:
 
     `root` is the root's real path, and `path` is relative to it.
     """
-    advice = _advise_on_path(root, path)
+    advice = _build_permission_advice(root, path)
     if not advice:
         return problem
     if len(problem) + len(advice) < UNCUT_CHARACTERS_MAX:
@@ -51,7 +51,7 @@ def add_trash_permission_advice(problem: str, entry: str) -> str:
     return problem
 
 
-def _advise_on_path(root: str, path: str) -> str:
+def _build_permission_advice(root: str, path: str) -> str:
     """Return advice on fixing the folder whose permissions keep this user from deleting `path`, or "" if none does."""
     target = Path(root, path)
     with suppress(OSError):
@@ -59,7 +59,7 @@ def _advise_on_path(root: str, path: str) -> str:
             folder = Path(root, above)
             status = folder.lstat()
             is_parent = folder == target.parent
-            has_access = _may_delete_in(status) if is_parent else _has_rights(status, os.X_OK)
+            has_access = _may_delete_in(status) if is_parent else _mode_grants_access(status, os.X_OK)
             if not has_access:
                 return _format_advice(root, folder, status, with_subfolders=False)
         if status_within := _find_inaccessible_folder(target):
@@ -73,7 +73,7 @@ def _find_inaccessible_folder(top: Path) -> os.stat_result | None:
     if not stat.S_ISDIR(own_status.st_mode):
         return None
     for status in chain([own_status], islice(walk_statuses(str(top)), ENTRIES_MAX)):
-        if stat.S_ISDIR(status.st_mode) and not (_may_delete_in(status) and _has_rights(status, os.R_OK)):
+        if stat.S_ISDIR(status.st_mode) and not (_may_delete_in(status) and _mode_grants_access(status, os.R_OK)):
             return status
     return None
 
@@ -81,10 +81,10 @@ def _find_inaccessible_folder(top: Path) -> os.stat_result | None:
 def _may_delete_in(folder: os.stat_result) -> bool:
     if folder.st_mode & stat.S_ISVTX and folder.st_uid != os.geteuid():
         return False
-    return _has_rights(folder, os.W_OK | os.X_OK)
+    return _mode_grants_access(folder, os.W_OK | os.X_OK)
 
 
-def _has_rights(folder: os.stat_result, needed: int) -> bool:
+def _mode_grants_access(folder: os.stat_result, needed: int) -> bool:
     """Return True if the folder's mode grants this user the `needed` rights. Folders that the user owns always pass."""
     if folder.st_uid == os.geteuid():
         return True

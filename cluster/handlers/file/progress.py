@@ -20,7 +20,7 @@ from garbagetruck.base.hosts import write_marker_file
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.privileged import is_root, open_regular_file
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
-from garbagetruck.cluster.handlers.file.roots import read_id
+from garbagetruck.cluster.handlers.file.roots import read_root_id
 from garbagetruck.cluster.handlers.file.walk import RootChangedError, closing
 
 FILE_BYTES = 512
@@ -85,7 +85,7 @@ class ProgressFile:
         Raises `OSError`, or `RootChangedError` if the id file is damaged.
         """
         with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
-            return read_id(self.root, folder)
+            return read_root_id(self.root, folder)
 
     def read(self) -> Progress | None:
         """Return the file's content, or None if it does not exist.
@@ -122,6 +122,6 @@ class ProgressFile:
     def _path_in_verified_root(self) -> Iterator[Path]:
         """Open the root, check its id, and yield a path to the progress file through the open descriptor."""
         with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
-            if read_id(self.root, folder) != self.root_id:
+            if read_root_id(self.root, folder) != self.root_id:
                 raise RootChangedError(f"the root {self.root} has just changed: its id is no longer the expected one")
             yield Path(f"/proc/self/fd/{folder}", self.path.name)

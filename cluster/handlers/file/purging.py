@@ -26,7 +26,7 @@ from garbagetruck.base.privileged import is_root, open_regular_file
 from garbagetruck.cluster.handlers.file.entries import Entry
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
 from garbagetruck.cluster.handlers.file.floor import Floor, Room
-from garbagetruck.cluster.handlers.file.sizes import Size, freed_file_bytes
+from garbagetruck.cluster.handlers.file.sizes import Size, compute_freed_file_bytes
 from garbagetruck.cluster.handlers.file.survey import Survey
 from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Shard, Trash, open_trash
 from garbagetruck.cluster.handlers.file.walk import NO_ROOM, ForbiddenError, StoppedError, closing
@@ -225,7 +225,7 @@ class Purger:
             entry = self._oldest[0]
             try:
                 with contextlib.suppress(FileNotFoundError), trash.shard(entry.key) as shard:
-                    self._purge_early(shard, entry)
+                    self._purge_entry_early(shard, entry)
             except (StoppedError, FenceBusyError):
                 # Schedule a scan, so that this partly purged folder is finished even if the shortage ends first.
                 self._next_ms = 0
@@ -237,14 +237,14 @@ class Purger:
             for name in takewhile(lambda _: self._has_time_left(), trash.shards()):
                 trash.remove_if_empty(name)
 
-    def _purge_early(self, shard: Shard, entry: Entry) -> None:
+    def _purge_entry_early(self, shard: Shard, entry: Entry) -> None:
         is_whole = not entry.is_purging and not shard.is_partly_purged(entry.key)
         has_begun = is_whole and shard.begin_purge(entry.name, self._record_removal)
         if has_begun and entry.note is not None and entry.note.until_ms > wall_ms():
             self.lost.append((PURGED_EARLY, entry.path))
         for name in {entry.name, f"{entry.key}.{PURGING}"}:  # This also finishes a purge that another node began.
             if shard.lstat(name) is not None:
-                self._delete(shard, name)
+                self._purge_entry(shard, name)
 
     def _measure_trash(self, trash: Trash, now_ms: int) -> None:
         """Continue the scan that measures the trash and finds its oldest entries, or start a new scan if one is due."""
@@ -259,7 +259,7 @@ class Purger:
         if not survey.shards:
             self._oldest = survey.oldest
         if survey.has_ended():
-            self._next_survey_ms = now_ms + _pause_after_scan_ms(survey.listing_s)
+            self._next_survey_ms = now_ms + _compute_pause_after_scan_ms(survey.listing_s)
             self._size = survey.size
             self.space = replace(self.space, trash_entries=survey.entries, trash_bytes=survey.file_bytes)
 
@@ -269,7 +269,7 @@ class Purger:
             self._pass = _Pass(trash.shards(), latest_ms)
             self.space = replace(self.space, purge_problem="")
         if self._pass is not None and self._continue_scan(trash, self._pass, now_ms):
-            self._next_ms = max(self._pass.next_ms, now_ms + _pause_after_scan_ms(self._pass.listing_s))
+            self._next_ms = max(self._pass.next_ms, now_ms + _compute_pause_after_scan_ms(self._pass.listing_s))
             self._pass = None
 
     def _continue_scan(self, trash: Trash, current: _Pass, now_ms: int) -> bool:
@@ -305,17 +305,17 @@ class Purger:
         key, _, part = name.partition(".")
         if part in ("", RESTORED):
             with shard.locked():
-                shard.drop_note(key, restored_too=part == RESTORED)
+                shard.remove_unused_metadata(key, restored_too=part == RESTORED)
         elif part == PURGING:
-            self._delete(shard, name)
+            self._purge_entry(shard, name)
         elif (note := shard.read_note(key)) is None:
             pass  # Without its metadata, the entry's purge time is unknown. An operator sees it in `trash list`.
         elif (left_ms := note.until_ms - wall_ms()) > 0:
             current.next_ms = min(current.next_ms, now_ms + left_ms)
         else:
-            self._delete(shard, name)
+            self._purge_entry(shard, name)
 
-    def _delete(self, shard: Shard, name: str) -> None:
+    def _purge_entry(self, shard: Shard, name: str) -> None:
         """Permanently delete one trash entry. Stop when the time slice ends, but not before one file has been removed.
 
         Without that minimum, a large folder that cannot be emptied would be retried in every time slice, and would
@@ -327,10 +327,10 @@ class Purger:
     def _record_removal(self, removed: os.stat_result) -> None:
         self._has_removed = True
         self._room.expect_freed_space(removed)
-        self.space = replace(self.space, purged_bytes=self.space.purged_bytes + freed_file_bytes(removed))
+        self.space = replace(self.space, purged_bytes=self.space.purged_bytes + compute_freed_file_bytes(removed))
 
 
-def _pause_after_scan_ms(listing_s: float) -> float:
+def _compute_pause_after_scan_ms(listing_s: float) -> float:
     """Return the pause before the next scan, given the CPU seconds that the last scan spent on listing."""
     return max(PAUSE_S_MIN, listing_s / LISTING_SHARE_MAX) * 1_000
 

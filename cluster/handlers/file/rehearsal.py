@@ -32,7 +32,7 @@ _NOTE = Note(
 )
 
 
-def new_probe_name() -> str:
+def generate_probe_file_name() -> str:
     """Return a new random name for a temporary probe file."""
     return f"{PROBE_PREFIX}{secrets.token_hex(8)}"
 
@@ -43,9 +43,9 @@ def owner_of_new_files(folder: int) -> int | None:
     Some file systems assign a different owner than the process's user. If the disk is too full for a probe file, the
     owner of a file that this user created earlier is used.
     """
-    name = new_probe_name()
+    name = generate_probe_file_name()
     try:
-        return _touch(folder, name).st_uid
+        return _create_empty_file(folder, name).st_uid
     except OSError as error:
         if error.errno not in NO_ROOM:
             return None
@@ -64,7 +64,7 @@ def spelling_problem(root: str) -> str | None:
     This creates temporary files. The path `root` must contain no symbolic links.
     """
     for written, other in _SPELLINGS:
-        name = new_probe_name()
+        name = generate_probe_file_name()
         # Skip this pair if the disk is full, or if the file system encoding cannot represent the name.
         with contextlib.suppress(OSError, UnicodeEncodeError), pin_folder(root) as folder:
             (folder / (name + written)).touch(exist_ok=False)
@@ -88,10 +88,10 @@ def run_trial_cleanup(real: str, folder: int, owner: int | None, *, with_trash: 
         problem = find_trash_problem(real, owner)
     if problem:
         return problem
-    first = new_probe_name()
-    second = new_probe_name()
+    first = generate_probe_file_name()
+    second = generate_probe_file_name()
     try:
-        _touch(folder, first)
+        _create_empty_file(folder, first)
         if with_trash:
             _trash_and_purge(folder, first, second, owner)
         else:
@@ -129,6 +129,6 @@ def _trash_and_purge(folder: int, file: str, stage: str, owner: int | None) -> N
         shutil.rmtree(stage, ignore_errors=True, dir_fd=folder)
 
 
-def _touch(folder: int, name: str) -> os.stat_result:
+def _create_empty_file(folder: int, name: str) -> os.stat_result:
     with closing(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)) as file:
         return os.fstat(file)

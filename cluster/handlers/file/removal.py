@@ -49,10 +49,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
-from garbagetruck.base.nfs import is_nfs, refresh_name
+from garbagetruck.base.nfs import is_nfs, refresh_cached_name
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.xattrs import getxattr, listxattr
-from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, identity_changed_error
+from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, build_identity_changed_error
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import (
     Fence,
@@ -66,7 +66,7 @@ from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, Purger, wall_ms
 from garbagetruck.cluster.handlers.file.roots import find_mount, find_mount_within
-from garbagetruck.cluster.handlers.file.sizes import freed_file_bytes, measure_folder_bytes
+from garbagetruck.cluster.handlers.file.sizes import compute_freed_file_bytes, measure_folder_bytes
 from garbagetruck.cluster.handlers.file.trash import (
     PURGING,
     RESTORED,
@@ -86,7 +86,6 @@ from garbagetruck.cluster.handlers.file.walk import (
     ForbiddenError,
     StoppedError,
     check_removable,
-    descriptor_path,
     empty_tree,
     find_subvolume,
     fingerprint,
@@ -96,6 +95,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     is_file_identity,
     is_same_after_rename,
     lstat_at,
+    read_descriptor_path,
     rename_no_replace,
 )
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep, SizedIdentity
@@ -246,31 +246,33 @@ class Removal:
         try:
             self._run_time_slice(batch)
         except AttemptError as error:
-            return self._add_removed_bytes(error.result(untouched=self._untouched))
+            return self._add_removed_bytes_to_result(error.result(untouched=self._untouched))
         except StoppedError:
-            return self.interrupted_result(STOPPED)
+            return self.build_interrupted_result(STOPPED)
         except ForbiddenError as error:
-            return self._failure_result(str(error), retryable=False, of_target=True)
+            return self._build_failure_result(str(error), retryable=False, of_target=True)
         except PermissionError as error:
-            return self._permission_denied_result(error)
+            return self._build_permission_denied_result(error)
         except OSError as error:
             remedy = _REMEDIES.get(error.errno or 0, "")
             problem = f"{self.place.target}: {error.strerror or error}{remedy}"
-            return self._failure_result(problem, of_target=is_target_specific(error, self.place))
+            return self._build_failure_result(problem, of_target=is_target_specific(error, self.place))
         if self._removed:
-            return self._success_result()
-        return self._add_removed_bytes(CleanupResult.already_gone())
+            return self._build_success_result()
+        return self._add_removed_bytes_to_result(CleanupResult.already_gone())
 
-    def _permission_denied_result(self, error: PermissionError) -> CleanupResult:
+    def _build_permission_denied_result(self, error: PermissionError) -> CleanupResult:
         path = Path(self.place.path)
         if self._has_tombstone:
             path = path.with_name(self._tombstone.decode())
-        problem = self._add_leftover_path(f"{self.place.target}: {error.strerror or error}")
+        problem = self._prefix_with_leftover_path(f"{self.place.target}: {error.strerror or error}")
         problem = add_permission_advice(problem, self.place.root.real, str(path))
         of_target = is_target_specific(error, self.place)
-        return self._add_removed_bytes(CleanupResult.failed(problem, of_target=of_target, untouched=self._untouched))
+        return self._add_removed_bytes_to_result(
+            CleanupResult.failed(problem, of_target=of_target, untouched=self._untouched)
+        )
 
-    def _success_result(self) -> CleanupResult:
+    def _build_success_result(self) -> CleanupResult:
         if self._until_ms:
             return CleanupResult.trashed(self._until_ms / 1_000, removed_bytes=self._trashed_bytes)
         if self._bypasses_trash:
@@ -278,27 +280,27 @@ class Removal:
             return CleanupResult.done(removed_bytes=self._deleted_bytes, because=NOT_TRASHED)
         return CleanupResult.done(removed_bytes=self._deleted_bytes)
 
-    def _add_removed_bytes(self, result: CleanupResult) -> CleanupResult:
+    def _add_removed_bytes_to_result(self, result: CleanupResult) -> CleanupResult:
         return result if self._untouched else replace(result, removed_bytes=self._deleted_bytes)
 
-    def interrupted_result(self, reason: str) -> CleanupResult:
+    def build_interrupted_result(self, reason: str) -> CleanupResult:
         """Return the result for an attempt that has to stop early. It is a failure only if nothing was removed."""
         if self._removed and self._renamed and not self._has_tombstone:
-            return self._success_result()
+            return self._build_success_result()
         if self._progressed:
-            return self._add_removed_bytes(
+            return self._add_removed_bytes_to_result(
                 CleanupResult.goes_on(
-                    self._add_leftover_path("a part of the directory is removed, and the cleanup will continue")
+                    self._prefix_with_leftover_path("a part of the directory is removed, and the cleanup will continue")
                 )
             )
-        return self._failure_result(reason)
+        return self._build_failure_result(reason)
 
-    def _failure_result(self, problem: str, *, retryable: bool = True, of_target: bool = False) -> CleanupResult:
-        problem = self._add_leftover_path(problem)
+    def _build_failure_result(self, problem: str, *, retryable: bool = True, of_target: bool = False) -> CleanupResult:
+        problem = self._prefix_with_leftover_path(problem)
         result = CleanupResult.failed(problem, retryable=retryable, of_target=of_target, untouched=self._untouched)
-        return self._add_removed_bytes(result)
+        return self._add_removed_bytes_to_result(result)
 
-    def _add_leftover_path(self, text: str) -> str:
+    def _prefix_with_leftover_path(self, text: str) -> str:
         """Prefix `text` with the path of the renamed, partly deleted target, if there is one.
 
         The path comes first because long errors are truncated.
@@ -339,7 +341,7 @@ class Removal:
             # Only a directory is checked for mounts. If one has replaced a claimed file, the identity check rejects it.
             if self._directories and not is_file_identity(self.call.identity):
                 batch.unlock()
-                self._check_mounts(parent)
+                self._reject_nested_mounts(parent)
             while (inode := self._run_locked_steps(batch, parent)) is not None:
                 batch.unlock()
                 root = self.place.root.real
@@ -363,12 +365,12 @@ class Removal:
         self._turn_ends_s = remaining_s - min(TURN_S_MAX, remaining_s / 4)
 
     def _record_progress(self, removed: os.stat_result) -> None:
-        self._deleted_bytes += freed_file_bytes(removed)
+        self._deleted_bytes += compute_freed_file_bytes(removed)
         if self._turn_ends_s is None:
             self._start_time_slice()
             self._progressed = True
 
-    def _check_mounts(self, parent: int) -> None:
+    def _reject_nested_mounts(self, parent: int) -> None:
         """Raise `ForbiddenError` if the target directory contains a mount point or a subvolume.
 
         This runs before anything in the directory is deleted. The search for subvolumes is limited to half of the
@@ -417,14 +419,14 @@ class Removal:
         if self._renamed or self._is_in_trash(batch, parent, table):
             return None
         if self._is_nfs:
-            refresh_name(self.place.name, parent)
+            refresh_cached_name(self.place.name, parent)
         try:
             descriptor = os.open(self.place.name, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
         except FileNotFoundError:
             return None
-        batch.close_later(descriptor)
+        batch.close_after_unlock(descriptor)
         if not batch.folders.fresh and (
-            descriptor_path(descriptor) != self._path or self._has_folder_moved_on_nfs(parent)
+            read_descriptor_path(descriptor) != self._path or self._has_folder_moved_on_nfs(parent)
         ):
             return None  # The cached folder has moved. The caller retries with a reopened folder.
         status = os.fstat(descriptor)
@@ -449,12 +451,15 @@ class Removal:
         name = self.place.name
         check_removable(status, parent, name, self._device, directories=self._directories)
         if identity(status) != self._identity and not self._own_changes.are_only_changes_since(call.identity, status):
-            raise identity_changed_error(call.identity, identity(status))
-        _check_token_attribute(descriptor, call.fencing_token)
+            raise build_identity_changed_error(call.identity, identity(status))
+        _reject_file_with_newer_token(descriptor, call.fencing_token)
         if not call.may_proceed():
             raise StoppedError
         self._is_file = not stat.S_ISDIR(status.st_mode)
-        is_partial = not self._is_file and noted in (self._partial_deletion_mark(), self._partial_deletion_mark(status))
+        is_partial = not self._is_file and noted in (
+            self._build_partial_deletion_mark(),
+            self._build_partial_deletion_mark(status),
+        )
         if is_partial:  # A partly deleted directory must not go to the trash, where it would appear complete.
             self._untouched = False
         elif self._trash_ms:
@@ -462,7 +467,7 @@ class Removal:
             if self._move_to_trash(batch, parent, status):
                 return None
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
-        mark = self._partial_deletion_mark(status) if is_partial else fingerprint(status)
+        mark = self._build_partial_deletion_mark(status) if is_partial else fingerprint(status)
         table.record_fingerprint(self.place.target, mark)
         try:
             rename_no_replace(parent, name, self._tombstone)
@@ -478,14 +483,14 @@ class Removal:
         moved = lstat_at(parent, self._tombstone)
         if moved is None:
             self._removed = True  # This attempt renamed the target, so it counts as this attempt's removal.
-            self._deleted_bytes += freed_file_bytes(status)
+            self._deleted_bytes += compute_freed_file_bytes(status)
             return None
         if not is_same_after_rename(status, moved) or self._has_folder_moved_on_nfs(parent):
             self._undo_rename(parent, REPLACED)
         if self._is_nfs and self._is_file and status.st_nlink == 1:
             # Close the file before deleting it. NFS keeps a deleted file under a name such as `.nfs0001` while it is
             # open, and that file would stay forever if this machine crashed.
-            batch.close_last()
+            batch.close_last_deferred_descriptor()
         return self._delete_renamed_target(parent, moved)
 
     def _remove_in_place(self, parent: int, descriptor: int, status: os.stat_result, table: FenceTable) -> None:
@@ -512,9 +517,9 @@ class Removal:
         self._untouched = False
         if self._is_file:
             os.unlink(name, dir_fd=parent)
-            self._deleted_bytes += freed_file_bytes(status)
+            self._deleted_bytes += compute_freed_file_bytes(status)
         else:
-            table.record_fingerprint(self.place.target, self._partial_deletion_mark())
+            table.record_fingerprint(self.place.target, self._build_partial_deletion_mark())
             try:
                 root = self.place.root.real
                 empty_tree(parent, name, status.st_ino, self._device, should_continue, record_progress, root)
@@ -529,7 +534,7 @@ class Removal:
         self._removed = True
         self._renamed = True
 
-    def _partial_deletion_mark(self, status: os.stat_result | None = None) -> bytes:
+    def _build_partial_deletion_mark(self, status: os.stat_result | None = None) -> bytes:
         """Return a value which records that this cleanup may have deleted a part of the target directory.
 
         The value is stored in the lock file, in place of the directory's fingerprint. With `status`, which is passed
@@ -547,10 +552,10 @@ class Removal:
         If the renamed file is not the recorded target, it is renamed back instead. Returns the inode of a directory
         that has to be emptied first, and otherwise None.
         """
-        if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._partial_deletion_mark(left)):
+        if noted not in (fingerprint(left), fingerprint(left, left.st_dev), self._build_partial_deletion_mark(left)):
             if stat.S_ISDIR(left.st_mode) and lstat_at(parent, self.place.name) is None:
                 # This directory may be a copy of the partly deleted target, so record it as partly deleted.
-                table.record_fingerprint(self.place.target, self._partial_deletion_mark())
+                table.record_fingerprint(self.place.target, self._build_partial_deletion_mark())
             self._undo_rename(parent, "an interrupted attempt had renamed something other than the target")
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
         return self._delete_renamed_target(parent, left)
@@ -565,7 +570,7 @@ class Removal:
             raise StoppedError
         if not stat.S_ISDIR(status.st_mode):
             os.unlink(self._tombstone, dir_fd=parent)
-            self._deleted_bytes += freed_file_bytes(status)
+            self._deleted_bytes += compute_freed_file_bytes(status)
             self._removed = True
             self._has_tombstone = False
             return None
@@ -648,7 +653,7 @@ class Removal:
                 self.place.root.real, trash_entry_name(self.call.idempotency_key, note)
             )
         else:
-            self._trashed_bytes = freed_file_bytes(status)
+            self._trashed_bytes = compute_freed_file_bytes(status)
 
     def _build_trash_note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
         """Build the metadata to store with the trashed target. `running_ms` is the time on the trash's clock."""
@@ -742,11 +747,11 @@ class Removal:
         except FileExistsError:
             message = f"{reason}; its name is taken again, so it was left in the trash: restore it before it is purged"
             raise AttemptError(message, retryable=False, of_target=True) from None
-        shard.drop_note(key)
+        shard.remove_unused_metadata(key)
         raise AttemptError(f"{reason}; it was put back", of_target=True)
 
 
-def _check_token_attribute(descriptor: int, token: int) -> None:
+def _reject_file_with_newer_token(descriptor: int, token: int) -> None:
     """Raise `AttemptError` if the file was written under a lease that is newer than this claim.
 
     A writer may store its fencing token in the extended attribute `STAMP`. The error is raised if that token is at

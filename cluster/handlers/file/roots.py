@@ -45,7 +45,7 @@ from garbagetruck.cluster.handlers.file.markers import (
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.rehearsal import (
     PROBE_PREFIX,
-    new_probe_name,
+    generate_probe_file_name,
     owner_of_new_files,
     run_trial_cleanup,
 )
@@ -161,7 +161,7 @@ class Markers:
         remedy = f"Mount its disk, or, if this is the right folder, go on with `{command}`"
         if digest in self._seen or self._read_recorded_id(digest) is not None:
             return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
-        if self._joined and _is_empty(real):
+        if self._joined and _has_only_internal_files(real):
             problem = f"the root {real} is empty, and no other node has left its marker there. {remedy}"
             return with_reason(problem, WarningReason.ROOT_NOT_MARKED)
         # Search for workers' roots below this folder only while it has no marker. A worker that starts later finds
@@ -196,10 +196,10 @@ class Markers:
         if is_marked and stored is None:
             self._waits_until_s.setdefault(digest, time.monotonic() + WAIT_FOR_ID_S)
         known = self._seen.get(digest) or stored or ""
-        found = read_id(real, folder)
+        found = read_root_id(real, folder)
         if not found and (known or time.monotonic() >= self._waits_until_s.get(digest, 0)):
             _try_create_id_file(folder, known or secrets.token_hex(16))
-            found = read_id(real, folder)
+            found = read_root_id(real, folder)
         known = found or known
         self._seen[digest] = known
         with contextlib.suppress(OSError):
@@ -223,7 +223,7 @@ class Markers:
         return found[0] if found else ""
 
 
-def read_id(real: str, folder: int) -> str:
+def read_root_id(real: str, folder: int) -> str:
     """Return the id of an open root, or "" if it has none.
 
     Raises `OSError`, or `RootChangedError` if the id file is damaged or marks the root as moved.
@@ -250,7 +250,7 @@ def _try_create_id_file(folder: int, root_id: str) -> None:
 
     The file is written under a temporary name and then renamed, so readers never see a partial id.
     """
-    temporary_name = new_probe_name()
+    temporary_name = generate_probe_file_name()
     with contextlib.suppress(OSError):
         _create_public_file(temporary_name, folder, f"{root_id}\n")
         rename_no_replace(folder, temporary_name.encode(), ID_FILE.encode(), by_link=True)
@@ -260,7 +260,7 @@ def _try_create_id_file(folder: int, root_id: str) -> None:
         os.unlink(temporary_name, dir_fd=folder)
 
 
-def _is_empty(folder: str) -> bool:
+def _has_only_internal_files(folder: str) -> bool:
     """Return True if a folder contains nothing but the handler's probe, id and cluster files."""
     with os.scandir(folder) as entries:
         return all(entry.name.startswith((PROBE_PREFIX, ID_FILE, CLUSTER_FILE)) for entry in entries)
@@ -293,7 +293,7 @@ class RootState:
     def require_unchanged(self, folder: int) -> None:
         """Raise `RootChangedError` unless the open root still has this id, and is writable."""
         with contextlib.suppress(OSError):
-            if read_id(self.root.real, folder) == self.id and os.access(".", os.W_OK, dir_fd=folder):
+            if read_root_id(self.root.real, folder) == self.id and os.access(".", os.W_OK, dir_fd=folder):
                 return
         raise RootChangedError(f"the root {self.root.configured} has just changed")
 

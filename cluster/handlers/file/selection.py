@@ -94,7 +94,7 @@ def select_entries(trash: RootTrash, selection: Selection) -> Selected:
     """
     try:
         paths = dict.fromkeys(trash.to_relative_path(_strip_scheme(each)) for each in selection.paths)
-        prefix = _relative_prefix(trash, _strip_scheme(selection.prefix))
+        prefix = _to_relative_prefix(trash, _strip_scheme(selection.prefix))
     except TrashError as error:
         raise SelectionError(str(error)) from error
     paths_by_ancestor: dict[str, list[str]] = {}
@@ -165,7 +165,7 @@ def _strip_scheme(text: str) -> str:
     return text.removeprefix("file:") if text.startswith("file:/") else text
 
 
-def _relative_prefix(trash: RootTrash, prefix: str) -> str:
+def _to_relative_prefix(trash: RootTrash, prefix: str) -> str:
     """Convert a path prefix, which may be absolute, to a prefix relative to the root.
 
     Only the part before the last slash is normalized as a path.

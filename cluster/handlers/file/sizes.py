@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from garbagetruck.base.nfs import refresh_name
+from garbagetruck.base.nfs import refresh_cached_name
 from garbagetruck.base.privileged import pin_folder
 
 BLOCK_BYTES = 512
@@ -32,17 +32,17 @@ class Size(NamedTuple):
         return Size(self.file_bytes + other.file_bytes, self.disk_bytes + other.disk_bytes, self.inodes + other.inodes)
 
 
-def freed_size(status: os.stat_result, link_count: int = 1) -> Size:
+def compute_freed_size(status: os.stat_result, link_count: int = 1) -> Size:
     """Return the space that is freed by removing `link_count` hard links of a file.
 
     It is zero if other links remain.
     """
     if status.st_nlink > link_count and not stat.S_ISDIR(status.st_mode):
         return Size()
-    return Size(freed_file_bytes(status, link_count), status.st_blocks * BLOCK_BYTES, 1)
+    return Size(compute_freed_file_bytes(status, link_count), status.st_blocks * BLOCK_BYTES, 1)
 
 
-def freed_file_bytes(status: os.stat_result, link_count: int = 1) -> int:
+def compute_freed_file_bytes(status: os.stat_result, link_count: int = 1) -> int:
     """Return the length of a regular file if removing `link_count` hard links deletes its content, and otherwise 0."""
     return status.st_size if stat.S_ISREG(status.st_mode) and status.st_nlink <= link_count else 0
 
@@ -69,7 +69,7 @@ def walk_sizes(folder: str) -> Iterator[Size]:
     for status in walk_statuses(folder):
         if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
             links_seen[status.st_ino] += 1
-        yield freed_size(status, links_seen.get(status.st_ino, 1))
+        yield compute_freed_size(status, links_seen.get(status.st_ino, 1))
 
 
 def walk_statuses(folder: str, *, refresh: bool = False) -> Iterator[os.stat_result]:
@@ -83,7 +83,7 @@ def walk_statuses(folder: str, *, refresh: bool = False) -> Iterator[os.stat_res
         with pin_folder(folder) as held, os.scandir(held) as entries:
             for entry in entries:
                 if refresh:
-                    refresh_name(entry.path)
+                    refresh_cached_name(entry.path)
                 status = entry.stat(follow_symlinks=False)
                 if stat.S_ISDIR(status.st_mode):
                     folders.append(f"{folder}/{entry.name}")

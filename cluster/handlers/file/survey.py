@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from garbagetruck.cluster.handlers.file.entries import Entry, read_shard_entries
 from garbagetruck.cluster.handlers.file.sizes import Size, walk_sizes
 from garbagetruck.cluster.handlers.file.trash import Shard, Trash
-from garbagetruck.cluster.handlers.file.walk import descriptor_path
+from garbagetruck.cluster.handlers.file.walk import read_descriptor_path
 
 
 @dataclass(slots=True)
@@ -79,4 +79,6 @@ class Survey:
             within = self.folders[entry.name] = self.known.get(entry.name, Size())
             self._add_to_totals(within, within.file_bytes)
             if entry.name not in self.known:
-                self._unmeasured.append((entry.name, walk_sizes(f"{descriptor_path(shard.descriptor)}/{entry.name}")))
+                self._unmeasured.append(
+                    (entry.name, walk_sizes(f"{read_descriptor_path(shard.descriptor)}/{entry.name}"))
+                )

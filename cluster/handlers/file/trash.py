@@ -43,11 +43,11 @@ from garbagetruck.cluster.handlers.file.walk import (
     NO_ROOM,
     OnRemoved,
     closing,
-    descriptor_path,
     device_of,
     empty_tree,
     lstat_at,
     open_directory,
+    read_descriptor_path,
     rename_no_replace,
 )
 
@@ -253,7 +253,7 @@ class Shard:
             opened = os.fstat(lock)
             while not try_lock(lock, opened.st_dev):
                 if time.monotonic() >= until_s:
-                    raise LockHeldError(descriptor_path(lock))
+                    raise LockHeldError(read_descriptor_path(lock))
                 time.sleep(LOCK_POLL_S)
             current = self.lstat("lock")
             if current is None or current.st_ino != opened.st_ino:
@@ -301,7 +301,7 @@ class Shard:
             move(parent, name, self.descriptor, trash_entry_name(key, note).encode())
         except OSError:
             with contextlib.suppress(OSError):
-                self.drop_note(key)
+                self.remove_unused_metadata(key)
             raise
         return self.lstat(trash_entry_name(key, note))
 
@@ -317,9 +317,9 @@ class Shard:
                 if self.is_partly_purged(key):
                     self._mark_partly_purged(other)
                 rename_no_replace(self.descriptor, f"{key}.{part}".encode(), f"{other}.{part}".encode())
-        self.drop_note(key, restored_too=True)
+        self.remove_unused_metadata(key, restored_too=True)
 
-    def drop_note(self, key: str, *, restored_too: bool = False) -> None:
+    def remove_unused_metadata(self, key: str, *, restored_too: bool = False) -> None:
         """Remove the metadata for `key`, unless the trashed file still exists. Call this under the shard's lock."""
         note = self.read_note(key)
         if note is not None and (self.lstat(trash_entry_name(key, note)) or self.lstat(f"{key}.{PURGING}")):
@@ -348,14 +348,14 @@ class Shard:
                 empty_tree(self.descriptor, remains.encode(), status.st_ino, device, may_proceed, on_removed)
             except PermissionError as error:
                 problem = add_trash_permission_advice(
-                    str(error.strerror), f"{descriptor_path(self.descriptor)}/{remains}"
+                    str(error.strerror), f"{read_descriptor_path(self.descriptor)}/{remains}"
                 )
                 raise PermissionError(error.errno, problem) from error
             os.rmdir(remains, dir_fd=self.descriptor)
         if self.lstat(remains) or self.lstat(f"{key}.{PURGING}"):
             raise FenceBusyError("another process is still purging this trash entry")
         with self.locked():
-            self.drop_note(key)
+            self.remove_unused_metadata(key)
         return True
 
     def begin_purge(self, name: str, on_removed: OnRemoved) -> os.stat_result | None:
@@ -369,7 +369,7 @@ class Shard:
             if status is not None and not stat.S_ISDIR(status.st_mode):
                 os.unlink(name, dir_fd=self.descriptor)
                 on_removed(status)
-                self.drop_note(key)
+                self.remove_unused_metadata(key)
             elif status is not None and not name.endswith(PURGING):
                 try:
                     rename_no_replace(self.descriptor, name.encode(), f"{key}.{PURGING}".encode())
@@ -450,6 +450,6 @@ def _chown_lock_file(lock: int, owner: int) -> None:
         status.st_uid != owner
         and status.st_size == 0
         and status.st_nlink == 1
-        and descriptor_path(lock).endswith("/lock")
+        and read_descriptor_path(lock).endswith("/lock")
     ):
         os.fchown(lock, owner, -1)

@@ -96,7 +96,7 @@ def require_no_write_after_release(
         raise TimedWait(WRITTEN_AFTER_RELEASE, again_in_s=pause_s - unchanged_for_s)
 
 
-def may_be_reused_from_cache(batch: Batch, place: Place, device: int) -> bool:
+def may_be_reused_from_nfs_cache(batch: Batch, place: Place, device: int) -> bool:
     """Return True if an NFS client that still has this file name in its cache might lease the same name again.
 
     This is never the case for a random temporary name, because such names are not reused.

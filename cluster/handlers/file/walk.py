@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Self
 
 from garbagetruck.base.files import path_exists
-from garbagetruck.base.nfs import is_nfs, refresh_name, refresh_path
+from garbagetruck.base.nfs import is_nfs, refresh_cached_name, refresh_path
 from garbagetruck.base.platforms import IS_LINUX, O_PATH
 from garbagetruck.base.privileged import is_root, pin_folder
 from garbagetruck.base.roots import DRAWN_NAME
@@ -311,7 +311,7 @@ def _open_root(root: Root, expected: RootIdentity) -> int:
     except OSError as error:
         raise RootChangedError(f"the root {root.real} cannot be opened: {error.strerror}") from error
     try:
-        _check_root(descriptor, root, expected)
+        _require_expected_root(descriptor, root, expected)
     except BaseException:
         os.close(descriptor)
         raise
@@ -342,15 +342,15 @@ def _open_below_root(root: int, device: int, parents: list[bytes]) -> int | None
     return descriptor
 
 
-def _check_root(descriptor: int, root: Root, expected: RootIdentity) -> None:
+def _require_expected_root(descriptor: int, root: Root, expected: RootIdentity) -> None:
     """Raise `RootChangedError` unless the open folder is the expected root, still at its configured path."""
     # The path that the kernel reports contains no links. If it equals the configured path, `realpath` can be skipped.
-    has_no_links = root.configured == root.real and descriptor_path(descriptor) == root.real
+    has_no_links = root.configured == root.real and read_descriptor_path(descriptor) == root.real
     if identify_root(descriptor) != expected or not (has_no_links or os.path.realpath(root.configured) == root.real):
         raise RootChangedError(f"the root is another folder now: {root.configured} has just changed")
 
 
-def descriptor_path(descriptor: int) -> str:
+def read_descriptor_path(descriptor: int) -> str:
     """Return the current path of an open descriptor, as the kernel reports it."""
     return os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115 - a Path costs more than the call
 
@@ -401,7 +401,7 @@ def lstat_at(directory: int, name: bytes, *, refresh: bool = True) -> os.stat_re
         status = os.stat(name, dir_fd=directory, follow_symlinks=False)
         if not (refresh and is_nfs(status.st_dev)):
             return status
-        refresh_name(name, directory)
+        refresh_cached_name(name, directory)
         return os.stat(name, dir_fd=directory, follow_symlinks=False)
     except FileNotFoundError:
         return None
@@ -480,7 +480,7 @@ def empty_tree(  # noqa: PLR0917 - a released version takes six positional argum
     """
     with _enter_subfolder(directory, name, device) as top:
         if os.fstat(top).st_ino == inode:
-            required_prefix = f"{within or descriptor_path(directory)}/" if is_root() else ""
+            required_prefix = f"{within or read_descriptor_path(directory)}/" if is_root() else ""
             _TreeRemover(device, may_proceed, on_removed, required_prefix).run(top)
 
 
@@ -515,7 +515,7 @@ class _TreeRemover:
         self._first_error: OSError | None = None
 
     def run(self, top: int) -> None:
-        self._current = _open_to_empty(top)
+        self._current = _open_folder_for_emptying(top)
         try:
             self._levels.append(_Level(b"", os.fstat(top).st_ino))
             while True:
@@ -555,7 +555,7 @@ class _TreeRemover:
         self._check_may_proceed()
         try:
             with _enter_subfolder(self._current, name, self._device) as below:
-                self._change_folder(_open_to_empty(below))
+                self._set_current_folder(_open_folder_for_emptying(below))
         except OSError as error:
             self._remove_folder(name, error)  # An empty folder can be removed even if it cannot be opened.
         else:
@@ -563,7 +563,7 @@ class _TreeRemover:
 
     def _ascend(self) -> None:
         name = self._levels.pop().name
-        self._change_folder(os.open("..", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self._current))
+        self._set_current_folder(os.open("..", os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC, dir_fd=self._current))
         status = os.fstat(self._current)
         if (device_of(status), status.st_ino) != (self._device, self._levels[-1].inode):
             raise OSError(errno.EBUSY, f"{self._format_path(name)} was moved while it was being emptied")
@@ -573,10 +573,10 @@ class _TreeRemover:
         if not self._may_proceed():
             raise StoppedError
         with contextlib.suppress(OSError):  # The kernel cannot report a path that is longer than 4,095 bytes.
-            if self._within and not descriptor_path(self._current).startswith(self._within):
+            if self._within and not read_descriptor_path(self._current).startswith(self._within):
                 raise ForbiddenError("a folder was moved out of the root while it was being emptied")
 
-    def _change_folder(self, descriptor: int) -> None:
+    def _set_current_folder(self, descriptor: int) -> None:
         former = self._current
         self._current = descriptor
         os.close(former)
@@ -612,7 +612,7 @@ class _TreeRemover:
 
 def _enter_subfolder(directory: int, name: bytes, device: int) -> contextlib.AbstractContextManager[int]:
     if is_nfs(device):
-        refresh_name(name, directory)
+        refresh_cached_name(name, directory)
     descriptor = open_subfolder(directory, name, device)
     if descriptor is None:
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT))
@@ -628,7 +628,7 @@ def closing(descriptor: int) -> Iterator[int]:
         os.close(descriptor)
 
 
-def _open_to_empty(folder: int) -> int:
+def _open_folder_for_emptying(folder: int) -> int:
     """Open a folder for listing. If this user owns the folder but lacks permissions on it, grant them first."""
     status = os.fstat(folder)
     if status.st_mode & stat.S_IRWXU != stat.S_IRWXU:

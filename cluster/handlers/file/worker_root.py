@@ -16,7 +16,7 @@ from pathlib import Path
 from typing_extensions import override
 
 from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id, write_marker_file
-from garbagetruck.base.mounts import Mount, mount_id, mounts_at
+from garbagetruck.base.mounts import Mount, find_mounts_at, mount_id
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.privileged import is_root, open_marker_file, pin_folder
 from garbagetruck.base.roots import HANDLER_FILE
@@ -35,7 +35,7 @@ from garbagetruck.cluster.handlers.file.markers import (
 from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
 from garbagetruck.cluster.handlers.file.roots import Markers, find_root_problem, mount_points
 from garbagetruck.cluster.handlers.file.trash import TRASH
-from garbagetruck.cluster.handlers.file.walk import closing, descriptor_path
+from garbagetruck.cluster.handlers.file.walk import closing, read_descriptor_path
 
 _FILE_BYTES_MAX = 256
 _POLL_S = 0.2
@@ -105,7 +105,7 @@ class HostRoot(Markers):
         if mark := next(marks, None):
             raise HostError(format_overlap_error(self.real, mark))
         self.host = ensure_host_id(self.real, label)
-        self._mount = mounts_at(self.real).get(mount_id(Path(self.real)))
+        self._mount = find_mounts_at(self.real).get(mount_id(Path(self.real)))
 
     def bind_to_handler(self) -> None:
         """Bind the root to this worker's handler, by writing the handler's name to a file in the root.
@@ -209,7 +209,7 @@ class HostRoot(Markers):
         """Raise `HostError` unless the folder at the root's path is still in place, and still has its host id."""
         original = self._mount
         if original:
-            current = mounts_at(self.real).get(original.id, original)
+            current = find_mounts_at(self.real).get(original.id, original)
             if current.folder != original.folder:
                 raise HostError(f"the folder that is mounted at {self.real} was moved; start the worker again")
         try:
@@ -229,7 +229,7 @@ class HostRoot(Markers):
 
     @override
     def find_problem(self, real: str, folder: int) -> str | None:
-        if real != self.real or descriptor_path(folder) != real:
+        if real != self.real or read_descriptor_path(folder) != real:
             return f"the root is another folder now: {self.real} leads through a link; start the worker again"
         try:
             self.verify()

@@ -38,7 +38,7 @@ from typing_extensions import override
 from garbagetruck.base.reading import (
     PEM_BYTES_MAX,
     FileError,
-    check_bounds,
+    check_document_limits,
     convert_to_file_error,
     pem_path,
     read_first_line,
@@ -183,11 +183,11 @@ def _load_kubeconfig(options: KubernetesOptions) -> tuple[SingleConfig, dict[str
         )
     plug_in = chosen["user"].get("exec") or {}
     if plug_in.get("provideClusterInfo"):
-        return config, {"cluster": _describe_cluster(config, chosen["cluster"])}
+        return config, {"cluster": _build_exec_cluster_info(config, chosen["cluster"])}
     return config, {}
 
 
-def _describe_cluster(config: SingleConfig, written: Mapping[str, Any]) -> dict[str, object]:
+def _build_exec_cluster_info(config: SingleConfig, written: Mapping[str, Any]) -> dict[str, object]:
     """Build the `spec.cluster` field of an `ExecCredential`, from which an `exec` plug-in picks the right token."""
     cluster_info = {key: written[key] for key in ("server", "certificate-authority-data") if written.get(key)}
     if path := config.cluster.certificate_auth:
@@ -207,7 +207,7 @@ def _read_yaml(path: str) -> Any:
                 depth += 1
             elif isinstance(event, yaml.CollectionEndEvent):
                 depth -= 1
-            check_bounds(depth=depth, values=values)
+            check_document_limits(depth=depth, values=values)
     return yaml.safe_load(text)
 
 

@@ -20,7 +20,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.handlers import STOPPED, AttemptError, identity_changed_error, importing_libraries
+from garbagetruck.cluster.handlers import STOPPED, AttemptError, build_identity_changed_error, importing_libraries
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Handler, NotYet, Store
 from garbagetruck.cluster.handlers.kubernetes.answers import ApiError
@@ -140,7 +140,7 @@ class KubernetesHandler(Handler):
                 return _convert_error_to_result(error, untouched=True)
             if found is None:
                 return CleanupResult.already_gone()
-            if (result := _result_if_not_deletable(found, call, self._options.label)) is not None:
+            if (result := _build_result_if_not_deletable(found, call, self._options.label)) is not None:
                 return result
             try:
                 if await self._api.delete(place, found.metadata):
@@ -194,7 +194,7 @@ class KubernetesHandler(Handler):
                     yield None
 
 
-def _result_if_not_deletable(found: FoundObject, call: CleanupCall, label: str) -> CleanupResult | None:
+def _build_result_if_not_deletable(found: FoundObject, call: CleanupCall, label: str) -> CleanupResult | None:
     """Return the attempt's result if no delete request should be sent for this object now, or None to go ahead."""
     metadata = found.metadata
     if metadata.deletion_timestamp is not None:
@@ -205,7 +205,7 @@ def _result_if_not_deletable(found: FoundObject, call: CleanupCall, label: str) 
     if (reason := _find_reason_not_to_delete(found, call, label)) is not None:
         return CleanupResult.failed(reason, retryable=False, of_target=True, untouched=True)
     if metadata.uid != call.identity:
-        return identity_changed_error(call.identity, metadata.uid).result(untouched=True)
+        return build_identity_changed_error(call.identity, metadata.uid).result(untouched=True)
     return None if call.may_proceed() else CleanupResult.failed(STOPPED, untouched=True)
 
 

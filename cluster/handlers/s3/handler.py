@@ -30,7 +30,7 @@ from typing import ClassVar
 from typing_extensions import override
 
 from garbagetruck.base.roots import BUCKET_SCHEME, TemporaryRoot
-from garbagetruck.cluster.handlers import identity_changed_error, interface
+from garbagetruck.cluster.handlers import build_identity_changed_error, interface
 from garbagetruck.cluster.handlers.batches import NOT_USED, BatchHandler, NotStarted, OnAnswer, run_in_two_phases
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, NotYet, ObservationError, Verdict
 from garbagetruck.cluster.handlers.s3.batches import Batches
@@ -187,13 +187,13 @@ class S3Handler(BatchHandler):
         wait_s = min(SHARED_WAIT_S, calls[0].remaining_s() * RESERVE_SHARE)
         shared = await self._looks.prefetch_batch((each.parameters for each in calls), wait_s, is_first=False)
 
-        async def list_again(call: CleanupCall) -> Contents:
+        async def list_before_deleting(call: CleanupCall) -> Contents:
             if not call.may_proceed():
                 raise NotStarted(NOT_USED)
             return await self._looks.list_before_deletion(call.parameters, shared, call.identity)
 
         await run_in_two_phases(
-            map(list_again, calls), lambda at, seen: self._clean(calls[at], seen), DELETION_WAIT_S, answer
+            map(list_before_deleting, calls), lambda at, seen: self._clean(calls[at], seen), DELETION_WAIT_S, answer
         )
 
     async def _observe(self, parameters: Mapping[str, str], pending_listing: Awaitable[Contents]) -> str:
@@ -225,7 +225,7 @@ class S3Handler(BatchHandler):
         try:
             listing = await pending_listing
             if listing.identity != call.identity:
-                return identity_changed_error(call.identity, listing.identity).result(untouched=True)
+                return build_identity_changed_error(call.identity, listing.identity).result(untouched=True)
             if listing.found:
                 fence_problem = await self._find_fence_problem(listing.place)
                 if fence_problem is not None:

@@ -113,7 +113,7 @@ class Locks:
         locks: dict[ObjectVersion, Lock | None] = {}
         waiting = [*named, *suspected]
 
-        async def read_waiting_locks() -> None:
+        async def read_queued_locks() -> None:
             while waiting:
                 found = waiting.pop()
                 locks[found] = await self._store.get_lock(bucket, found)
@@ -123,7 +123,7 @@ class Locks:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s), asyncio.TaskGroup() as workers:
                 for _ in range(min(READS_IN_FLIGHT_MAX, len(waiting))):
-                    workers.create_task(read_waiting_locks())
+                    workers.create_task(read_queued_locks())
         return locks
 
     def cache_locks(self, place: Place, contents: LockedContents) -> float:
@@ -131,7 +131,7 @@ class Locks:
         now_s = monotonic()
         began_s = self._waits[place].began_s if place in self._waits else now_s
         self.forget(place)
-        self._evict_abandoned_waits()
+        self._evict_unpolled_locks()
         if self._lock_count + len(contents.locks) > REMEMBERED_MAX:
             return self._compute_poll_delay_s(contents.locks.values(), POLL_S_MAX)
         self._waits[place] = _Wait(contents, began_s, polled_s=now_s)
@@ -182,7 +182,7 @@ class Locks:
             delay_s = min(delay_s, left_s)
         return min(max(delay_s, RETRY_DELAY_S_MIN), RETRY_DELAY_S_MAX)
 
-    def _evict_abandoned_waits(self) -> None:
+    def _evict_unpolled_locks(self) -> None:
         while self._waits:
             place, wait = next(iter(self._waits.items()))
             if monotonic() - wait.polled_s < ABANDONED_S:

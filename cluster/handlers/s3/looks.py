@@ -188,8 +188,8 @@ class Looks:
             end = entries[-1].key if entries else ""
             reached = [each for each in places if not more or (each.key < end and not each.contains_key(end))]
             for place in reached:
-                found = _select_entries_for(place, entries)
-                if len(found) < self._limit and self._store.is_page_sufficient(place, prefix, found, is_cut=more):
+                found = _select_entries_for_target(place, entries)
+                if len(found) < self._limit and self._store.page_covers_target(place, prefix, found, is_cut=more):
                     shared.found[place] = found
             served = sum(each in shared.found for each in reached)
             saved_requests = served - 1
@@ -212,7 +212,7 @@ class Looks:
         if more:
             return
         for place in places:
-            own = _select_entries_for(place, uploads)
+            own = _select_entries_for_target(place, uploads)
             if len(own) < self._limit:
                 shared.uploads[place] = own
 
@@ -235,7 +235,7 @@ class Looks:
         return None
 
 
-def _select_entries_for(place: Place, entries: list[Any]) -> list[Any]:
+def _select_entries_for_target(place: Place, entries: list[Any]) -> list[Any]:
     """Return the objects or uploads that belong to one key or prefix. `entries` must be sorted by key."""
     start = bisect_left(entries, place.key, key=lambda each: each.key)
     return list(takewhile(lambda each: place.contains_key(each.key), entries[start:]))

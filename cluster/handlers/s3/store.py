@@ -188,7 +188,7 @@ class Store:
         found, more = await listing(bucket, prefix, min(size, PAGE_MAX), **start)
         return sorted(found, key=lambda each: each.key), more
 
-    def is_page_sufficient(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
+    def page_covers_target(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
         """Return True if a page from the listing of `prefix` shows all objects of the target `place`.
 
         The target then needs no separate listing. The page must extend past the target's keys. `found` holds the page's
@@ -251,7 +251,7 @@ class Store:
                 if each.key != prefix and self._is_object_turned_folder(each, left):
                     problem = f"the object {left!r} is left: it has become a folder, and has no version to delete"
                     raise StoreError(f"{problem}; remove it with `weed shell`", of_target=True)
-        if self.is_minio and confirm and await self._hides_keys_under(bucket, key):
+        if self.is_minio and confirm and await self._key_hides_nested_keys(bucket, key):
             problem = f"the store lists nothing below {prefix!r} while {key!r} is an object, or has versions"
             raise StoreError(f"{problem}, so objects may be left there; delete or move it", of_target=True)
         return [], more
@@ -340,7 +340,7 @@ class Store:
             raise StoreError(f"{problem}; allow s3:GetObject, or delete it yourself", of_target=True)
         return found
 
-    async def _hides_keys_under(self, bucket: str, key: str) -> bool:
+    async def _key_hides_nested_keys(self, bucket: str, key: str) -> bool:
         """Return True if `key` is an object or delete marker, which stops MinIO from listing keys under `key/`."""
         listed, _ = await self.list_versions(bucket, key, 1)
         if any(each.key == key for each in listed):
@@ -410,7 +410,7 @@ class Store:
             answer = await self._connection.request("list_parts", bucket, upload.key, asked)
         except GoneError:
             return False
-        _check_names_bucket("list_parts", answer)
+        _require_bucket_name_in_listing("list_parts", answer)
         return True
 
     async def is_versioning_enabled(self, bucket: str) -> bool:
@@ -471,7 +471,7 @@ class Store:
             page = await self._connection.request(operation, bucket, "", arguments)
             if operation == "list_object_versions" and page.fields.keys() & {"Contents", "GenerationMarker"}:
                 raise UnfencedError(NO_VERSION_IDS)  # the store sent objects or generations instead of versions
-            _check_names_bucket(operation, page)
+            _require_bucket_name_in_listing(operation, page)
             yield page
             if page.fields.get("IsTruncated") != "true":
                 return
@@ -640,7 +640,7 @@ def _parse_batch_outcomes(
     return {each: find_outcome(each) for each in batch}
 
 
-def _check_names_bucket(operation: str, answer: Answer) -> None:
+def _require_bucket_name_in_listing(operation: str, answer: Answer) -> None:
     """Raise `StoreError` unless the response names its bucket, as every real listing does.
 
     Three other responses also have no entries, and must not be mistaken for an empty listing: an empty body, a web

@@ -32,7 +32,12 @@ from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice
-from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, ConflictError, LeftoverError, with_advice
+from garbagetruck.cluster.handlers.sql.errors import (
+    CommitUnknownError,
+    ConflictError,
+    LeftoverError,
+    copy_error_with_advice,
+)
 from garbagetruck.cluster.handlers.sql.options import SqlOptions, read_password
 from garbagetruck.cluster.handlers.sql.parameters import ACCEPTED, BUILT_IN, Convert, ParameterKind, SqlText
 from garbagetruck.storage.postgres.address import Address
@@ -402,9 +407,9 @@ class Connections:
         """
         query = _FOREIGN_KEY_QUERY.search(error.context or "")
         if query is None:
-            return with_advice(self._build_redacted_error(error), advice.ADD_AN_INDEX)
+            return copy_error_with_advice(self._build_redacted_error(error), advice.ADD_AN_INDEX)
         columns = ", ".join(_FOREIGN_KEY_COLUMN.findall(query["condition"]))
-        return with_advice(
+        return copy_error_with_advice(
             self._build_redacted_error(error, of_target=True), advice.format_foreign_key_advice(query["table"], columns)
         )
 

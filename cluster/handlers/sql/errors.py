@@ -18,6 +18,6 @@ class LeftoverError(AttemptError):
     """Rows remain after the cleanup's steps: the `observe` query still finds them, or they reference a deleted row."""
 
 
-def with_advice(error: AttemptError, advice: str) -> AttemptError:
+def copy_error_with_advice(error: AttemptError, advice: str) -> AttemptError:
     """Return a copy of the error with `advice` appended to its message."""
     return type(error)(f"{error}; {advice}", retryable=error.retryable, of_target=error.of_target)

@@ -44,7 +44,7 @@ from garbagetruck.cluster.handlers.row_batches import BatchedIdentity
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, queries
 from garbagetruck.cluster.handlers.sql.batching import BatchedAttempt
-from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, LeftoverError, with_advice
+from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, LeftoverError, copy_error_with_advice
 from garbagetruck.cluster.handlers.sql.options import (
     SCHEME,
     Catalogue,
@@ -224,4 +224,4 @@ def _add_limit_advice(statement: Statement, error: AttemptError) -> AttemptError
     limited = next((each for each in statement.steps if each.unbatched_limit is not None), None)
     if limited is None or not isinstance(error, LeftoverError):
         return error
-    return with_advice(error, f"{limited.name} has a LIMIT: {advice.REPEAT_IT}")
+    return copy_error_with_advice(error, f"{limited.name} has a LIMIT: {advice.REPEAT_IT}")

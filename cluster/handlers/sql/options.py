@@ -39,7 +39,7 @@ from garbagetruck.cluster.handlers.sql.parameters import (
     ParameterKind,
     SqlText,
     SqlTextError,
-    canonical_sql,
+    normalize_sql,
     normalize_value,
     read_sql,
 )
@@ -247,7 +247,7 @@ class Step:
     @cached_property
     def unbatched_limit(self) -> int | None:
         """The step's LIMIT if the step runs only once, and may therefore leave rows undeleted. Otherwise None."""
-        if self.batches_max is not None or not syntax.advances_on_each_run(self.sql):
+        if self.batches_max is not None or not syntax.selects_new_rows_each_run(self.sql):
             return None
         return min(self.limits, default=None)
 
@@ -505,11 +505,11 @@ def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, .
         texts = serialize_store_options(
             parameters=written.parameters,
             target="/".join(catalogue.statements[name].target_parts),
-            steps=[(canonical_sql(step.sql), step.rows_min, step.rows_max) for step in written.steps],
+            steps=[(normalize_sql(step.sql), step.rows_min, step.rows_max) for step in written.steps],
             batches_max={step.name: step.batches_max for step in catalogue.statements[name].batched_steps},
-            observe=canonical_sql(written.observe),
-            keep_if=canonical_sql(written.keep_if),
-            unless=canonical_sql(written.unless),
+            observe=normalize_sql(written.observe),
+            keep_if=normalize_sql(written.keep_if),
+            unless=normalize_sql(written.unless),
         )
         stores.append(Store(f"statements.{name}", f"the statement {name}", options=texts))
     return tuple(stores)

@@ -76,7 +76,7 @@ BUILT_IN: Mapping[str, Mapping[str, Convert]] = MappingProxyType(
 """The built-in parameters that every step can use, each with its accepted PostgreSQL types and their converters."""
 
 
-def built_in_values(call: CleanupCall) -> dict[str, str]:
+def get_built_in_parameter_values(call: CleanupCall) -> dict[str, str]:
     """Return the values of the built-in parameters, such as `:fencing_token`, for one cleanup attempt."""
     return {
         "fencing_token": str(call.fencing_token),
@@ -228,7 +228,7 @@ def _mask_non_code(part: str) -> str:
     return f" {word} "
 
 
-def canonical_sql(written: str) -> str:
+def normalize_sql(written: str) -> str:
     """Return a normalized form of a valid statement, which does not depend on its whitespace and comments.
 
     The cluster stores hashes of the result, so the format must not change.

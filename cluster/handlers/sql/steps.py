@@ -9,13 +9,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from garbagetruck.cluster.handlers import AttemptError, identity_changed_error
+from garbagetruck.cluster.handlers import AttemptError, build_identity_changed_error
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.sql import advice, queries, syntax
 from garbagetruck.cluster.handlers.sql.errors import LeftoverError
 from garbagetruck.cluster.handlers.sql.leftovers import Leftovers, is_batch_stuck
 from garbagetruck.cluster.handlers.sql.options import Statement, Step
-from garbagetruck.cluster.handlers.sql.parameters import built_in_values
+from garbagetruck.cluster.handlers.sql.parameters import get_built_in_parameter_values
 from garbagetruck.cluster.handlers.sql.transactions import check_may_proceed
 
 if TYPE_CHECKING:
@@ -35,10 +35,10 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
 
     Return `Unfinished` as soon as a batched step changes rows. If all steps have run, return the cleanup's result.
     """
-    values = {**statement.normalize_values(call.parameters), **built_in_values(call)}
+    values = {**statement.normalize_values(call.parameters), **get_built_in_parameter_values(call)}
     identity = await queries.observe_target(statement, values, transaction)
     if identity != call.identity:
-        raise identity_changed_error(call.identity, identity)
+        raise build_identity_changed_error(call.identity, identity)
     ran: dict[Step, Touched] = {}
     leftovers = Leftovers(transaction, values)
     for step in statement.steps:

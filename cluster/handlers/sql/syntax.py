@@ -42,7 +42,7 @@ def changes_rows(sql: SqlText) -> bool:
     return _CHANGE.search(_ROW_LOCK.sub(" ", sql.code)) is not None
 
 
-def advances_on_each_run(sql: SqlText) -> bool:
+def selects_new_rows_each_run(sql: SqlText) -> bool:
     """Return True if running the statement again would process different rows.
 
     That is the case if it deletes rows, or updates a column that the WHERE clause before its LIMIT tests.

@@ -11,7 +11,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.cluster.handlers import STOPPED, AttemptError
 from garbagetruck.cluster.handlers.interface import CleanupCall, Keep, NotYet
 from garbagetruck.cluster.handlers.sql import advice
-from garbagetruck.cluster.handlers.sql.errors import ConflictError, with_advice
+from garbagetruck.cluster.handlers.sql.errors import ConflictError, copy_error_with_advice
 from garbagetruck.cluster.handlers.sql.options import Statement
 
 if TYPE_CHECKING:
@@ -64,7 +64,7 @@ async def run_transaction_with_retries(
         except ConflictError as error:
             if not _may_retry(statement, tries, call):
                 if error.of_target and call is not None:
-                    raise with_advice(error, advice.LOCK_FIRST) from None
+                    raise copy_error_with_advice(error, advice.LOCK_FIRST) from None
                 raise error from None
         # A delay that is random over its whole range spreads out competing transactions best.
         await asyncio.sleep(random.uniform(0, backoff.next_s()))
