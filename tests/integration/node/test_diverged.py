@@ -115,7 +115,7 @@ async def test_i1_i3_diverged_node_exits_before_deleting(trio: Trio, who: str) -
         (ending,) = trio.died()[wrong]
         assert isinstance(ending, StateDiverged)
         assert f"the state of {wrong} after log entry" in str(ending)
-        assert f"the others, {', '.join(right)}, has" in str(ending)
+        assert f"the other nodes ({', '.join(right)}) has" in str(ending)
         # It was in the log before that one ended, and whoever leads next has applied it before it claims anything.
         await trio.load_until(truck, lambda: all(trio.nodes[name].core.machine.cleanups_paused for name in right))
         assert trio.nodes[wrong].core.digests.holds_cleanups
