@@ -12,7 +12,7 @@ from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.overdue import Spared, silent_close_refusal
+from garbagetruck.cluster.machine.overdue import Spared, build_silent_close_refusal
 from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 
 ASK_S_MAX = 2.0
@@ -35,7 +35,7 @@ async def require_holder_disconnected(call: Call, session_id: str) -> int:
     nodes = [each.id for each in view.machine.members() if each.feature_level >= Features.silent_closes.level]
     answers = await asyncio.gather(*(_query_stream_state(call, each, session_id, stream_id) for each in nodes))
     if found := _reason_to_keep_session(dict(zip(nodes, answers, strict=True))):
-        raise errors.from_refusal(silent_close_refusal(session.holder, *found))
+        raise errors.from_refusal(build_silent_close_refusal(session.holder, *found))
     return heard_ms
 
 

@@ -66,7 +66,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
     The host must have been absent, and the resource unused, for more than `absent_ms_max`. A hold, a running cleanup, a
     lease that is being renewed, or anything that pauses the resource's cleanup prevents the discard.
     """
-    host = common_host(resource)
+    host = common_handler_and_host(resource)
     if host is None or host not in state.absent_hosts:
         return False
     if resource.holds or resource.claim is not None or not state.will_be_cleaned(resource):
@@ -78,7 +78,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
     return has_waited and not obstacles.find_stops(state, resource)
 
 
-def common_host(resource: Resource) -> HostKey | None:
+def common_handler_and_host(resource: Resource) -> HostKey | None:
     """Return the (handler, host) pair if all of the resource's remaining cleanups have the same one, otherwise None."""
     host_keys = {(each.handler, each.host) for each in resource.cleanups_left}
     if len(host_keys) != 1:

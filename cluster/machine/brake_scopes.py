@@ -45,7 +45,7 @@ def window_ms(state: State, scope: str) -> int:
     return state.namespaces[scope].brake.window_ms
 
 
-def too_many_missing(thresholds: Settings, missing: int, known: int) -> bool:
+def are_too_many_holders_missing(thresholds: Settings, missing: int, known: int) -> bool:
     """Return True if `missing` out of `known` holders is enough to engage a brake with these thresholds."""
     return missing >= thresholds.holders_min and missing > thresholds.share * known
 

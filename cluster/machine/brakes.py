@@ -33,7 +33,7 @@ from garbagetruck.cluster.machine import (
     scale_ins,
     sentences,
 )
-from garbagetruck.cluster.machine.brake_scopes import FLEET, too_many_missing
+from garbagetruck.cluster.machine.brake_scopes import FLEET, are_too_many_holders_missing
 from garbagetruck.cluster.machine.mass_losses import MassLoss
 from garbagetruck.cluster.machine.model import (
     TOKEN_COUNTER_BITS,
@@ -445,7 +445,7 @@ def _release_if_holders_replaced(state: State, scope: str, since_ms: int) -> Non
     if state.clock_ms < losses.checked_ms + REPLACED_CHECK_MS:
         return
     all_have_exited = all(departures.has_exited(state, key) for key in brake_scopes.awaited_holders(state, scope))
-    if all_have_exited and departures.are_replaced(state, scope, since_ms):
+    if all_have_exited and departures.are_missing_holders_replaced(state, scope, since_ms):
         state.losses.put(scope, replace(losses, checked_ms=state.clock_ms, replaced_ms=state.clock_ms))
         release(state, scope, sentences.describe_holders_replaced(missing), returning=True)
     else:
@@ -457,7 +457,7 @@ def _release_if_holders_returned(state: State, name: str) -> None:
     namespace = state.namespaces[name]
     missing = len(state.brake_missing[name])
     known = namespace.brake_known_holders
-    is_needed = too_many_missing(namespace.brake, missing, known) if known else missing > 0
+    is_needed = are_too_many_holders_missing(namespace.brake, missing, known) if known else missing > 0
     if not is_needed:
         release(state, name, sentences.describe_holders_returned(missing, known), returning=True)
 
@@ -471,7 +471,7 @@ def _release_fleet_brake_if_holders_returned(state: State, fleet: FleetBrake) ->
         return
     missing = len(state.fleet_missing)
     silent = mass_losses.estimate_silent_holders(state)
-    if too_many_missing(fleet.settings, missing + silent, fleet.known_holders):
+    if are_too_many_holders_missing(fleet.settings, missing + silent, fleet.known_holders):
         state.fleet = replace(fleet, checked_ms=state.clock_ms)
     else:
         release(state, FLEET, sentences.describe_fleet_returned(missing, fleet.known_holders, silent), returning=True)

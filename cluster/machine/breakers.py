@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import Breaker, EventType, ReportResult, Resource
 from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, over_quota
+from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, Refused, build_quota_refusal
 from garbagetruck.cluster.machine.sentences import Sentence
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX, REASON_BYTES_MAX
@@ -37,7 +37,7 @@ def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused
     if handler in state.breakers:
         return Acknowledged()
     if len(state.breakers) >= BREAKERS_MAX:
-        return over_quota("the cluster", "breakers_max", BREAKERS_MAX)
+        return build_quota_refusal("the cluster", "breakers_max", BREAKERS_MAX)
     pause_ms = min(max(operation.pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
     pause_ms_max = min(max(operation.pause_ms_max, pause_ms), PAUSE_MS_MAX)
     reason = operation.reason.encode()[:REASON_BYTES_MAX].decode("utf-8", "ignore")

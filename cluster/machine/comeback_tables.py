@@ -90,7 +90,7 @@ class AbsenceTable(PlainTable[str, Absence]):
         self._by_resource.discard((record.namespace, record.resource), key)
         return record
 
-    def drop_all_of(self, key: ResourceKey) -> None:
+    def remove_all_for_resource(self, key: ResourceKey) -> None:
         """Remove the records of all of the resource's lost leases."""
         for each in self._by_resource.pop(key):
             self._remove(each)

@@ -135,7 +135,7 @@ def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str
     return silent_counts
 
 
-def has_pending_cut(state: State, scope: str) -> bool:
+def has_ongoing_network_failure(state: State, scope: str) -> bool:
     """Return True if the scope has holders that went silent in a network failure, and are still being waited for."""
     in_scope = (each for each in _iter_silent_holders(state) if scope in (FLEET, each.namespace))
     verdicts = (_get_network_failure_verdict(state, each) for each in in_scope)
@@ -167,7 +167,7 @@ def _detect_network_failure(state: State, scope: str, candidates: list[_Silent],
         known, scope, (_get_network_failure_verdict(state, each) for each in together)
     )
     cut = Cut(missing, max(missing, known))
-    return cut if brake_scopes.too_many_missing(settings, cut.silent, cut.known) else None
+    return cut if brake_scopes.are_too_many_holders_missing(settings, cut.silent, cut.known) else None
 
 
 def _largest_group_in_window(silent: list[_Silent], window_ms: int) -> list[_Silent]:

@@ -308,7 +308,7 @@ def record_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: b
     name = key[0]
     after_ms = heard_ms
     if has_stream:
-        after_ms = max(arrival_ms(state, key), heard_ms - ROLLOUT_MS)
+        after_ms = max(holder_first_seen_ms(state, key), heard_ms - ROLLOUT_MS)
     old = get_loss_record(state, name)
     if _has_recent_silence(state, old):
         after_ms = max(min(after_ms, old.newcomers_after_ms), heard_ms - ROLLOUT_MS)
@@ -362,7 +362,7 @@ def forget_namespace(state: State, name: str) -> None:
 # -- Replacements ------------------------------------------------------------------------------------------------------
 
 
-def arrival_ms(state: State, key: HolderKey) -> int:
+def holder_first_seen_ms(state: State, key: HolderKey) -> int:
     """Return when the holder first renewed a lease or promised to renew one, or 0 if that time is no longer stored."""
     return state.arrivals[key].at_ms if key in state.arrivals else 0
 
@@ -386,7 +386,7 @@ def count_newcomers(state: State, names: list[str]) -> int:
     )
 
 
-def are_replaced(state: State, scope: str, since_ms: int) -> bool:
+def are_missing_holders_replaced(state: State, scope: str, since_ms: int) -> bool:
     """Return True if new holders have replaced a brake's missing holders, so that about as many renew as before."""
     needed = brake_scopes.count_awaited_holders(state, scope)
     if known := brake_scopes.holder_count_when_engaged(state, scope):
@@ -404,11 +404,13 @@ def _count_replaced_holders(state: State, missing: Iterable[HolderKey], since_ms
     """
     arrivals_ms: dict[str, list[int]] = defaultdict(list)
     for key in missing:
-        arrivals_ms[key[0]].append(max(arrival_ms(state, key), since_ms - ROLLOUT_MS))
+        arrivals_ms[key[0]].append(max(holder_first_seen_ms(state, key), since_ms - ROLLOUT_MS))
     count = 0
     for name, unmatched_ms in arrivals_ms.items():
         unmatched_ms.sort(reverse=True)
-        for at_ms in sorted(arrival_ms(state, (name, holder)) for holder in _renewing_holders(state, name, since_ms)):
+        for at_ms in sorted(
+            holder_first_seen_ms(state, (name, holder)) for holder in _renewing_holders(state, name, since_ms)
+        ):
             if unmatched_ms and unmatched_ms[-1] < at_ms:
                 unmatched_ms.pop()
                 count += 1

@@ -37,7 +37,7 @@ def put_namespaces_in_doubt(state: State, namespaces: Iterable[str]) -> None:
     build_index(state)
 
 
-def mark_if_recreated(state: State, resource: Resource, lost_generation: int) -> Resource:
+def mark_in_doubt_if_recreated(state: State, resource: Resource, lost_generation: int) -> Resource:
     """If a holder has re-created a resource that a restore lost, require an operator's approval for its cleanup.
 
     Return the resource. The approval is required even if an operator has already approved the namespace's cleanups,
@@ -53,7 +53,7 @@ def mark_if_recreated(state: State, resource: Resource, lost_generation: int) ->
     return transitions.mark_in_doubt(state, resource, doubt.token)
 
 
-def resolve_by_erasure(state: State, resource: Resource) -> Resource:
+def resolve_doubt_for_cleanup_now(state: State, resource: Resource) -> Resource:
     """Approve the cleanup of a restored resource because an operator has run `cleanup now` on it.
 
     Return the resource.

@@ -117,7 +117,7 @@ def build_ending_for_current_cleanup(
     )
 
 
-def build_for_remaining_cleanups(
+def build_endings_for_remaining_cleanups(
     resource: Resource, at_ms: int, outcome: End, why: Why, *, holder: str = ""
 ) -> list[Ending]:
     """Build history records for the resource's current cleanup and all later ones, which end together.

@@ -203,4 +203,4 @@ def _may_be_replacement(state: State, key: HolderKey, silent_since_ms: int) -> b
         departures.get_loss_record(state, name).newcomers_after_ms, silent_since_ms - departures.ROLLOUT_MS
     )
     next_rollout_ms = newcomers_after_ms + state.namespaces[name].brake.window_ms
-    return departures.arrival_ms(state, key) > min(silent_since_ms, next_rollout_ms)
+    return departures.holder_first_seen_ms(state, key) > min(silent_since_ms, next_rollout_ms)

@@ -80,7 +80,7 @@ def update_kind_on_renewal(state: State, lease: Lease, ttl_ms: int) -> Lease:
     return _store_kind(state, lease, kind, renewal)
 
 
-def migrate_all(state: State) -> None:
+def store_kinds_of_legacy_leases(state: State) -> None:
     """Infer and store the kind of every lease from an older feature level that has no session.
 
     Call this before a restore extends the deadlines, because afterwards every such lease would appear to be renewed.

@@ -73,7 +73,7 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionOpened,
     SessionsRenewed,
     SessionView,
-    over_quota,
+    build_quota_refusal,
 )
 from garbagetruck.cluster.machine.sentences import NOTHING, Sentence
 from garbagetruck.cluster.machine.state import State
@@ -158,7 +158,7 @@ def _mark_expired_lease_as_replaced(state: State, lease: Lease, resource: Resour
     """Mark the expired lease that the new `lease` replaces as used, so that it exempts only one acquire from quotas."""
     expired_id = comebacks.find_expired_lease_id(state, resource.key, resource.generation, lease.holder)
     if expired_id in state.leases:
-        end_with_session(state, state.leases[expired_id])
+        end_lease_of_ended_session(state, state.leases[expired_id])
     comebacks.record_lease_reacquired(state, lease, expired_id)
 
 
@@ -202,13 +202,15 @@ def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None
     namespace = state.namespaces.rows[operation.namespace]
     holder = state.sessions[operation.session_id].holder if operation.session_id else operation.holder
     if state.lease_tokens.counts.get(operation.namespace, 0) >= namespace.limits.leases_max:
-        return over_quota(f"namespace {namespace.name!r}", "leases_max", namespace.limits.leases_max, RELEASE_OR_RAISE)
+        return build_quota_refusal(
+            f"namespace {namespace.name!r}", "leases_max", namespace.limits.leases_max, RELEASE_OR_RAISE
+        )
     lease_count = state.leases_by_holder.count((operation.namespace, holder))
     if (
         lease_count >= namespace.limits.leases_per_holder_max
         and kinds.kind_for_new_lease(state, operation)[0] is not TICKET
     ):
-        return over_quota(
+        return build_quota_refusal(
             f"holder {holder!r}", "leases_per_holder_max", namespace.limits.leases_per_holder_max, RELEASE_OR_RAISE
         )
     return None
@@ -376,7 +378,7 @@ def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Ref
         if refusal := _check_keep_at_old_feature_level(state, lease):
             return refusal
         for each in _other_leases_of_ended_sessions(state, lease):
-            end_with_session(state, each)
+            end_lease_of_ended_session(state, each)
     if operation.moved_away:
         transitions.mark_moved(state, state.resources[lease.namespace, lease.resource], kept_as=operation.kept_as)
     reason = EndReason.KEPT if operation.keep_resource and state.features.lease_history else EndReason.RELEASED
@@ -404,7 +406,7 @@ def release_holder(state: State, operation: ReleaseHolder) -> LeasesReleased:
     for lease_id in chosen:
         lease = state.leases.rows[lease_id]
         if has_session_ended(state, lease):
-            end_with_session(state, lease)  # the lease's session has ended, so this is not a release
+            end_lease_of_ended_session(state, lease)  # the lease's session has ended, so this is not a release
         else:
             _end_as_released(state, lease, operation, EndReason.RELEASED)
             released += 1
@@ -444,7 +446,7 @@ def _promised_deadline_ms(state: State, lease: Lease) -> int:
     )
 
 
-def end_with_session(state: State, lease: Lease) -> None:
+def end_lease_of_ended_session(state: State, lease: Lease) -> None:
     """End a lease whose session has ended, using the session's end time and reason."""
     ended_session = state.draining[lease.session_id]
     reason = EndReason.SESSION_EXPIRED
@@ -604,7 +606,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
     if operation.only_comeback and not bypasses_limits:
         return comebacks.NO_ROOM
     if state.session_tokens.counts.get(operation.namespace, 0) >= limits.sessions_max and not bypasses_limits:
-        return over_quota(
+        return build_quota_refusal(
             f"namespace {operation.namespace!r}", "sessions_max", limits.sessions_max, f"close sessions, {RAISE_IT}"
         )
     session = Session(
@@ -741,7 +743,7 @@ def end_session(
         lockouts.note_session_end(state, session, heard_ms)
         departures.record_session_end(state, session, heard_ms)
     else:
-        retire_session(state, ended)
+        archive_ended_session(state, ended)
     state.emit(
         EventType.SESSION_EXPIRED if reason is EndReason.EXPIRED else EventType.SESSION_CLOSED,
         session.namespace,
@@ -751,7 +753,7 @@ def end_session(
     )
 
 
-def retire_session(state: State, ended: EndedSession) -> None:
+def archive_ended_session(state: State, ended: EndedSession) -> None:
     """Move an ended session that has no leases left to `State.ended_sessions`, and remove its other records."""
     state.draining.discard(ended.id)
     state.streams.discard(ended.id)

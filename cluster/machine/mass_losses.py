@@ -24,7 +24,7 @@ from typing import NamedTuple
 import xxhash
 
 from garbagetruck.cluster.machine import brake_scopes, departures, idle_holders
-from garbagetruck.cluster.machine.brake_scopes import FLEET, too_many_missing
+from garbagetruck.cluster.machine.brake_scopes import FLEET, are_too_many_holders_missing
 from garbagetruck.cluster.machine.model import CutVerdict, HolderKey, Session, Span
 from garbagetruck.cluster.machine.state import State
 
@@ -99,7 +99,7 @@ def find_mass_loss(state: State, scope: str) -> MassLoss | None:
     if loss.known > loss.missing:
         loss = loss._replace(known=max(loss.missing, cap_at_earlier_holder_count(loss.known, scope, evidence.verdicts)))
     settings = brake_scopes.get_brake_settings(state, scope)
-    if not too_many_missing(settings, loss.missing, loss.known):
+    if not are_too_many_holders_missing(settings, loss.missing, loss.known):
         return None
     sources = brake_scopes.count_distinct_holders(loss.holders) + loss.estimated
     if state.features.holders_by_host and sources < settings.holders_min:
@@ -137,12 +137,14 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     lost = _count_holders(evidence.lost)
     idle_missing_max = len(evidence.idle_exits) + sum(1 for _ in idle_holders.iter_silent_idle_holders(state))
     missing_max = lost + _count_holders(evidence.unheard) + evidence.estimated + idle_missing_max
-    counted_twice_max = sum(_upper_bound_of_lost_with_leases(state, name) for name in evidence.lost)
+    counted_twice_max = sum(_upper_bound_of_lost_holders_with_leases(state, name) for name in evidence.lost)
     known_min = lost + max(0, evidence.with_leases - counted_twice_max)
     known_min = cap_at_earlier_holder_count(known_min, scope, evidence.verdicts)
 
     def may_engage_given_newcomers(newcomers: int) -> bool:
-        return too_many_missing(settings, missing_max, subtract_replacement_holders(known_min, missing_max, newcomers))
+        return are_too_many_holders_missing(
+            settings, missing_max, subtract_replacement_holders(known_min, missing_max, newcomers)
+        )
 
     # Counting the new holders that may be replacements is expensive. So first try with an upper bound: the number of
     # all holders whose arrival is recorded.
@@ -163,7 +165,7 @@ def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
     missing = len(lost) + len(unheard) + evidence.estimated
 
     unrelated_with_leases = sum(holder in state.renewed_leases[name] for name, holder in unrelated_silent)
-    counted_twice = sum(_count_lost_with_leases(state, name) for name in names)
+    counted_twice = sum(_count_lost_holders_with_leases(state, name) for name in names)
     known = len(lost) + max(0, evidence.with_leases - unrelated_with_leases - counted_twice)
     known = subtract_replacement_holders(known, missing, departures.count_newcomers(state, names))
     return MassLoss(lost, unheard, evidence.estimated, known)
@@ -192,7 +194,7 @@ def _is_mass_exit(state: State, scope: str, busy: MassLoss) -> bool:
     exited = sum(departures.has_exited(state, key) for key in busy.holders)
     if exited == len(busy.holders):
         exited += busy.estimated
-    return too_many_missing(brake_scopes.get_brake_settings(state, scope), exited, busy.known)
+    return are_too_many_holders_missing(brake_scopes.get_brake_settings(state, scope), exited, busy.known)
 
 
 def _count_holders(holders: ByNamespace) -> int:
@@ -222,7 +224,7 @@ def cap_at_earlier_holder_count(known: int, scope: str, verdicts: Iterable[CutVe
     return known
 
 
-def _count_lost_with_leases(state: State, name: str) -> int:
+def _count_lost_holders_with_leases(state: State, name: str) -> int:
     """Count the namespace's holders that have lost a lease but still have another, and cache the result.
 
     With 100,000 holders, this takes as long as applying a whole batch.
@@ -232,8 +234,8 @@ def _count_lost_with_leases(state: State, name: str) -> int:
     return count
 
 
-def _upper_bound_of_lost_with_leases(state: State, name: str) -> int:
-    """Return a cheap upper bound on `_count_lost_with_leases`, from its cached result.
+def _upper_bound_of_lost_holders_with_leases(state: State, name: str) -> int:
+    """Return a cheap upper bound on `_count_lost_holders_with_leases`, from its cached result.
 
     The count rises only through an expiry or an acquire. Each of those emits an event, so the number of events since
     the cached count bounds the rise.

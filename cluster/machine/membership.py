@@ -31,7 +31,7 @@ from garbagetruck.cluster.machine.operations import (
     SetBounds,
     SettleMember,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason, Refused, over_quota
+from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason, Refused, build_quota_refusal
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.tables import DIGEST_MASK
 from garbagetruck.cluster.machine.validation import COUNT_MAX
@@ -119,7 +119,7 @@ def add_member(state: State, operation: AddMember) -> MemberChanged | Refused:
         return refusal
     maximum = state.bounds.members_max
     if len(state.members) >= maximum:
-        return over_quota("the cluster", "members_max", maximum, "remove a member first")
+        return build_quota_refusal("the cluster", "members_max", maximum, "remove a member first")
     member = replace(wanted, version="", feature_level=0, role=MemberRole.LEARNER)
     state.members.put(member.id, member)
     state.emit(

@@ -35,7 +35,7 @@ from garbagetruck.cluster.machine.operations import (
     SetLimits,
     SetNamespace,
 )
-from garbagetruck.cluster.machine.outcomes import UNKEEP, Acknowledged, Reason, Refused, over_quota
+from garbagetruck.cluster.machine.outcomes import UNKEEP, Acknowledged, Reason, Refused, build_quota_refusal
 from garbagetruck.cluster.machine.state import State
 
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)
@@ -59,7 +59,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
     namespace = state.namespaces.get(operation.namespace)
     if namespace is None:
         if len(state.namespaces) >= state.bounds.namespaces_max:
-            return over_quota(
+            return build_quota_refusal(
                 "the cluster", "namespaces_max", state.bounds.namespaces_max, resources.advice_to_raise_limit(state)
             )
         if operation.revision:

@@ -87,7 +87,7 @@ class Refused(Wire, frozen=True, tag=1):
     """
 
 
-def over_quota(who: str, limit: str, value: int, remedy: str = "") -> Refused:
+def build_quota_refusal(who: str, limit: str, value: int, remedy: str = "") -> Refused:
     """Return the refusal for a quota that has been reached: `who` has hit the setting `limit`, which is at `value`."""
     message = f"{who} has reached {limit} = {value}"
     if remedy:

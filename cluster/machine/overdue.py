@@ -180,7 +180,7 @@ class Spared(StrEnum):
     NODE_RESTARTED = "node_restarted"
 
 
-def silent_close_refusal(holder: str, because: Spared, predicate: str) -> Refused:
+def build_silent_close_refusal(holder: str, because: Spared, predicate: str) -> Refused:
     """Return the refusal for a request to close a session only if its holder is silent.
 
     `predicate` completes the message "its holder NAME ...".
@@ -198,11 +198,11 @@ def refuse_unless_silent(state: State, session: Session, since_ms: int) -> Refus
     heard_ms = state.last_heartbeat_ms(session)
     is_within_ttl = state.clock_ms <= heard_ms + session.ttl_ms
     if is_within_ttl or heard_ms != since_ms:
-        return silent_close_refusal(
+        return build_silent_close_refusal(
             session.holder, Spared.HEARD, f"sent a heartbeat {format_remaining(state.clock_ms - heard_ms)} ago"
         )
     if lockouts.is_refused(state, session):
-        return silent_close_refusal(
+        return build_silent_close_refusal(
             session.holder, Spared.REFUSED, "was not allowed to renew, so it may still be running"
         )
     return None

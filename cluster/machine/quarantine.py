@@ -32,7 +32,7 @@ Ttl = tuple[str, int]
 """A (namespace, TTL in ms) pair. After a restore, the namespace's cleanups wait for at least that TTL."""
 
 
-def begin_waits(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> None:
+def set_waits_after_restore(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> None:
     """Set the waits that follow a restore: one for the cluster, and one for each namespace that has to wait longer.
 
     `claims` are the claims that were open in the backup. `left_out` has the TTLs from the log entries that were not

@@ -57,7 +57,7 @@ from garbagetruck.cluster.machine.model import (
     Why,
 )
 from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, RemoveHold, SettleCleanup
-from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused, ResourceChanged, over_quota
+from garbagetruck.cluster.machine.outcomes import UNKEEP, Reason, Refused, ResourceChanged, build_quota_refusal
 from garbagetruck.cluster.machine.state import State
 
 BEING_CLEANED_RETRY_MS_MIN = 100
@@ -93,7 +93,7 @@ def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Re
     if not resource.is_intact:
         return being_cleaned_refusal(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
-        return over_quota(
+        return build_quota_refusal(
             f"resource {resource.name!r}",
             "leases_per_resource_max",
             state.bounds.leases_per_resource_max,
@@ -167,7 +167,9 @@ def _check_new_resource(state: State, operation: AcquireLease, *, is_back: bool)
         resource_count += state.embargoes.count_without_resource(operation.namespace)
     limit = state.namespaces.rows[operation.namespace].limits.resources_max
     if resource_count >= limit and not is_back:
-        return over_quota(f"namespace {operation.namespace!r}", "resources_max", limit, "raise it with `namespace set`")
+        return build_quota_refusal(
+            f"namespace {operation.namespace!r}", "resources_max", limit, "raise it with `namespace set`"
+        )
     return _check_targets_available(state, _requested_cleanups(operation))
 
 
@@ -275,11 +277,11 @@ def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resourc
     else:
         attached = _attach_to_existing(state, operation, witnesses.carry_over_wait_for_writes(state, resource), lease)
     if operation.lost_generation:
-        attached = doubts.mark_if_recreated(state, attached, operation.lost_generation)
+        attached = doubts.mark_in_doubt_if_recreated(state, attached, operation.lost_generation)
     if state.doubts.rows:
         doubts.update_index(state, attached)
     if operation.unkeep:
-        attached = doubts.resolve_by_erasure(state, attached)
+        attached = doubts.resolve_doubt_for_cleanup_now(state, attached)
         keeps.unkeep(state, attached)
     elif operation.cleanup is None:
         keeps.record_reader(state, attached.key)
@@ -440,7 +442,9 @@ def forget_kept_resource(
 
     `holder` is the holder whose lease ends together with the resource, if there is one.
     """
-    state.endings += endings.build_for_remaining_cleanups(resource, state.clock_ms, End.KEPT, why, holder=holder)
+    state.endings += endings.build_endings_for_remaining_cleanups(
+        resource, state.clock_ms, End.KEPT, why, holder=holder
+    )
     outcomes = finished_step_outcomes(resource) + (KEPT,) * len(resource.cleanups_left)
     forget(state, resource, detail, outcomes=outcomes if state.features.step_outcomes else ())
 
@@ -451,7 +455,7 @@ def record_abandoned_cleanups(state: State, resource: Resource, why: Why, *, hol
     If the resource is permanent, the cleanups are recorded as kept instead.
     """
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
-    for ending in endings.build_for_remaining_cleanups(resource, state.clock_ms, outcome, why, holder=holder):
+    for ending in endings.build_endings_for_remaining_cleanups(resource, state.clock_ms, outcome, why, holder=holder):
         state.endings.append(row_batches.with_row_count(state, resource, ending))
 
 
@@ -537,7 +541,7 @@ def _check_hold_quota(state: State, operation: PlaceHold, holds: tuple[Hold, ...
     most = state.bounds.holds_per_resource_max
     who = f"resource {operation.resource!r}"
     if len(holds) >= most:
-        return over_quota(who, "holds_per_resource_max", most, advice_to_raise_limit(state))
+        return build_quota_refusal(who, "holds_per_resource_max", most, advice_to_raise_limit(state))
     share = max(1, most // HOLD_SHARES)
     own = sum(each.actor == operation.actor for each in holds)
     fits_client_share = own < share and len(holds) < most - share
@@ -545,7 +549,7 @@ def _check_hold_quota(state: State, operation: PlaceHold, holds: tuple[Hold, ...
         return None
     advice = advice_to_raise_limit(state)
     rule = f"a client may place {share} holds, and {share} are reserved for operators; remove a hold, or {advice}"
-    return over_quota(f"for grant {operation.actor!r}, {who}", "holds_per_resource_max", most, rule)
+    return build_quota_refusal(f"for grant {operation.actor!r}, {who}", "holds_per_resource_max", most, rule)
 
 
 def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> ResourceChanged | Refused:
@@ -651,7 +655,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
     due_ms = _compute_due_ms(state.clock_ms, 0, resource.ends)
     erased = Why(Cause.ERASED, operation.actor, operation.reason) if state.features.causes else None
-    resource = doubts.resolve_by_erasure(state, resource)
+    resource = doubts.resolve_doubt_for_cleanup_now(state, resource)
     if resource.state is not ORPHANED:
         due_ms = min(due_ms, resource.due_ms)
     changed = transitions.end_grace(state, resource, due_ms, erased)

@@ -86,9 +86,9 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     state.emit(EventType.CLUSTER_RESTORED, detail=sentences.describe_restored(incarnation, succession.source))
     claimed = _list_claimed_resources(state)
     if state.features.lease_kinds:
-        kinds.migrate_all(state)
+        kinds.store_kinds_of_legacy_leases(state)
     left_out = ((quarantine.CLUSTER, succession.left_out_ttl_ms), *succession.left_out_ttls)
-    quarantine.begin_waits(state, [each.claim for each in claimed if each.claim is not None], left_out)
+    quarantine.set_waits_after_restore(state, [each.claim for each in claimed if each.claim is not None], left_out)
     _restart_all_ttls(state)
     for resource in claimed:
         cleanups.cancel_claim_after_restore(state, resource)

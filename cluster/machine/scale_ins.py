@@ -168,7 +168,7 @@ def _detect_scale_ins(state: State, review: BrakeReview) -> BrakeReview:
         return replace(
             review, suspects=_merge_holder_lists(review.suspects, _list_possibly_running_holders(state, scope, silent))
         )
-    if review.suspects or cuts.has_pending_cut(state, scope):
+    if review.suspects or cuts.has_ongoing_network_failure(state, scope):
         return review
     return replace(review, scaled_in=tuple(name for name in review.confirmed if renewing[name]))
 
@@ -187,7 +187,7 @@ def _confirm_reachable_namespaces(
     assert since_ms is not None, "a brake must be engaged to be reviewed"
 
     def is_old_holder_still_renewing(key: HolderKey, renewed_ms: int) -> bool:
-        return departures.arrival_ms(state, key) <= review.began_ms and renewed_ms > since_ms
+        return departures.holder_first_seen_ms(state, key) <= review.began_ms and renewed_ms > since_ms
 
     confirmed = set(review.confirmed)
     for name, holders in renewing.items():
@@ -198,7 +198,7 @@ def _confirm_reachable_namespaces(
         unconfirmed |= _namespaces_with_missing_holders(state, scope)
     unconfirmed -= confirmed
     may_be_replaced = any(renewing.get(name) for name in unconfirmed)
-    if may_be_replaced and departures.are_replaced(state, scope, since_ms):
+    if may_be_replaced and departures.are_missing_holders_replaced(state, scope, since_ms):
         confirmed |= unconfirmed
         unconfirmed.clear()
     return replace(
@@ -265,7 +265,7 @@ def _find_new_mass_silence(state: State, scope: str, renewing: dict[str, dict[st
         silent.update((name, holder) for holder in _sample_newly_silent_holders(state, name))
         others.update((name, holder) for holder in holders)
     others -= silent
-    if brake_scopes.too_many_missing(
+    if brake_scopes.are_too_many_holders_missing(
         brake_scopes.get_brake_settings(state, scope), len(silent), len(silent) + len(others)
     ):
         return silent

@@ -798,7 +798,7 @@ class State:
             if related_table.rows and key in related_table.rows:
                 related_table.pop(key)
         if self.absences.rows:
-            self.absences.drop_all_of(key)
+            self.absences.remove_all_for_resource(key)
         if self.in_doubt and resource.namespace in self.in_doubt:
             self.in_doubt[resource.namespace].discard(resource.generation)
         self.resource_totals[resource.namespace] -= 1

@@ -189,10 +189,10 @@ def _end_leases_of_ended_sessions(state: State, namespace: str, budget: int, nam
         if ended.reason is EndReason.EXPIRED:
             namespaces_to_check.add(ended.namespace)
         for lease_id in chosen:
-            leases.end_with_session(state, state.leases[lease_id])
+            leases.end_lease_of_ended_session(state, state.leases[lease_id])
         budget -= len(chosen)
         if not state.leases_by_session.count(ended.id):
-            leases.retire_session(state, ended)
+            leases.archive_ended_session(state, ended)
     return budget
 
 

@@ -162,9 +162,9 @@ def check_lease_indexes(state: State) -> None:
     assert len(state.leases_by_session) == len(sessions)
     _check_sets(state.holders, holders, "")
     for name, lost in state.expired_holders.items():
-        assert sum(each in state.renewed_leases[name] for each in lost) <= mass_losses._upper_bound_of_lost_with_leases(
-            state, name
-        )
+        assert sum(
+            each in state.renewed_leases[name] for each in lost
+        ) <= mass_losses._upper_bound_of_lost_holders_with_leases(state, name)
     marked = {*state.leases, *map("\n".join, holders), *(f"\n{each}" for each in (*state.sessions, *state.draining))}
     assert {key for key in state.lockouts if "\n\n" not in key} <= marked, "a mark outlives what it is about"
     renewed = Counter((each.namespace, each.holder) for each in state.leases.values() if each.renewal is not UNRENEWED)

@@ -30,7 +30,7 @@ from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import SETTLE_MS_MAX, Roster, Worker
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
-from garbagetruck.cluster.machine.absent_hosts import common_host
+from garbagetruck.cluster.machine.absent_hosts import common_handler_and_host
 from garbagetruck.cluster.machine.model import Resource
 
 PATROL_EVERY_S = 1.0
@@ -284,7 +284,7 @@ class Dispatcher:
             return overdue
         if not self._absences.is_absence_expired((line.handler, line.host)):
             return iter(())
-        return (each for each in itertools.islice(overdue, PASSED_OVER_MAX) if common_host(each) is None)
+        return (each for each in itertools.islice(overdue, PASSED_OVER_MAX) if common_handler_and_host(each) is None)
 
 
 def _build_match(resource: Resource, registered: Registered, stand_in: StandIn, release: Callable[[], None]) -> Match:

@@ -230,8 +230,10 @@ def test_i1_nothing_is_claimed_that_a_brake_holds_after_the_sweep(seed):
 
 
 def test_brake_does_not_count_all_holders_in_every_batch(monkeypatch):
-    log, counts, count = cluster(), [], mass_losses._count_lost_with_leases
-    monkeypatch.setattr(mass_losses, "_count_lost_with_leases", lambda *given: counts.append(given) or count(*given))
+    log, counts, count = cluster(), [], mass_losses._count_lost_holders_with_leases
+    monkeypatch.setattr(
+        mass_losses, "_count_lost_holders_with_leases", lambda *given: counts.append(given) or count(*given)
+    )
     log.namespace = "mass"
     for number in range(1_200):
         log.lease(f"m{number}", f"h{number}", TTL_MS, renewed=True)
