@@ -231,7 +231,7 @@ def held_back_notices(
     yield from _build_unfinished_cleanup_notices(machine)
 
 
-def nothing_found_notices(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
+def build_missing_target_notices(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
     """Yield a notice for each namespace in which most recent cleanups found nothing to delete.
 
     With `with_names`, the notice names one resource as an example.
@@ -250,7 +250,7 @@ def nothing_found_notices(machine: Queries, *, with_names: bool) -> Iterator[Not
         yield Notice("finds_nothing", text, f"{LIST} -n {name} --state done --outcome already_gone", namespace=name)
 
 
-def keep_warnings(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
+def warn_about_keep_retention(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
     """Yield (warning, command to run) if the cluster does not remember kept targets, or forgets them too soon.
 
     There is no warning if the operator has explicitly set the memory budget for those records to 0.
@@ -327,7 +327,7 @@ def digest_mismatch_warnings(noted: DigestNote | None, statuses: Mapping[str, No
     }
 
 
-def space_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
+def warn_about_store_space(statuses: Iterable[NodeStatus]) -> Iterator[str]:
     """Yield warnings about stores that are unsafe or nearly full, and about trash purges that fail.
 
     A store's *floor* is the free space below which its trash is purged early. While that purging works, the trash
@@ -369,7 +369,7 @@ def _lacks_inodes(space: Space) -> bool:
     return space.free_inodes < space.total_inodes * (PURGED_INODES_SHARE_MIN if is_purged else FREE_SHARE_MIN)
 
 
-def clock_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
+def warn_about_slow_cluster_time(statuses: Iterable[NodeStatus]) -> Iterator[str]:
     """Yield a warning if cluster time runs noticeably slower than real time."""
     for each in statuses:
         if each.clock_speed < CLOCK_SPEED_MIN:

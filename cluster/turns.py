@@ -46,7 +46,7 @@ class TurnBudget:
         self._is_turn_end_scheduled = False
         self._quiet_steps = 0
 
-    def note_call(self) -> None:
+    def record_call_arrival(self) -> None:
         """Record that a call has arrived.
 
         This extends the current pause of bulk work, since more calls may be waiting.

@@ -416,7 +416,7 @@ class ApiServer:
         """
         if self._draining:
             raise Draining(DRAINED)
-        self._node.budget.note_call()
+        self._node.budget.record_call_arrival()
         limits = self._node.limits
         if right is ATTACHES and call.rights.effective_grant.can(LEASE):
             # Session streams have their own limit, because every program has one, and each takes 25 KiB.

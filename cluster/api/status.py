@@ -58,7 +58,7 @@ def cluster_status(
     warnings.extend(feature_level_warnings(members, view.machine.feature_level))
     differences = notices.digest_mismatch_warnings(view.machine.latest_digest_mismatch(), statuses)
     warnings.extend(differences)
-    keeps = dict(notices.keep_warnings(view.machine, view.clock_ms)) if header.cluster_id else {}
+    keeps = dict(notices.warn_about_keep_retention(view.machine, view.clock_ms)) if header.cluster_id else {}
     advised = {each.warning: advice for each, advice in disabled.items()} | differences | keeps
     status = cluster_pb2.ClusterStatus(
         cluster_id=header.cluster_id,
@@ -92,8 +92,8 @@ def cluster_status(
     warnings.extend(report.duplicate_handler_warnings())
     warnings.extend(removed_authority_warnings(statuses.values()))
     warnings.extend(keeps)
-    warnings.extend(notices.space_warnings(statuses.values()))
-    warnings.extend(notices.clock_warnings(statuses.values()))
+    warnings.extend(notices.warn_about_store_space(statuses.values()))
+    warnings.extend(notices.warn_about_slow_cluster_time(statuses.values()))
     warnings.extend(f"{each.node_id}: {text}" for each in statuses.values() for text in each.history_warnings)
     _add_warnings(status, warnings)
     if not call.rights.may_see(""):
@@ -373,7 +373,7 @@ def add_notices(
         (status.held_back, held_back, effective_grant.covers_namespace),
         (
             status.finds_nothing,
-            notices.nothing_found_notices(machine, with_names=effective_grant.can(READ)),
+            notices.build_missing_target_notices(machine, with_names=effective_grant.can(READ)),
             effective_grant.covers,
         ),
     ):

@@ -200,7 +200,7 @@ def check_handlers(
     return (*map(to_config_problem, faults), *environment_problems)
 
 
-def configured_stores(handlers: Mapping[str, HandlerSettings]) -> Sights:
+def list_configured_stores(handlers: Mapping[str, HandlerSettings]) -> Sights:
     """Return the stores of the correctly configured handlers, as a newly created cluster would record them.
 
     This does blocking I/O.

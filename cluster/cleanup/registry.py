@@ -709,7 +709,7 @@ def build_registry(
         "sql": sql_handlers(run_blocking),
         "worker": WorkerHandler,
     }
-    look_up = find_factory or installed_factory
+    look_up = find_factory or load_installed_handler_factory
     made: list[Registered] = []
     for each in settings:
         try:
@@ -748,7 +748,7 @@ def is_installed(kind: str) -> bool:
     return bool(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=kind))
 
 
-def installed_factory(kind: str) -> HandlerFactory | None:
+def load_installed_handler_factory(kind: str) -> HandlerFactory | None:
     """Import and return the factory of the installed handler plug-in of this kind, or return None if there is none."""
     found = tuple(importlib.metadata.entry_points(group=ENTRY_POINT_GROUP, name=kind))
     if not found:

@@ -226,7 +226,7 @@ class HandlerReloader:
             page = machine.cleanups(None, tuple(ResourceState), after, RESOURCES_PER_SLICE)
             for cleanup in (each for resource in page.items for each in resource.cleanups):
                 if cleanup.handler in changes:
-                    _check_cleanup(cleanup, *changes[cleanup.handler])
+                    _require_cleanup_unaffected(cleanup, *changes[cleanup.handler])
             after = page.next_after
             if not after:
                 return
@@ -299,7 +299,7 @@ def _find_risky_changes(registry: HandlerRegistry, wanted: HandlerRegistry) -> I
                 yield name, (old, new, moved)
 
 
-def _check_cleanup(cleanup: CleanupSpec, old: Registered, new: Registered | None, moved: str) -> None:
+def _require_cleanup_unaffected(cleanup: CleanupSpec, old: Registered, new: Registered | None, moved: str) -> None:
     """Raise `InUseError` if replacing the handler `old` with `new` would break or redirect this cleanup."""
     name = cleanup.handler
     if new is None:

@@ -60,7 +60,7 @@ def needs_operator(state: State, scope: str) -> bool:
 
     A brake that engaged for any other reason, such as a deployment, ends by itself without harm.
     """
-    review = scale_ins.get_review(state, scope)
+    review = scale_ins.get_scale_in_review(state, scope)
     if review is None:
         return False
     if not state.features.scale_ins or _suspects_network_cut(state, review):
@@ -75,7 +75,7 @@ def _suspects_network_cut(state: State, review: BrakeReview) -> bool:
 
     A holder whose session stream is still open counts as connected.
     """
-    suspects = scale_ins.current_suspects(state, review)
+    suspects = scale_ins.holders_possibly_still_working(state, review)
     if suspects is None:
         return True
     overdue = (state.sessions[each] for each in state.overdue)
@@ -112,7 +112,7 @@ def count_disconnected_holders(state: State) -> dict[str, int]:
         is_silence_meaningful = nobody_renews or any(
             departures.get_loss_record(state, name).had_stream for name in names
         )
-        review = scale_ins.get_review(state, scope)
+        review = scale_ins.get_scale_in_review(state, scope)
         if is_silence_meaningful and review is not None and _suspects_network_cut(state, review):
             silent_counts[scope] = count_missing(state, scope).silent
     return silent_counts

@@ -310,7 +310,7 @@ def evaluate_fleet_brake(state: State, *, alarmed: bool) -> None:
     if state.fleet.engaged:
         release_if_timed_out_or_replaced(state, FLEET)
         _release_fleet_brake_if_holders_returned(state, state.fleet)
-        scale_ins.review_if_due(state, FLEET)
+        scale_ins.check_for_scale_in_if_due(state, FLEET)
 
 
 def _find_new_mass_loss(state: State, scope: str) -> MassLoss | None:
@@ -375,7 +375,7 @@ def _start_checking_for_scale_in(state: State, scope: str, loss: MassLoss) -> No
             _record_missing_holder(state, name, holder)
     for key in loss.idle_exits:
         state.exits.put(key, Marked(*key))
-    scale_ins.begin_review(state, scope, loss.holders)
+    scale_ins.begin_scale_in_review(state, scope, loss.holders)
 
 
 def _was_silent_holder_overlooked(state: State, lease: Lease, heard_ms: int) -> bool:

@@ -224,10 +224,12 @@ def _apply_batch_report(
     """
     batches = operation.batches
     if batches is None or not row_batches.is_deleting_in_batches(state, resource):
-        row_batches.end_claim(state, resource, BatchReport() if _attempt_deleted_nothing(operation) else None)
+        row_batches.count_batches_used_by_claim(
+            state, resource, BatchReport() if _attempt_deleted_nothing(operation) else None
+        )
         return None
     is_first = not row_batches.has_committed_batch(state, resource)
-    row_batches.end_claim(state, resource, batches)
+    row_batches.count_batches_used_by_claim(state, resource, batches)
     # Making the resource permanent removes its record, which is not allowed while it has a hold. So if the handler
     # wants to keep a held resource, the handler is called again after the hold ends.
     is_keep_deferred = operation.result is ReportResult.KEEP and bool(resource.holds)
@@ -510,7 +512,7 @@ def expire_claim(state: State, resource: Resource) -> None:
     # every attempt would never become a dead letter.
     error = sentences.describe_expired_claim(current_claim, still_leads=current_claim.epoch == state.epoch)
     breakers.end_trial(state, resource, ReportResult.FAILED)
-    row_batches.end_claim(state, resource, None)
+    row_batches.count_batches_used_by_claim(state, resource, None)
     if pending := state.pending_verdicts.discard(resource.key):
         _apply_done_or_abandoned(state, resource, pending)
     else:
@@ -528,7 +530,7 @@ def cancel_claim_after_restore(state: State, resource: Resource) -> None:
     current_claim = resource.claim
     assert current_claim is not None, "a resource must have a claim for a restore to cancel that claim"
     breakers.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
-    row_batches.end_claim(state, resource, None)
+    row_batches.count_batches_used_by_claim(state, resource, None)
     resource = _record_possible_deletion(state, resource, current_claim, unanswered=True)
     pending = state.pending_verdicts.discard(resource.key)
     if pending is None:
@@ -666,7 +668,7 @@ def _complete_current_cleanup(
     # A file that `keep_as` renamed is not listed as a deletion, because the history lists the keep of its new name.
     is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)
     if state.batch_progress.rows and resource.interrupted is None:
-        ending = row_batches.with_row_count(state, resource, ending)
+        ending = row_batches.append_deleted_row_count(state, resource, ending)
         state.batch_progress.discard(resource.key)
     if (resource.interrupted is None and is_listed) or outcome is CleanupOutcome.DELETED:
         state.endings.append(ending)
@@ -873,7 +875,9 @@ def mark_restored(state: State) -> None:
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
     for resource in map(state.resources.get_by_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
-            row_batches.end_claim(state, resource, None)  # any batches reported after the backup are unknown
+            row_batches.count_batches_used_by_claim(
+                state, resource, None
+            )  # any batches reported after the backup are unknown
             _recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
 
 

@@ -497,7 +497,7 @@ class Queries:
 
     def missing_since_ms(self, scope: str) -> int:
         """Return when the holders that caused this brake to engage went missing, or 0 if the brake is not engaged."""
-        review = scale_ins.get_review(self._state, scope)
+        review = scale_ins.get_scale_in_review(self._state, scope)
         return 0 if review is None else review.began_ms
 
     def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:

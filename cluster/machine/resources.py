@@ -456,7 +456,7 @@ def record_abandoned_cleanups(state: State, resource: Resource, why: Why, *, hol
     """
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
     for ending in endings.build_endings_for_remaining_cleanups(resource, state.clock_ms, outcome, why, holder=holder):
-        state.endings.append(row_batches.with_row_count(state, resource, ending))
+        state.endings.append(row_batches.append_deleted_row_count(state, resource, ending))
 
 
 def finished_step_outcomes(resource: Resource) -> Outcomes:

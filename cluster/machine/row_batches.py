@@ -30,7 +30,7 @@ def reserve_batches(state: State, resource: Resource, batches: BatchCounts) -> N
     state.batch_progress.put(resource.key, replace(progress, reserved=batches))
 
 
-def end_claim(state: State, resource: Resource, report: BatchReport | None) -> None:
+def count_batches_used_by_claim(state: State, resource: Resource, report: BatchReport | None) -> None:
     """Count the batches of row deletions that a claim has used, when the claim ends.
 
     The count comes from the attempt's report. If there is no report, all batches that the claim reserved count as used.
@@ -76,7 +76,7 @@ def has_committed_batch(state: State, resource: Resource) -> bool:
     return progress is not None and progress.batches > 0 and resource.interrupted is None
 
 
-def with_row_count(state: State, resource: Resource, ending: Ending) -> Ending:
+def append_deleted_row_count(state: State, resource: Resource, ending: Ending) -> Ending:
     """Return the history record `ending` with the number of deleted rows appended to its reason.
 
     The record is returned unchanged unless it describes the cleanup step that deleted rows in batches.

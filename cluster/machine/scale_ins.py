@@ -104,7 +104,7 @@ def _is_no_holder_missing(state: State, name: str, holders: Iterable[str]) -> bo
 # -- Reviews -----------------------------------------------------------------------------------------------------------
 
 
-def begin_review(state: State, scope: str, missing: list[HolderKey]) -> None:
+def begin_scale_in_review(state: State, scope: str, missing: list[HolderKey]) -> None:
     """Start tracking whether the `missing` holders were shut down on purpose, by storing a new `BrakeReview`.
 
     Call this when those holders are about to engage the scope's brake, or to engage it again.
@@ -112,7 +112,7 @@ def begin_review(state: State, scope: str, missing: list[HolderKey]) -> None:
     names = {name for name, _ in missing}
     began_ms = max(departures.get_loss_record(state, name).gone_ms for name in names)
     suspects = _list_possibly_running_holders(state, scope, missing)
-    if earlier := get_review(state, scope):
+    if earlier := get_scale_in_review(state, scope):
         names.update(earlier.unconfirmed)
         suspects = _merge_holder_lists(earlier.suspects, suspects)
         # Keep the time of the earlier loss of holders. Only a holder that was there before that loss can prove, by
@@ -122,7 +122,7 @@ def begin_review(state: State, scope: str, missing: list[HolderKey]) -> None:
     state.brake_reviews.put(scope, BrakeReview(scope, began_ms, suspects, tuple(sorted(names))))
 
 
-def get_review(state: State, scope: str) -> BrakeReview | None:
+def get_scale_in_review(state: State, scope: str) -> BrakeReview | None:
     """Return what the scope's brake has found out about whether its missing holders were shut down on purpose.
 
     Return None if the brake is not engaged. An engaged brake may have no stored `BrakeReview` yet: it engaged at an
@@ -138,15 +138,17 @@ def get_review(state: State, scope: str) -> BrakeReview | None:
     return BrakeReview(scope, began_ms, None, tuple(sorted(_namespaces_with_missing_holders(state, scope))))
 
 
-def review_if_due(state: State, scope: str) -> None:
+def check_for_scale_in_if_due(state: State, scope: str) -> None:
     """Check again in which namespaces an engaged brake's missing holders were shut down on purpose (a scale-in).
 
     The check runs at most once every `REVIEW_MS`.
     """
-    review = get_review(state, scope) if state.features.scale_ins else None
+    review = get_scale_in_review(state, scope) if state.features.scale_ins else None
     if review is None or state.clock_ms < review.checked_ms + REVIEW_MS:
         return
-    review = replace(review, checked_ms=state.clock_ms, suspects=current_suspects(state, review), scaled_in=())
+    review = replace(
+        review, checked_ms=state.clock_ms, suspects=holders_possibly_still_working(state, review), scaled_in=()
+    )
     knows_all_missing = brake_scopes.count_awaited_holders(state, scope) < brake_scopes.AWAITED_MAX
     if review.suspects is not None and knows_all_missing:
         review = _detect_scale_ins(state, review)
@@ -228,7 +230,7 @@ Suspects = tuple[HolderKey, ...] | None
 """The missing holders that have not exited, and so may still be working. None if there are over `SUSPECTS_MAX`."""
 
 
-def current_suspects(state: State, review: BrakeReview) -> Suspects:
+def holders_possibly_still_working(state: State, review: BrakeReview) -> Suspects:
     """Return the holders in `review.suspects` that may still be working: they have neither exited nor returned."""
     if review.suspects is None:
         return _list_possibly_running_holders(state, review.scope, brake_scopes.awaited_holders(state, review.scope))

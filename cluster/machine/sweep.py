@@ -74,7 +74,7 @@ def sweep(state: State) -> bool:
         brakes.evaluate_namespace_brake(state, namespace)
     for namespace in list(state.brake_missing):
         brakes.release_if_timed_out_or_replaced(state, namespace)
-        scale_ins.review_if_due(state, namespace)
+        scale_ins.check_for_scale_in_if_due(state, namespace)
     brakes.evaluate_fleet_brake(state, alarmed=bool(namespaces_to_check) or fell_due)
     if state.stories_ms_max:
         _evict_history_by_age(state)

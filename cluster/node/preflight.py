@@ -22,7 +22,7 @@ from garbagetruck.cluster.access.certificates import load_certificates
 from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants
 from garbagetruck.cluster.access.spellings import UNMATCHED, Spellings
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, check_access, history_warnings, open_storage
-from garbagetruck.cluster.cleanup.adapters import check_handlers, configured_stores
+from garbagetruck.cluster.cleanup.adapters import check_handlers, list_configured_stores
 from garbagetruck.cluster.config.checks import (
     Problem,
     SettingsError,
@@ -128,7 +128,7 @@ def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
     if settings.access.grants is None:
         return
     grants = parse_grants(read_grants(settings.access.grants))
-    for warning in Spellings(configured_stores(settings.handlers)).with_resolved_symlinks(grants).warnings(grants):
+    for warning in Spellings(list_configured_stores(settings.handlers)).with_resolved_symlinks(grants).warnings(grants):
         moved = " (a store that has moved keeps its original targets; `access check` takes those into account)"
         if warning.endswith(UNMATCHED):
             yield warning + moved
@@ -152,7 +152,7 @@ def _duplicate_database_warnings(settings: NodeSettings) -> Iterator[str]:
     """Yield a warning for each pair of `sql` handlers that use different names for the same database in their
     targets.
     """
-    stores = configured_stores({name: each for name, each in settings.handlers.items() if each.kind == "sql"})
+    stores = list_configured_stores({name: each for name, each in settings.handlers.items() if each.kind == "sql"})
     for place, first, second in find_duplicate_handlers(stores):
         yield (
             f"handlers.{second}.database: the handler {first!r} has another name for {place}, so the cluster refuses"

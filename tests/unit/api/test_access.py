@@ -212,7 +212,7 @@ async def test_status_shows_only_own_overdue_things(api):
 
 
 async def test_status_hides_advice_of_hidden_warnings(api, monkeypatch):
-    monkeypatch.setattr("garbagetruck.cluster.notices.keep_warnings", lambda *_: [("secret", "status")])
+    monkeypatch.setattr("garbagetruck.cluster.notices.warn_about_keep_retention", lambda *_: [("secret", "status")])
     assert dict((await api.root("GetStatus")).status.warning_advice) == {"secret": "status"}
     assert "secret" not in str(await api.resizer("GetStatus"))
 

@@ -48,7 +48,7 @@ async def test_long_work_yields_to_calls_without_starving():
 
     both = asyncio.gather(work(), work())
     while not both.done():
-        shared.note_call()
+        shared.record_call_arrival()
         await asyncio.sleep(0)
 
     assert slices[1] - slices[0] >= (REST_STEPS_MAX - 1) * REST_STEP_S
@@ -62,7 +62,7 @@ async def test_pause_for_incoming_calls_is_bounded(calls_arrive, steps):
     shared.call_after_pause(rested.set)
     while not rested.is_set():
         if calls_arrive:
-            shared.note_call()
+            shared.record_call_arrival()
         await asyncio.sleep(0)
 
     assert (now_s() - began_s) / REST_STEP_S == pytest.approx(steps, abs=1)

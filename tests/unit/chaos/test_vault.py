@@ -9,7 +9,7 @@ import pytest
 
 from garbagetruck.chaos.processes import vault_handler
 from garbagetruck.chaos.processes.vault import Decision, Point, Vault
-from garbagetruck.cluster.cleanup.registry import installed_factory
+from garbagetruck.cluster.cleanup.registry import load_installed_handler_factory
 from garbagetruck.cluster.handlers.interface import CleanupCall, InvalidParametersError, Verdict
 from tests.support.waiting import eventually
 
@@ -90,10 +90,10 @@ def test_a_key_is_a_plain_name(vault: Vault) -> None:
 
 
 def test_plug_in_is_found_only_on_sys_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert installed_factory(vault_handler.KIND) is None, "no node has it by itself"
+    assert load_installed_handler_factory(vault_handler.KIND) is None, "no node has it by itself"
     vault_handler.install(tmp_path / "plug-ins")
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path / "plug-ins")])
-    factory = installed_factory(vault_handler.KIND)
+    factory = load_installed_handler_factory(vault_handler.KIND)
     assert factory is vault_handler.create_handler
     with pytest.raises(ValueError, match="needs exactly the option folder"):
         factory({}, "vault")

@@ -20,7 +20,7 @@ from garbagetruck.cluster.cleanup.registry import (
     Registered,
     UnknownHandlerError,
     build_registry,
-    installed_factory,
+    load_installed_handler_factory,
 )
 from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop, Retirable
 from garbagetruck.cluster.handlers.blocking import run_directly
@@ -178,7 +178,7 @@ def test_a_kind_is_found_by_entry_point(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_uninstalled_kind_has_no_factory(monkeypatch: pytest.MonkeyPatch) -> None:
     offer(monkeypatch)
-    assert installed_factory("probe") is None
+    assert load_installed_handler_factory("probe") is None
 
 
 def test_duplicate_plug_in_kind_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -131,5 +131,7 @@ async def test_reworded_obstacle_keeps_its_advice(said, monkeypatch, line):
 
 
 async def test_reworded_warning_keeps_its_advice(said, monkeypatch):
-    monkeypatch.setattr(notices, "keep_warnings", lambda *_: [("it is full", "namespace limits --keeps-mib-max 2")])
+    monkeypatch.setattr(
+        notices, "warn_about_keep_retention", lambda *_: [("it is full", "namespace limits --keeps-mib-max 2")]
+    )
     assert "Warning: it is full; see `garbagetruck namespace limits --keeps-mib-max 2 AT`" in await said("status")

@@ -141,7 +141,7 @@ async def changed_store(api, root):
 
 async def removed_handler(api, root):
     with pytest.raises(reloading.InUseError) as raised:
-        reloading._check_cleanup(CleanupSpec("file", (), "file:/a"), None, None, "")
+        reloading._require_cleanup_unaffected(CleanupSpec("file", (), "file:/a"), None, None, "")
     report_refusal(api, raised.value)
 
 
