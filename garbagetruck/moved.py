@@ -130,7 +130,7 @@ An entry for a package also covers its submodules. A submodule's new path may it
 """
 
 
-def new_path(path: str) -> str | None:
+def find_new_module_path(path: str) -> str | None:
     """Return the path to which a module has moved, or None if it has not moved.
 
     The module's own entry in `MOVED` applies, or else the entry of its nearest parent package.
@@ -150,7 +150,7 @@ class MovedModules:
     """
 
     def find_spec(self, path: str, *_: object) -> ModuleSpec | None:
-        new = new_path(path)
+        new = find_new_module_path(path)
         if new is None or import_module("importlib.util").find_spec(new) is None:
             return None
         return ModuleSpec(path, self, loader_state=new)  # type: ignore[arg-type]  # `importlib.abc` is slow to import

@@ -82,7 +82,7 @@ MUTANTS = {
         "integration/cleanup/test_restored_cleanups.py",
     ),
     "an-old-trash-note-passes-for-ours": (
-        "cluster.handlers.file.removal.Removal._is_note_about_other_file",
+        "cluster.handlers.file.removal.Removal._is_trash_entry_for_other_file",
         lambda *_: False,
         "integration/cleanup/test_file_earlier_lives.py::test_i13_file_written_after_restore_is_removed",
     ),

@@ -15,7 +15,7 @@ from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import without_tickets
-from garbagetruck.base.tickets import resembles_ticket, ticket_as_name_warning
+from garbagetruck.base.tickets import format_ticket_as_name_warning, resembles_ticket
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK
 from garbagetruck.cli.arguments.cleanups import read_cleanups, with_resource_context
 from garbagetruck.cli.arguments.flags import (
@@ -176,7 +176,7 @@ def acquire(
 def _warn_if_name_is_ticket(names: Sequence[str]) -> None:
     if any(map(resembles_ticket, names)):
         remedy = 'run `garbagetruck lease exec "$TICKET" -- COMMAND`, without --cleanup'
-        print_note(f"Warning: {ticket_as_name_warning(remedy)}")
+        print_note(f"Warning: {format_ticket_as_name_warning(remedy)}")
 
 
 def _acquire_existing_resources(invocation: Invocation, names: list[str], **lease_options: Any) -> None:

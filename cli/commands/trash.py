@@ -301,4 +301,4 @@ def _summarize_entries(entries: Sequence[Entry]) -> str:
 
 def _describe_path_in_trashed_folder(trash: RootTrash, path: str, folder: Entry) -> str:
     """Explain that a path has no trash entry of its own, because it is inside a folder that was trashed as a whole."""
-    return f"{path} lies within the trashed folder {folder.path}, at {printable(trash.location_within(folder, path))}"
+    return f"{path} lies within the trashed folder {folder.path}, at {printable(trash.get_path_inside_trashed_folder(folder, path))}"

@@ -163,10 +163,10 @@ def _check_trash_duration(trash_ms: int, *, has_command: bool) -> None:
 def _check_free_space_min(written: str, *, has_trash: bool) -> None:
     if not has_trash:
         raise typer.BadParameter("purges only the trash; add --trash, or leave it out", param_hint="--free-space-min")
-    from garbagetruck.cluster.handlers.file.floor import parse_floor
+    from garbagetruck.cluster.handlers.file.floor import parse_free_space_minimum
 
     try:
-        parse_floor(written)
+        parse_free_space_minimum(written)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--free-space-min") from None
 

@@ -13,7 +13,7 @@ from operator import index
 from typing import IO, NamedTuple, Self
 
 from garbagetruck.base.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
-from garbagetruck.base.reading import DEPTH_MAX, TextError, check_value
+from garbagetruck.base.reading import DEPTH_MAX, TextError, check_parsed_value_limits
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON, read_cleanups
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
@@ -162,7 +162,7 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
     try:
         fields = STRICT_JSON.decode(raw.removeprefix(codecs.BOM_UTF8).decode())
         if raw.count(b"[") + raw.count(b"{") > DEPTH_MAX:
-            check_value(fields)
+            check_parsed_value_limits(fields)
     except TextError as error:
         raise InvalidLine(f"{error.problem}; write it as in {EXAMPLE}") from error
     except (ValueError, RecursionError) as error:

@@ -135,7 +135,8 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
         suffix += f" [{error.reason}]"
     problems = [describe_invalid_field(each, error.metadata) for each in error.violations] or [error.message]
     problems = [
-        expand_error_commands(wording.reword_refusal(error.reason, each), error, invocation) for each in problems
+        expand_error_commands(wording.reword_older_node_error(error.reason, each), error, invocation)
+        for each in problems
     ]
     if isinstance(error, errors.Unavailable) and not error.reason:
         where = "`garbagetruck up` starts a cluster on this machine, and --endpoints names another one."
@@ -170,7 +171,7 @@ def describe_invalid_field(violation: errors.FieldViolation, metadata: Mapping[s
         for number in filter(str.isdecimal, (metadata.get(key, "") for key in ("value", "minimum", "maximum"))):
             description = re.sub(rf"(?<= ){number}\b", format_duration(int(number)), description)
         if "value" not in metadata:
-            description = wording.reword_bounds(description)
+            description = wording.reword_range_as_durations(description)
     flag = f"{FLAG_OF_FIELD.get(field, field)}{bracket}{key}"
     return f"{flag}: {description}" if flag else description
 

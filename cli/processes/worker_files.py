@@ -14,7 +14,7 @@ from garbagetruck.base.hosts import HostError
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
-from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
+from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
 from garbagetruck.cluster.handlers.file.paths import Root, locate
@@ -169,7 +169,7 @@ async def file_cleaner(root: HostRoot, name: str, trash_ms: int = 0, floor: str 
     """
     structlog.configure(processors=[_print_trash_events], logger_factory=structlog.ReturnLoggerFactory())
     options = {"roots": [root.real], "directories": True, "trash": format_duration(trash_ms), "free_space_min": floor}
-    handler = file_handlers(asyncio.to_thread, root)(options, name)
+    handler = make_file_handler_factory(asyncio.to_thread, root)(options, name)
     try:
         try:
             await handler.start()

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from garbagetruck.base.hosts import HostError
-from garbagetruck.base.in_use import lacks_locks
+from garbagetruck.base.in_use import lacks_file_lock_support
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
 from garbagetruck.base.privileged import real_path
 from garbagetruck.cli.exits import Exit
@@ -46,7 +46,7 @@ def open_root(folder: str, handler: str) -> "HostRoot":
     except OSError as error:
         raise HostError(f"{error.strerror}; name the folder by its real path") from error
     root.open()
-    if lacks_locks(root.real):
+    if lacks_file_lock_support(root.real):
         print_note(f"Warning: {NO_LOCKS}")
     return root
 

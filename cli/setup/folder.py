@@ -30,7 +30,7 @@ from garbagetruck.cli.setup.choices import SCRATCH, node_id_for_host
 from garbagetruck.cli.setup.operator_folder import AUTHORITIES, DATABASE_PASSWORD, GRANTS, OperatorFolder
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
-from garbagetruck.cluster.handlers.file.handler import configured_roots
+from garbagetruck.cluster.handlers.file.handler import list_configured_root_paths
 
 REPEAT_ROOT = "repeat --root for each folder"
 CLUSTER = "cluster.toml"
@@ -139,7 +139,9 @@ class Folder(OperatorFolder):
 
     def _configured_roots(self, handler: str = "") -> list[str]:
         tables = HANDLERS.parse(self._read_toml(CLUSTER).get("handlers", {}))
-        roots = configured_roots(parse_handler(name, table) for name, table in tables.items() if handler in ("", name))
+        roots = list_configured_root_paths(
+            parse_handler(name, table) for name, table in tables.items() if handler in ("", name)
+        )
         machine.check_roots_avoid_node_folders(roots, machine.OWN_FOLDERS)
         return roots
 

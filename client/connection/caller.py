@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
-from garbagetruck.base.levels import remedy_for_low_level
+from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.client.connection import Connection, Reply, Unary
 from garbagetruck.client.connection.process import refuse_if_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
@@ -280,7 +280,7 @@ class Caller:
             return deadline - loop.time()
         if response.header.feature_level < level:
             voters = [each for each in response.members if each.role != cluster_pb2.MEMBER_ROLE_LEARNER]
-            raise FeatureNotEnabled(f"{feature} needs feature level {level}; {remedy_for_low_level(voters)}")
+            raise FeatureNotEnabled(f"{feature} needs feature level {level}; {format_feature_level_advice(voters)}")
         return deadline - loop.time()
 
     def set_default_holder(self, holder: str) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import AnyStr
 
 from garbagetruck.base.forking import grpc
-from garbagetruck.base.reading import FileError, pem_path, read_first_line, read_pem
+from garbagetruck.base.reading import FileError, provide_utf8_pem_file, read_first_line, read_pem
 from garbagetruck.client.logs import get_client_logger
 
 TOKEN_PREFIX = "gtk_"  # noqa: S105  # The prefix is not secret: every token starts with it.
@@ -157,13 +157,16 @@ class Credentials:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         try:
             if "authority" in files:
-                with pem_path(files["authority"]) as authority:
+                with provide_utf8_pem_file(files["authority"]) as authority:
                     context.load_verify_locations(authority)
         except OSError as error:
             raise ValueError(f"tls authority: {files['authority']} is not a certificate in PEM format") from error
         try:
             if "key" in files:
-                with pem_path(files["certificate"]) as certificate, pem_path(files["key"]) as key:
+                with (
+                    provide_utf8_pem_file(files["certificate"]) as certificate,
+                    provide_utf8_pem_file(files["key"]) as key,
+                ):
                     context.load_cert_chain(certificate, key, password=b"")
         except OSError as error:
             raise ValueError(

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from garbagetruck.base.addresses import PORT_MAX, AddressError, split_address
-from garbagetruck.base.forking import grpc, small_stack_for_poller
+from garbagetruck.base.forking import grpc, use_small_thread_stacks
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.logs import get_client_logger
@@ -172,7 +172,7 @@ class Endpoints:
     def open(self) -> None:
         """Create the channels. Each channel connects when it is first used."""
         assert not self._endpoints, "opened twice"
-        with small_stack_for_poller():
+        with use_small_thread_stacks():
             self._endpoints += map(self.create_endpoint, self._addresses)
         if (
             self._credentials.has_token

@@ -63,7 +63,7 @@ def parse_location(location: object, field: str) -> str:
         raise invalid(field, f"{text!r} is neither a path nor a URL that begins with s3://; give one of those")
     path = Path(text).expanduser() if text.startswith("~/") else Path(text)
     path = path.absolute()
-    nfs.refresh_path(path)  # the NFS cache must be fresh before any link in the path is read
+    nfs.refresh_cached_path(path)  # the NFS cache must be fresh before any link in the path is read
     return str(path)
 
 
@@ -142,7 +142,7 @@ def refresh_nfs_cache(place: Place) -> Place:
     """If the place is on NFS, refresh the cache so that this host sees what the nodes see. Return `place`."""
     with suppress(OSError):
         if place.root and not is_in_bucket(place) and nfs.is_nfs(os.stat(place.root).st_dev):  # noqa: PTH116
-            nfs.refresh_path(path_of(place))
+            nfs.refresh_cached_path(path_of(place))
     return place
 
 

@@ -21,7 +21,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
-from garbagetruck.base.levels import remedy_for_low_level
+from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.api import errors, places, tickets, translate
 from garbagetruck.cluster.api.call import Call, expect_outcome
@@ -669,4 +669,4 @@ async def end_ticket(call: Call, request: temporary_pb2.EndTicketRequest) -> tem
 
 def _feature_not_enabled_error(call: Call, problem: str) -> CallError:
     voters = [each for each in call.node.machine.members() if each.role is not MemberRole.LEARNER]
-    return errors.from_refusal(Refused(Reason.FEATURE_NOT_ENABLED, f"{problem}; {remedy_for_low_level(voters)}"))
+    return errors.from_refusal(Refused(Reason.FEATURE_NOT_ENABLED, f"{problem}; {format_feature_level_advice(voters)}"))

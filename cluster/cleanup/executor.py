@@ -43,7 +43,7 @@ from garbagetruck.cluster.cleanup.workers.dispatch import PATROL_EVERY_S, Dispat
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import Roster
 from garbagetruck.cluster.config.executor import ExecutorSettings
-from garbagetruck.cluster.handlers.file.floor import is_below_floor
+from garbagetruck.cluster.handlers.file.floor import is_below_free_space_minimum
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
 from garbagetruck.cluster.machine.model import Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import OpenBreaker
@@ -282,7 +282,7 @@ class CleanupExecutor:
             await asyncio.sleep(PATROL_EVERY_S)
             for handler, backlog in leadership.backlogs.items():
                 found = self._registry.find(handler)
-                if found and found.built_in and any(map(is_below_floor, found.handler.list_space())):
+                if found and found.built_in and any(map(is_below_free_space_minimum, found.handler.list_space())):
                     backlog.suspend_throttling(2 * PATROL_EVERY_S, self._monotonic_ns() / NS_PER_S)
             if self._dispatcher.check_for_overdue_cleanups():
                 self._wake_dispatch_loop()

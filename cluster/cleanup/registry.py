@@ -28,19 +28,19 @@ import structlog
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.printing import truncate_message
-from garbagetruck.base.reasons import WarningReason, reason_of, with_reason
+from garbagetruck.base.reasons import WarningReason, attach_warning_reason, get_warning_reason
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.cluster.cleanup.store_description import build_store_records, hash_handler_configuration
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.wrappers import MakeThread, OnOwnLoop, Retirable, retire
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.handlers.file import Markers, file_handlers
-from garbagetruck.cluster.handlers.grpc import grpc_handlers
+from garbagetruck.cluster.handlers.file import Markers, make_file_handler_factory
+from garbagetruck.cluster.handlers.grpc import make_grpc_handler_factory
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, Handler, InvalidParametersError, Store
-from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
-from garbagetruck.cluster.handlers.s3 import s3_handler
+from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
+from garbagetruck.cluster.handlers.s3 import create_s3_handler
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings, HandlerSettingsError
-from garbagetruck.cluster.handlers.sql import sql_handlers
+from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.machine.model import CleanupSpec, StoreRecord, worker_prefix
 from garbagetruck.cluster.store_comparison import Comparison, Sights, Stores
@@ -237,7 +237,9 @@ class HandlerRegistry:
     @property
     def disabled_reasons(self) -> Mapping[str, WarningReason]:
         """The `WarningReason` for each disabled handler."""
-        return {name: reason_of(text) or WarningReason.HANDLER_DISABLED for name, text in self._disabled.items()}
+        return {
+            name: get_warning_reason(text) or WarningReason.HANDLER_DISABLED for name, text in self._disabled.items()
+        }
 
     def may_start_cleanup(self, name: str) -> bool:
         """Return True if a cleanup of this handler may start now.
@@ -608,7 +610,9 @@ class HandlerRegistry:
         name = new.settings.name
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
         if reason and (name not in self._unreachable or stops_deriving):
-            problem = with_reason(f"it does not work with the new settings: {reason}", reason_of(reason))
+            problem = attach_warning_reason(
+                f"it does not work with the new settings: {reason}", get_warning_reason(reason)
+            )
             raise HandlerSettingsError(name, "", problem, "correct that; the node retries automatically")
 
     def _swap_handlers(
@@ -678,7 +682,7 @@ async def _run_and_describe_failure(work: Awaitable[None], timeout_message: str)
         text = str(error)
         if not text:
             text = timeout_message if isinstance(error, TimeoutError) else repr(error)
-        reason = with_reason(truncate_message(text, ERROR_CHARACTERS_MAX), reason_of(error))
+        reason = attach_warning_reason(truncate_message(text, ERROR_CHARACTERS_MAX), get_warning_reason(error))
     if (task := asyncio.current_task()) is not None and task.cancelling():
         raise asyncio.CancelledError  # this task was cancelled, but the handler suppressed the exception
     return reason
@@ -701,12 +705,12 @@ def build_registry(
     handlers.
     """
     built_in: dict[str, HandlerFactory] = {
-        "file": file_handlers(run_blocking, markers),
-        "grpc": grpc_handlers(run_blocking),
+        "file": make_file_handler_factory(run_blocking, markers),
+        "grpc": make_grpc_handler_factory(run_blocking),
         "http": _make_lazy_http_factory(run_blocking),
-        "kubernetes": kubernetes_handlers(run_blocking),
-        "s3": s3_handler,
-        "sql": sql_handlers(run_blocking),
+        "kubernetes": make_kubernetes_handler_factory(run_blocking),
+        "s3": create_s3_handler,
+        "sql": make_sql_handler_factory(run_blocking),
         "worker": WorkerHandler,
     }
     look_up = find_factory or load_installed_handler_factory
@@ -736,9 +740,9 @@ def _make_lazy_http_factory(run_blocking: RunBlocking) -> HandlerFactory:
 
     @cache
     def load_factory() -> HandlerFactory:
-        from garbagetruck.cluster.handlers.http import http_handlers
+        from garbagetruck.cluster.handlers.http import make_http_handler_factory
 
-        return http_handlers(run_blocking)
+        return make_http_handler_factory(run_blocking)
 
     return lambda options, name: load_factory()(options, name)  # noqa: PLW0108 - the lambda defers the import
 

@@ -26,7 +26,7 @@ from msgspec import structs
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.following import FilesVersion, fingerprint_files
 from garbagetruck.base.printing import truncate_message
-from garbagetruck.base.reasons import WarningReason, reason_of
+from garbagetruck.base.reasons import WarningReason, get_warning_reason
 from garbagetruck.cluster.cleanup.registry import RETRY_S_MAX, RETRY_S_MIN, HandlerRegistry, Registered
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import LoadedSettings
@@ -260,7 +260,7 @@ def _describe_reload_error(error: Exception) -> str:
 def _warning_reason_for_error(error: Exception) -> WarningReason:
     if isinstance(error, InUseError):
         return WarningReason.HANDLER_IN_USE
-    if isinstance(error, HandlerSettingsError) and (reason := reason_of(error.problem)):
+    if isinstance(error, HandlerSettingsError) and (reason := get_warning_reason(error.problem)):
         return reason
     return WarningReason.HANDLERS_NOT_TAKEN
 

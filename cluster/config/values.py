@@ -23,7 +23,7 @@ from typing_extensions import override
 from garbagetruck.base.addresses import is_loopback, join_address, split_address
 from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.base.problems import ProblemError
-from garbagetruck.base.reading import TextError, check_value
+from garbagetruck.base.reading import TextError, check_parsed_value_limits
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
@@ -277,7 +277,7 @@ def decode_json(raw: object, remedy: str) -> object:
     """Decode a list or table that was given as JSON in a variable or a flag. A value from a file is only validated."""
     try:
         value = json.loads(raw) if isinstance(raw, str) else raw
-        check_value(value)
+        check_parsed_value_limits(value)
     except TextError as error:
         raise InvalidValueError(f"the text {error.problem}", remedy) from error
     except (ValueError, RecursionError) as error:

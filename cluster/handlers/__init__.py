@@ -48,7 +48,7 @@ def require_extra(handler: str, module: str, extra: str) -> None:
 
 
 @contextmanager
-def importing_libraries() -> Iterator[None]:
+def convert_import_errors() -> Iterator[None]:
     """Convert any exception from the imports in this block to an `AttemptError` with installation advice.
 
     Handlers use this when they start. If a library is installed but fails to import, the node then keeps serving, and
@@ -73,7 +73,7 @@ def check_plain_name(handler: str, option: str, name: str) -> None:
         raise HandlerSettingsError(handler, option, "is not a plain name", remedy)
 
 
-def check_keys(parameters: Mapping[str, str], known: Sequence[str], remedy: str) -> None:
+def reject_unknown_parameters(parameters: Mapping[str, str], known: Sequence[str], remedy: str) -> None:
     """Raise `InvalidParametersError` if `parameters` has a key that is not in `known`."""
     for key in parameters:
         if key not in known:

@@ -384,7 +384,7 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         """Build the channel credentials from the TLS files. If no CA is configured, gRPC trusts its bundled CAs."""
         if self._options.insecure_plaintext:
             return None
-        services.load_context(self._name, self._options.tls)  # Unlike gRPC, this reports bad TLS files.
+        services.load_tls_context(self._name, self._options.tls)  # Unlike gRPC, this reports bad TLS files.
         pems = services.read_pems(self._name, self._options.tls)
         return grpc.ssl_channel_credentials(pems.get("authority"), pems.get("key"), pems.get("certificate"))
 
@@ -404,10 +404,10 @@ class GrpcHandler(services.ServiceHandler[GrpcOptions]):
         return ()
 
 
-def grpc_handlers(
+def make_grpc_handler_factory(
     run_blocking: RunBlocking,
     *,
-    resolve: Resolve = services.resolve_by_system,
+    resolve: Resolve = services.resolve_with_system_resolver,
     monotonic_s: Callable[[], float] = time.monotonic,
 ) -> Callable[[Mapping[str, object], str], GrpcHandler]:
     """Return the factory for `grpc` handlers. The factory raises `HandlerSettingsError` for invalid options."""

@@ -426,7 +426,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
 
     def _load_credentials(self) -> ssl.SSLContext | None:
         """Load the TLS context, and check the length of the signing secret. Blocks. Raises `HandlerSettingsError`."""
-        context = services.load_context(self._name, self._options.tls) if self._options.uses_tls else None
+        context = services.load_tls_context(self._name, self._options.tls) if self._options.uses_tls else None
         if 0 < len(self._options.signing_secret) < SECRET_BYTES_MIN:
             remedy = f"use at least {SECRET_BYTES_MIN} characters; `openssl rand -hex 32` makes them"
             raise HandlerSettingsError(self._name, "signing_secret", "is too short", remedy)
@@ -488,8 +488,11 @@ async def send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerT
         raise ConnectionBrokenError(str(error)) from error
 
 
-def http_handlers(
-    run_blocking: RunBlocking, *, resolve: Resolve = services.resolve_by_system, wall_s: Callable[[], float] = time.time
+def make_http_handler_factory(
+    run_blocking: RunBlocking,
+    *,
+    resolve: Resolve = services.resolve_with_system_resolver,
+    wall_s: Callable[[], float] = time.time,
 ) -> Callable[[Mapping[str, object], str], HttpHandler]:
     """Return the factory for all `http` handlers of a process.
 

@@ -29,9 +29,9 @@ from urllib.parse import SplitResult, urlsplit
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.base.printing import without_secrets
-from garbagetruck.base.reading import FileError, pem_path, read_pem
-from garbagetruck.cluster.handlers import check_keys
+from garbagetruck.base.printing import redact_secrets
+from garbagetruck.base.reading import FileError, provide_utf8_pem_file, read_pem
+from garbagetruck.cluster.handlers import reject_unknown_parameters
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
@@ -161,7 +161,7 @@ def _extract_embedded_ipv4(address: Address) -> ipaddress.IPv4Address | None:
     return address.ipv4_mapped or address.sixtofour
 
 
-def read_networks(handler: str, given: Sequence[str]) -> AllowedAddresses:
+def parse_allowed_addresses(handler: str, given: Sequence[str]) -> AllowedAddresses:
     """Parse the option `allow_addresses`. Raises `HandlerSettingsError` if it is invalid."""
     option = "allow_addresses"
     remedy = "write addresses and networks, as in 10.1.0.0/16, 127.0.0.1 or fd00:1::/64"
@@ -196,7 +196,7 @@ def check_host(handler: str, option: str, host: str, allow_addresses: Sequence[s
     """
     if problem := find_host_problem(host):
         raise HandlerSettingsError(handler, option, f"its host {problem}", remedy)
-    allowed = read_networks(handler, allow_addresses)
+    allowed = parse_allowed_addresses(handler, allow_addresses)
     if _is_ip_address(host) and (refusal := allowed.explain_if_forbidden(host)):
         raise HandlerSettingsError(handler, option, *refusal.split("; ", 1))
 
@@ -246,7 +246,7 @@ def _is_ip_address(host: str) -> bool:
     return True
 
 
-async def resolve_by_system(host: str, port: int) -> Sequence[str]:
+async def resolve_with_system_resolver(host: str, port: int) -> Sequence[str]:
     """Resolve a host name with the system resolver, in the event loop's default thread pool."""
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
     return [str(each[4][0]) for each in found]
@@ -280,7 +280,7 @@ def format_response_excerpt(answer: bytes | str, secrets: Sequence[str] = ()) ->
     Returns "" for an empty body.
     """
     decoded = answer.decode("utf-8", "replace") if isinstance(answer, bytes) else answer
-    redacted = without_secrets(decoded, secrets)
+    redacted = redact_secrets(decoded, secrets)
     text = "".join(each if each.isprintable() else " " for each in redacted[: 4 * ANSWER_CHARACTERS_SHOWN])
     text = " ".join(text.split())[:ANSWER_CHARACTERS_SHOWN]
     return f": {text}" if text else ""
@@ -346,7 +346,7 @@ def parse_path_segments(parameters: Mapping[str, str], *, slash_at_end: bool = F
     The rules are strict, so that two different paths cannot name the same thing. `slash_at_end` allows a trailing
     slash. Raises `InvalidParametersError`.
     """
-    check_keys(parameters, ("path",), "give `path` alone")
+    reject_unknown_parameters(parameters, ("path",), "give `path` alone")
     path = parameters.get("path", "")
     if not path:
         raise InvalidParametersError(
@@ -413,18 +413,18 @@ def check_tls(handler: str, options: TlsOptions) -> None:
         raise HandlerSettingsError(handler, "tls.server_name", "is not a host name", "write it as in the certificate")
 
 
-def load_context(handler: str, options: TlsOptions) -> ssl.SSLContext:
+def load_tls_context(handler: str, options: TlsOptions) -> ssl.SSLContext:
     """Read the TLS files, and return a client `SSLContext`. Raises `HandlerSettingsError`."""
     read_pems(handler, options)  # This reports unreadable files more precisely than `ssl` does.
     try:
-        with pem_path(options.authority) if options.authority else nullcontext() as authority:
+        with provide_utf8_pem_file(options.authority) if options.authority else nullcontext() as authority:
             context = ssl.create_default_context(cafile=authority)
     except (OSError, ValueError) as error:
         raise _build_unusable_file_error(handler, "authority", options.authority) from error
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if options.certificate:
         try:
-            with pem_path(options.certificate) as certificate, pem_path(options.key) as key:
+            with provide_utf8_pem_file(options.certificate) as certificate, provide_utf8_pem_file(options.key) as key:
                 context.load_cert_chain(certificate, key, password=_reject_encrypted_key)
         except (OSError, ValueError) as error:
             raise _build_unusable_file_error(handler, "certificate", options.certificate) from error
@@ -492,7 +492,7 @@ class ServiceHandler(Handler, Generic[OptionsT]):
     ) -> None:
         self._name = name
         self._options = options
-        self._allowed = read_networks(name, options.allow_addresses)
+        self._allowed = parse_allowed_addresses(name, options.allow_addresses)
         self._run_blocking = run_blocking
         self._resolve = resolve
         self._clock_s = clock_s

@@ -33,7 +33,7 @@ from garbagetruck.base.children import python
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import list_settings, load_settings
-from garbagetruck.cluster.handlers.file.handler import configured_roots
+from garbagetruck.cluster.handlers.file.handler import list_configured_root_paths
 from garbagetruck.cluster.handlers.file.markers import release_root_reservation
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.local import layout
@@ -163,7 +163,7 @@ def _release_file_roots(node: LocalNode) -> None:
     """Mark the `file` handler's roots as released, so that the next `up` can use them for a new cluster immediately."""
     with contextlib.suppress(SettingsError, HandlerSettingsError):
         settings = load_settings(node.config, os.environ).settings
-        for root in configured_roots(settings.handlers.values()):
+        for root in list_configured_root_paths(settings.handlers.values()):
             release_root_reservation(Path(root), settings.cluster.id)
 
 

@@ -14,7 +14,7 @@ import structlog
 from garbagetruck.base.privileged import open_regular_file
 from garbagetruck.cluster.cleanup.root_watch import LOOK_EVERY_S
 from garbagetruck.cluster.config.settings import NodeSettings
-from garbagetruck.cluster.handlers.file.handler import configured_roots
+from garbagetruck.cluster.handlers.file.handler import list_configured_root_paths
 from garbagetruck.cluster.handlers.file.progress import FILE_BYTES, ProgressFile
 from garbagetruck.cluster.handlers.file.walk import closing
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
@@ -32,7 +32,7 @@ def warn_of_reused_roots(settings: NodeSettings) -> None:
     This blocks for up to `CHECK_S_MAX`.
     """
     try:
-        roots = configured_roots(settings.handlers.values())
+        roots = list_configured_root_paths(settings.handlers.values())
     except HandlerSettingsError:  # this error is reported when the node starts
         return
     files = [ProgressFile(root, "", settings.cluster.id).path for root in roots]

@@ -33,8 +33,8 @@ from garbagetruck.cluster.config.checks import (
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.config.values import Address
-from garbagetruck.cluster.handlers.file.handler import configured_roots
-from garbagetruck.cluster.handlers.file.roots import mount_warning
+from garbagetruck.cluster.handlers.file.handler import list_configured_root_paths
+from garbagetruck.cluster.handlers.file.roots import find_mount_warning
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
@@ -168,8 +168,8 @@ def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
             yield from find_statement_warnings(each.name, options)
         elif each.kind == "file":
             with suppress(HandlerSettingsError):  # `check_handlers` reports this error
-                real_roots = map(os.path.realpath, configured_roots([each]))
-                yield from filter(None, map(mount_warning, real_roots))
+                real_roots = map(os.path.realpath, list_configured_root_paths([each]))
+                yield from filter(None, map(find_mount_warning, real_roots))
         elif each.kind == "s3" and options.get("endpoint_url") and "uploads" not in options:
             # This behaviour cannot be detected from the store's responses, so every custom endpoint gets the warning.
             yield (

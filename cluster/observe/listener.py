@@ -22,9 +22,9 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from typing_extensions import override
 
-from garbagetruck.base.addresses import listening_host
+from garbagetruck.base.addresses import choose_bind_host
 from garbagetruck.base.following import FilesVersion, fingerprint_files
-from garbagetruck.base.reading import pem_path, read_pem
+from garbagetruck.base.reading import provide_utf8_pem_file, read_pem
 from garbagetruck.cluster.access.certificates import is_valid_server_certificate
 
 CONNECTIONS_MAX = 64
@@ -59,7 +59,7 @@ class Certificate:
                 if self._context is not None and not is_valid_server_certificate(read_pem(self._files[0])):
                     return self._context
                 context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-                with pem_path(self._files[0]) as chain, pem_path(self._files[1]) as key:
+                with provide_utf8_pem_file(self._files[0]) as chain, provide_utf8_pem_file(self._files[1]) as key:
                     # The empty password stops OpenSSL from prompting on the terminal for an encrypted key.
                     context.load_cert_chain(chain, key, password="")
                 self._context = context
@@ -142,7 +142,7 @@ class Listener:
         if self._certificate is not None:
             self._certificate.get_ssl_context()
         await self._runner.setup()
-        found = await asyncio.get_running_loop().getaddrinfo(listening_host(host), port, type=socket.SOCK_STREAM)
+        found = await asyncio.get_running_loop().getaddrinfo(choose_bind_host(host), port, type=socket.SOCK_STREAM)
         for family, _, _, _, address in dict.fromkeys(found):
             try:
                 bound = socket.create_server(

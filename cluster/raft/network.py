@@ -28,7 +28,7 @@ from typing import Any, Protocol, TypeVar, cast
 import structlog
 from typing_extensions import override
 
-from garbagetruck.base.addresses import listening_host
+from garbagetruck.base.addresses import choose_bind_host
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
 from garbagetruck.cluster.raft.settings import RaftMember
 from garbagetruck.cluster.raft.tls import Credentials, PeerNames, describe_handshake_error, get_peer_names
@@ -316,7 +316,7 @@ class TcpNetwork:
 
     async def listen(self, own: RaftMember, owner: LinkOwner) -> None:
         loop = asyncio.get_running_loop()
-        host = listening_host(own.host)
+        host = choose_bind_host(own.host)
         found = await loop.getaddrinfo(host, own.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         family, _, _, _, address = found[0]
         self._listening = socket.create_server(

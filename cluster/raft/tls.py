@@ -26,7 +26,7 @@ from urllib.parse import unquote, urlsplit
 import structlog
 
 from garbagetruck.base.following import fingerprint_files
-from garbagetruck.base.reading import pem_path
+from garbagetruck.base.reading import provide_utf8_pem_file
 
 _SPIFFE_PARTS = 3
 _INVALID_PURPOSE = 26
@@ -160,12 +160,12 @@ def _build_context(files: TlsFiles, protocol: int) -> ssl.SSLContext:
     elif files.client is not None:
         certificate, key = files.client
     try:
-        with pem_path(certificate) as chain, pem_path(key) as private:
+        with provide_utf8_pem_file(certificate) as chain, provide_utf8_pem_file(key) as private:
             context.load_cert_chain(chain, private, _refuse_passphrase)
     except OSError as error:
         raise OSError(f"TLS certificate {certificate} with key {key}: {error}") from error
     try:
-        with pem_path(files.authority) as authority:
+        with provide_utf8_pem_file(files.authority) as authority:
             context.load_verify_locations(authority)
     except OSError as error:
         raise OSError(f"TLS authority {files.authority}: {error}") from error
@@ -194,7 +194,7 @@ def includes_or_issued_ca(authorities: Path, others: Path) -> bool:
 
     Raises OSError if either file is unusable.
     """
-    with pem_path(authorities) as first, pem_path(others) as second:
+    with provide_utf8_pem_file(authorities) as first, provide_utf8_pem_file(others) as second:
         ours, theirs = (ssl.create_default_context(cafile=path) for path in (first, second))
     subjects = [each["subject"] for each in ours.get_ca_certs()]
     issuers = [each["issuer"] for each in theirs.get_ca_certs() if each["issuer"] != each["subject"]]

@@ -44,7 +44,7 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def listening_host(host: str) -> str:
+def choose_bind_host(host: str) -> str:
     """Return the host to bind a listening socket to.
 
     As in gRPC, `::` means all interfaces, so it is replaced with `0.0.0.0` on a machine without dual-stack IPv6.

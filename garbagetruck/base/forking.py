@@ -81,7 +81,7 @@ def fork_handlers_are_off() -> bool:
 
 
 @contextmanager
-def small_stack_for_poller() -> Iterator[None]:
+def use_small_thread_stacks() -> Iterator[None]:
     """Give new threads a small stack during the `with` block, to avoid a crash in gRPC's fork handlers.
 
     Use this while creating gRPC channels, because the first channel starts the polling thread of `grpc.aio`. In a

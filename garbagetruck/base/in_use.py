@@ -56,7 +56,7 @@ def is_local(folder: str, device: int) -> bool:
     return any(each.is_local for each in find_mounts_of_device(device))
 
 
-def lacks_locks(folder: str) -> bool:
+def lacks_file_lock_support(folder: str) -> bool:
     """Return True if the folder is on a local file system, but the kernel does not support OFD locks there.
 
     This is tested by taking a lock on the folder.

@@ -21,7 +21,7 @@ class Versioned(Protocol):
         """The node's software version. Empty until the node has started for the first time."""
 
 
-def remedy_for_low_level(voters: Iterable[Versioned]) -> str:
+def format_feature_level_advice(voters: Iterable[Versioned]) -> str:
     """Return the advice that ends an error message about a feature level that is too low.
 
     A founding node that has never started counts as running the oldest version, so the advice names such nodes.

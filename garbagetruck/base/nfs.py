@@ -59,7 +59,7 @@ def iter_path_lookups(path: Path, at: Path) -> Iterator[Path]:
             at = at.parent if step.name == ".." else step
 
 
-def refresh_path(path: str | Path, *, is_polling: bool = False) -> None:
+def refresh_cached_path(path: str | Path, *, is_polling: bool = False) -> None:
     """Refresh the NFS client's cache for every component of an absolute path, following symlinks.
 
     This includes names that were cached as missing.

@@ -124,7 +124,7 @@ def read_pem(path: FilePath) -> bytes:
 
 
 @contextmanager
-def pem_path(path: FilePath) -> Iterator[str]:
+def provide_utf8_pem_file(path: FilePath) -> Iterator[str]:
     """Yield the path of a file that has this PEM file's content as UTF-8 without byte order marks.
 
     OpenSSL loads keys only from files. The original path is yielded if it is already suitable, and otherwise that of a
@@ -205,17 +205,17 @@ def parse_toml(text: str) -> dict[str, Any]:
         raise TextError(f"is not TOML: {error}", _suggest_toml_fix(bare, str(error))) from None
     except ValueError:
         raise _build_huge_number_error() from None
-    check_value(table)
+    check_parsed_value_limits(table)
     return table
 
 
-def check_value(value: object, depth: int = 0) -> None:
+def check_parsed_value_limits(value: object, depth: int = 0) -> None:
     """Raise `TextError` if parsed TOML or JSON is nested too deeply, or contains too large an integer."""
     if isinstance(value, dict | list):
         check_document_limits(depth=depth + 1)
         children = value.values() if isinstance(value, dict) else value
         for each in children:
-            check_value(each, depth + 1)
+            check_parsed_value_limits(each, depth + 1)
     elif isinstance(value, int) and value.bit_length() > NUMBER_BITS_MAX:
         raise _build_huge_number_error()
 

@@ -47,7 +47,7 @@ class _TaggedText(str):
     reason: WarningReason
 
 
-def with_reason(text: str, reason: WarningReason | None) -> str:
+def attach_warning_reason(text: str, reason: WarningReason | None) -> str:
     """Return the message as a `str` subclass that carries a reason code, or unchanged if `reason` is None.
 
     The code is then passed along with the message, from a handler to the node's status.
@@ -59,8 +59,8 @@ def with_reason(text: str, reason: WarningReason | None) -> str:
     return tagged
 
 
-def reason_of(problem: object) -> WarningReason | None:
-    """Return the reason code that `with_reason` added to a message or to an exception's message, or None."""
+def get_warning_reason(problem: object) -> WarningReason | None:
+    """Return the reason code that `attach_warning_reason` added to a message or to an exception's message, or None."""
     if isinstance(problem, Exception) and problem.args:
         problem = problem.args[0]
     return problem.reason if isinstance(problem, _TaggedText) else None

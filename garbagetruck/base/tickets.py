@@ -38,7 +38,7 @@ def with_tickets_hidden(text: str) -> str:
     return _WORD.sub(lambda word: without_tickets(word[0]) if has_ticket(word[0]) else word[0], text)
 
 
-def ticket_as_name_warning(remedy: str) -> str:
+def format_ticket_as_name_warning(remedy: str) -> str:
     """Return the warning for a lease whose resource name looks like a ticket. It omits the name, which is a secret."""
     return (
         "the resource's name looks like a ticket. A lease on that name does not protect the ticket's file, and shows"

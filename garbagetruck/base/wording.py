@@ -40,12 +40,12 @@ def reword_duration(sentence: str) -> str:
     return sentence if found is None else f"{found[1]}{format_remaining(int(found[2]))}{found[3]}"
 
 
-def reword_bounds(problem: str) -> str:
+def reword_range_as_durations(problem: str) -> str:
     """Rewrite the milliseconds in a range error, such as `is 5; it must be from 1000 to 60000`, as durations."""
     return re.sub(r"(?<= )(\d+)(?: ms)?(?=[;,)]| to |$)", lambda found: format_duration(int(found[1])), problem)
 
 
-def reword_refusal(reason: str, message: str) -> str:
+def reword_older_node_error(reason: str, message: str) -> str:
     """Make an error message from an older node more readable.
 
     Version 0.1 writes `1 lease(s)`, and versions 0.1 and 0.2 write durations in milliseconds.

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import asyncpg
 
-from garbagetruck.base.printing import without_secrets
+from garbagetruck.base.printing import redact_secrets
 from garbagetruck.storage.errors import StorageUnreachable
 
 TIMEOUT_S = 15.0
@@ -23,4 +23,4 @@ async def execute(dsn: str, password: str, statements: Sequence[str]) -> None:
         finally:
             await connection.close(timeout=TIMEOUT_S)
     except (OSError, TimeoutError, asyncpg.PostgresError, asyncpg.InterfaceError) as error:
-        raise StorageUnreachable(without_secrets(str(error) or type(error).__name__, (password,))) from None
+        raise StorageUnreachable(redact_secrets(str(error) or type(error).__name__, (password,))) from None

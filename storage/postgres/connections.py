@@ -24,7 +24,7 @@ from typing import Any
 
 import asyncpg
 
-from garbagetruck.base.printing import without_secrets
+from garbagetruck.base.printing import redact_secrets
 from garbagetruck.storage.errors import (
     SchemaTooNew,
     SchemaTooOld,
@@ -73,7 +73,7 @@ def to_storage_error(error: BaseException, action: str, secrets: tuple[str, ...]
     if kind is None:
         return None
     message = str(error) or type(error).__name__
-    return kind(f"{action} in PostgreSQL: {without_secrets(message, secrets)[:MESSAGE_LENGTH_MAX]}")
+    return kind(f"{action} in PostgreSQL: {redact_secrets(message, secrets)[:MESSAGE_LENGTH_MAX]}")
 
 
 def _classify_error(error: BaseException) -> type[StorageFailed] | None:
@@ -239,7 +239,7 @@ class Connections:
             failed = to_storage_error(error, action, self._secrets)
             if failed is None:
                 raise
-            has_secret = without_secrets(str(error), self._secrets) != str(error)
+            has_secret = redact_secrets(str(error), self._secrets) != str(error)
             cause = None if has_secret else error
             raise failed from cause
 

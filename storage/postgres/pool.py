@@ -31,7 +31,7 @@ from urllib.parse import urlencode
 
 import asyncpg
 
-from garbagetruck.base.reading import pem_path
+from garbagetruck.base.reading import provide_utf8_pem_file
 from garbagetruck.storage.postgres.address import TLS_VARIABLES, Address, Host
 
 CLOSE_TIMEOUT_S = 2.0
@@ -452,14 +452,17 @@ def _create_tls_context(mode: str, params: Mapping[str, str]) -> ssl.SSLContext:
     elif authority == "system":
         context.load_default_certs()
     else:
-        with pem_path(authority) as path:
+        with provide_utf8_pem_file(authority) as path:
             context.load_verify_locations(path)
     if authority is not None and "sslcrl" in params:
-        with pem_path(params["sslcrl"]) as path:
+        with provide_utf8_pem_file(params["sslcrl"]) as path:
             context.load_verify_locations(path)
         context.verify_flags |= ssl.VERIFY_CRL_CHECK_CHAIN
     if "sslcert" in params:
-        with pem_path(params["sslcert"]) as certificate, pem_path(params.get("sslkey", params["sslcert"])) as key:
+        with (
+            provide_utf8_pem_file(params["sslcert"]) as certificate,
+            provide_utf8_pem_file(params.get("sslkey", params["sslcert"])) as key,
+        ):
             context.load_cert_chain(certificate, key, lambda: params.get("sslpassword", ""))
     context.minimum_version = ssl.TLSVersion[params.get("ssl_min_protocol_version", "TLSv1.2").replace(".", "_")]
     if "ssl_max_protocol_version" in params:

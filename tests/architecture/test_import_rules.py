@@ -12,7 +12,7 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from garbagetruck.moved import new_path
+from garbagetruck.moved import find_new_module_path
 from tests.architecture.checkout import PRODUCT_FOLDERS, handwritten_modules, project_table, statements, syntax_of
 
 MACHINE_MAY_IMPORT = frozenset(
@@ -114,7 +114,8 @@ def test_nothing_is_imported_by_its_old_path():
         f"{path}:{node.lineno}"
         for path in handwritten_modules()
         for node in statements(syntax_of(path))
-        if isinstance(node, ast.ImportFrom) and any(new_path(f"{node.module}.{each.name}") for each in node.names)
+        if isinstance(node, ast.ImportFrom)
+        and any(find_new_module_path(f"{node.module}.{each.name}") for each in node.names)
     ]
     assert found == []
 

@@ -17,7 +17,7 @@ import yaml
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, ObservationError, Verdict
-from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
+from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
 from garbagetruck.cluster.machine.model import CleanupOutcome, Resource, ResourceState
 from garbagetruck.cluster.machine.outcomes import Reason
 from tests.cluster_fixtures.command_line import Line
@@ -98,7 +98,7 @@ class Kubernetes(ControlPlane):
         return self.kubectl("create", "token", "cleaner", "-n", "garbagetruck", *flags)
 
     def handler(self, **options):
-        return kubernetes_handlers(run_directly)(self.options | options, "kube")
+        return make_kubernetes_handler_factory(run_directly)(self.options | options, "kube")
 
     @asynccontextmanager
     async def started(self, **options):

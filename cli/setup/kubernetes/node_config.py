@@ -16,7 +16,7 @@ from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import VARIABLE_PREFIX, load_settings
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
-from garbagetruck.cluster.handlers.file.handler import configured_roots
+from garbagetruck.cluster.handlers.file.handler import list_configured_root_paths
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 
 _SELF_CONTAINED_KINDS = ("file", "worker")
@@ -48,7 +48,7 @@ def validate_settings(tables: Mapping[str, Any], values: Values, file: Path) -> 
 
 def parse_roots(tables: Mapping[str, Any]) -> list[str]:
     """Return the roots of all `file` handlers. Raises `InvalidValueError`, `HandlerSettingsError` and `SetupError`."""
-    roots = configured_roots(_parse_handlers(tables).values())
+    roots = list_configured_root_paths(_parse_handlers(tables).values())
     machine.check_roots_avoid_node_folders(roots, (*machine.OWN_FOLDERS, SECRETS_FOLDER))
     return roots
 
@@ -56,7 +56,7 @@ def parse_roots(tables: Mapping[str, Any]) -> list[str]:
 def default_root(tables: Mapping[str, Any]) -> str | None:
     """Return the root in which `temp_dir()` creates its folders, or None if no handler has `default_root`."""
     defaults = [each for each in _parse_handlers(tables).values() if each.options.get("default_root")]
-    return next(iter(configured_roots(defaults)), None)
+    return next(iter(list_configured_root_paths(defaults)), None)
 
 
 def find_secret_file_names(text: str) -> list[str]:

@@ -13,7 +13,7 @@ import msgspec
 from typing_extensions import override
 
 from garbagetruck.base.hosts import HOST_FORM
-from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX, check_keys
+from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX, reject_unknown_parameters
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
 from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
@@ -60,9 +60,11 @@ class WorkerHandler(Handler):
     @override
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
         if not self.per_host:
-            check_keys(parameters, ("path",), "give `path` alone; `host` needs a handler with `per_host = true`")
+            reject_unknown_parameters(
+                parameters, ("path",), "give `path` alone; `host` needs a handler with `per_host = true`"
+            )
             return worker_prefix(self._name) + _get_validated_path(parameters)
-        check_keys(parameters, ("path", "host"), "give `path` and `host`")
+        reject_unknown_parameters(parameters, ("path", "host"), "give `path` and `host`")
         host = parameters.get("host", "")
         path = _get_validated_path(parameters)
         if not HOST_FORM.fullmatch(host):

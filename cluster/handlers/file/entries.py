@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from garbagetruck.base.nfs import refresh_path
+from garbagetruck.base.nfs import refresh_cached_path
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.privileged import is_root
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
@@ -114,7 +114,7 @@ class RootTrash:
         """Return the absolute path at which an entry is stored inside the trash."""
         return trash_entry_path(self.root.real, entry.name)
 
-    def location_within(self, folder: Entry, path: str) -> str:
+    def get_path_inside_trashed_folder(self, folder: Entry, path: str) -> str:
         """Return the current absolute path of a file that is inside the trashed folder `folder`.
 
         `path` is the path that the file had before the folder was moved to the trash.
@@ -175,7 +175,7 @@ class RootTrash:
         *parents, name = (each.encode() for each in self.to_relative_path(entry.path).split("/"))
         if len(parents) != len(entry.note.parents):
             raise TrashError("this entry's metadata is damaged")
-        refresh_path(Path(self.root.real, entry.path))
+        refresh_cached_path(Path(self.root.real, entry.path))
         return entry.note, parents, name
 
     @contextlib.contextmanager
@@ -204,7 +204,7 @@ class RootTrash:
 def open_root_trash(folder: str) -> Iterator[RootTrash]:
     """Open the trash of the root at the path `folder`. Raises `TrashError`."""
     root = Root("", os.path.abspath(folder), os.path.realpath(folder))  # noqa: PTH100 - links must stay unresolved
-    refresh_path(Path(root.real, TRASH))
+    refresh_cached_path(Path(root.real, TRASH))
     with contextlib.ExitStack() as opened:
         with _convert_to_trash_error(f"{folder}: "):
             descriptor = opened.enter_context(closing(os.open(root.real, O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)))

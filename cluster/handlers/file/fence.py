@@ -42,7 +42,7 @@ from garbagetruck.base.in_use import UNSUPPORTED
 from garbagetruck.base.nfs import get_remote_fs_type, refresh_cached_name
 from garbagetruck.base.platforms import F_OFD_SETLK, fcntl
 from garbagetruck.base.privileged import open_regular_file, pin_folder
-from garbagetruck.base.reasons import WarningReason, with_reason
+from garbagetruck.base.reasons import WarningReason, attach_warning_reason
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
 from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES, RootChangedError, closing
 
@@ -131,7 +131,7 @@ def require_unlocked(path: str) -> None:
                 "a node that is stopped or dead holds a lock; continue it, or end it. NFS 3 keeps the lock until a dead"
                 f" machine boots; if that is off, run `rm {shlex.quote(path)}` as the nodes' user"
             )
-            raise RootChangedError(with_reason(problem, WarningReason.ROOT_LOCKED))
+            raise RootChangedError(attach_warning_reason(problem, WarningReason.ROOT_LOCKED))
 
 
 class FenceTable:

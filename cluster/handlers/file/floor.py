@@ -48,7 +48,7 @@ class Floor:
     share: float = 0.0
 
 
-def parse_floor(written: str) -> Floor | None:
+def parse_free_space_minimum(written: str) -> Floor | None:
     """Parse a minimum free space, such as `20GiB` or `5%`. Returns None if it is empty or zero.
 
     Raises `ValueError` for invalid text, with a message that explains what to write instead.
@@ -66,7 +66,7 @@ def parse_floor(written: str) -> Floor | None:
     raise ValueError("write a size with its unit, as in 20GiB or 500MB, or a share below 100%, as in 5%")
 
 
-def is_below_floor(space: Space) -> bool:
+def is_below_free_space_minimum(space: Space) -> bool:
     """Return True if a minimum free space is configured, and the store has too few free bytes or inodes."""
     lacks_inodes = space.free_inodes < FREE_INODES_MIN * space.total_inodes
     return space.floor_bytes > 0 and (space.free_bytes < space.floor_bytes or lacks_inodes)

@@ -41,7 +41,7 @@ from garbagetruck.cluster.handlers.blocking import (
 )
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, LockHeldError, require_unlocked
-from garbagetruck.cluster.handlers.file.floor import Floor, parse_floor
+from garbagetruck.cluster.handlers.file.floor import Floor, parse_free_space_minimum
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
@@ -681,7 +681,7 @@ def _require_committed_target(place: Place, committed: str) -> None:
         raise RootChangedError(message, retryable=False, of_target=True)
 
 
-def file_handlers(
+def make_file_handler_factory(
     run_blocking: RunBlocking, markers: Markers | None = None
 ) -> Callable[[Mapping[str, object], str], FileHandler]:
     """Return the factory for all `file` handlers of a process. The factory raises `HandlerSettingsError`."""
@@ -694,7 +694,7 @@ def file_handlers(
         roots = _read_roots(name, parsed.roots)
         trash_ms = _read_trash_ms(name, parsed.trash)
         try:
-            floor = parse_floor(parsed.free_space_min)
+            floor = parse_free_space_minimum(parsed.free_space_min)
         except ValueError as error:
             raise HandlerSettingsError(name, "free_space_min", "is not a size or a percentage", str(error)) from None
         configured.register_paths(name, [root.configured for root in roots])
@@ -705,7 +705,7 @@ def file_handlers(
     return create_handler
 
 
-def configured_roots(handlers: Iterable[HandlerSettings]) -> list[str]:
+def list_configured_root_paths(handlers: Iterable[HandlerSettings]) -> list[str]:
     """Return the root paths of all `file` handlers in `handlers`, without disk access.
 
     Raises `HandlerSettingsError`.

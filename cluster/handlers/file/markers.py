@@ -67,7 +67,7 @@ def find_markers_above(real: str) -> Iterator[Path]:
         yield from (folder / name for name in names if name.startswith(MARKER_PREFIX))
 
 
-def find_marks_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
+def find_root_markers_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
     """Yield the files with which workers and nodes have marked their roots, in the folders below the root `real`.
 
     The search is breadth-first, reads at most `ENTRIES_MAX` entries, and does not enter symbolic links or mount points.

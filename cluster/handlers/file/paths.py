@@ -17,7 +17,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
-from garbagetruck.cluster.handlers import RESERVED_PREFIX, check_keys
+from garbagetruck.cluster.handlers import RESERVED_PREFIX, reject_unknown_parameters
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 
 SCHEME = "file"
@@ -60,7 +60,7 @@ def locate(parameters: Mapping[str, str], roots: Sequence[Root]) -> Place:
     A relative path starts at the root named by `root`, or else at the first of `roots`, which must not be empty. An
     absolute path must be inside a root, and may use either the root's configured path or its resolved path.
     """
-    check_keys(parameters, ("path", "root"), "give `path`, and `root` if needed")
+    reject_unknown_parameters(parameters, ("path", "root"), "give `path`, and `root` if needed")
     path = parameters.get("path", "")
     if not path:
         raise InvalidParametersError("path", "is missing or empty", "name a file below the root, as in uploads/42")

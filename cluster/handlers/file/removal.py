@@ -326,7 +326,7 @@ class Removal:
                 batch.unlock(free_now=self._remove_empty_folders and os.major(self._device) == 0)
         # An earlier attempt may have been interrupted after removing the target, but before removing its parents.
         if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
-            self._remove_parents(batch.folders)
+            self._remove_empty_parent_folders(batch.folders)
         if self._trashed_folder:
             self._start_time_slice()
             self._trashed_bytes = measure_folder_bytes(self._trashed_folder, self._may_continue)
@@ -386,7 +386,7 @@ class Removal:
         if point:
             raise ForbiddenError(format_mount_error(os.fsencode(point)))
 
-    def _remove_parents(self, folders: Folders) -> None:
+    def _remove_empty_parent_folders(self, folders: Folders) -> None:
         """Remove the empty folders above the target. Stop without an error at the first one that cannot be removed.
 
         These folders cannot be the targets of other resources during this claim, because targets never overlap. If a
@@ -689,7 +689,7 @@ class Removal:
         table.flush()
         with open_trash(folders.root(), owner=self._owner) as trash, trash.shard(key) as shard, shard.locked():
             note = shard.read_note(key)
-            if note is not None and self._is_note_about_other_file(shard, note, parent):
+            if note is not None and self._is_trash_entry_for_other_file(shard, note, parent):
                 shard.move_to_random_key(key, note)
                 return False
             if note is not None and (found := shard.lstat(trash_entry_name(key, note))) is not None:
@@ -711,7 +711,7 @@ class Removal:
                 return False
         return True
 
-    def _is_note_about_other_file(self, shard: Shard, note: Note, parent: int | None) -> bool:
+    def _is_trash_entry_for_other_file(self, shard: Shard, note: Note, parent: int | None) -> bool:
         """Return True if the trash entry under this cleanup's idempotency key is a different file than the current
         target.
 

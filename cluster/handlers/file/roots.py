@@ -25,17 +25,17 @@ from pathlib import Path
 
 from garbagetruck.base.files import path_exists, replace_file
 from garbagetruck.base.hosts import HOST_FILE
-from garbagetruck.base.in_use import lacks_locks
+from garbagetruck.base.in_use import lacks_file_lock_support
 from garbagetruck.base.mounts import MOUNTS, read_table_rows
-from garbagetruck.base.nfs import get_remote_fs_type, refresh_path
+from garbagetruck.base.nfs import get_remote_fs_type, refresh_cached_path
 from garbagetruck.base.platforms import O_PATH
-from garbagetruck.base.reasons import WarningReason, with_reason
+from garbagetruck.base.reasons import WarningReason, attach_warning_reason
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
     find_cluster_conflict,
     find_host_files_above,
-    find_marks_below,
+    find_root_markers_below,
     format_overlap_error,
     hash_root_path,
     path_and_ancestors,
@@ -54,8 +54,8 @@ from garbagetruck.cluster.handlers.file.walk import (
     RootChangedError,
     RootIdentity,
     closing,
-    identify_root,
     lstat_at,
+    read_root_device_and_inode,
     rename_no_replace,
 )
 
@@ -163,10 +163,10 @@ class Markers:
             return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
         if self._joined and _has_only_internal_files(real):
             problem = f"the root {real} is empty, and no other node has left its marker there. {remedy}"
-            return with_reason(problem, WarningReason.ROOT_NOT_MARKED)
+            return attach_warning_reason(problem, WarningReason.ROOT_NOT_MARKED)
         # Search for workers' roots below this folder only while it has no marker. A worker that starts later finds
         # the marker, and detects the overlap itself.
-        below = (each for each in find_marks_below(real, mount_points()) if each.name == HOST_FILE)
+        below = (each for each in find_root_markers_below(real, mount_points()) if each.name == HOST_FILE)
         return next((format_overlap_error(real, each) for each in below), None)
 
     def find_rival_cluster(self, real: str) -> str | None:
@@ -177,7 +177,7 @@ class Markers:
         if not self.cluster_id:
             return None
         is_newcomer = read_cluster_file(Path(real)) != (self.cluster_id, True)
-        below = (each.parent for each in find_marks_below(real, mount_points())) if is_newcomer else ()
+        below = (each.parent for each in find_root_markers_below(real, mount_points())) if is_newcomer else ()
         problem = find_cluster_conflict(real, self.cluster_id, chain(path_and_ancestors(real), below))
         self.rivals[real] = problem
         return problem
@@ -309,11 +309,11 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
     """
     root = before.root
     if root.configured != root.real:
-        refresh_path(root.configured, is_polling=True)
+        refresh_cached_path(root.configured, is_polling=True)
     try:
         with _open_root(root.configured) as (real, folder):
             root = replace(root, real=real)
-            found = replace(before, root=root, identity=identify_root(folder), problem="")
+            found = replace(before, root=root, identity=read_root_device_and_inode(folder), problem="")
             problem = None
             owner = before.owner
             if found != before:
@@ -332,7 +332,7 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
                 return RootState(root, problem=problem)
             if owner is None:
                 owner = owner_of_new_files(folder)
-            return replace(found, id=markers.ensure_marked(real, folder), owner=owner, warning=mount_warning(real))
+            return replace(found, id=markers.ensure_marked(real, folder), owner=owner, warning=find_mount_warning(real))
     except RootChangedError as error:
         return RootState(root, problem=str(error))
     except OSError as error:
@@ -398,9 +398,9 @@ def _check_nfs_lookup_cache(real: str, device: int) -> str | None:
     )
 
 
-def mount_warning(real: str) -> str:
+def find_mount_warning(real: str) -> str:
     """Return a warning, with its remedy, if the root's mount or kernel makes cleanups less safe, and otherwise ""."""
-    if lacks_locks(real):
+    if lacks_file_lock_support(real):
         return NO_LOCKS
     point, kind, options = find_mount(real, 0)
     if kind not in ("nfs", "nfs4"):
@@ -450,7 +450,9 @@ def find_root_problem(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> st
         return f"the root {root} is missing its disk: {fstab} names {missing}, where nothing is mounted; mount it"
     if not os.access(root, os.W_OK | os.X_OK):
         remedy = "mount its disk if that is missing or read-only, and otherwise let this user write to it"
-        return with_reason(f"the root {root} cannot be written by this user; {remedy}", WarningReason.ROOT_NOT_WRITABLE)
+        return attach_warning_reason(
+            f"the root {root} cannot be written by this user; {remedy}", WarningReason.ROOT_NOT_WRITABLE
+        )
     return None
 
 

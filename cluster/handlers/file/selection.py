@@ -184,7 +184,7 @@ def _path_and_ancestors(path: str) -> list[str]:
 
 def _may_contain_path(trash: RootTrash, folder: Entry, path: str) -> bool:
     """Return True if a trashed folder contains the original path `path`, or cannot be read to find out."""
-    above, _, name = trash.location_within(folder, path).rpartition("/")
+    above, _, name = trash.get_path_inside_trashed_folder(folder, path).rpartition("/")
     try:
         with pin_folder(above) as held:
             (held / name).lstat()
@@ -195,7 +195,7 @@ def _may_contain_path(trash: RootTrash, folder: Entry, path: str) -> bool:
 
 def _may_contain_prefix(trash: RootTrash, folder: Entry, prefix: str) -> bool:
     """Return True if a trashed folder contains a path that starts with `prefix`, or cannot be read to find out."""
-    above, _, start = trash.location_within(folder, prefix).rpartition("/")
+    above, _, start = trash.get_path_inside_trashed_folder(folder, prefix).rpartition("/")
     try:
         with pin_folder(above) as held, os.scandir(held) as entries:
             return any(each.name.startswith(start) for each in entries)

@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Self
 
 from garbagetruck.base.files import path_exists
-from garbagetruck.base.nfs import is_nfs, refresh_cached_name, refresh_path
+from garbagetruck.base.nfs import is_nfs, refresh_cached_name, refresh_cached_path
 from garbagetruck.base.platforms import IS_LINUX, O_PATH
 from garbagetruck.base.privileged import is_root, pin_folder
 from garbagetruck.base.roots import DRAWN_NAME
@@ -230,7 +230,7 @@ def device_of(status: os.stat_result) -> int:
     return status.st_dev
 
 
-def identify_root(root: str | int) -> RootIdentity:
+def read_root_device_and_inode(root: str | int) -> RootIdentity:
     """Return the device and inode of a root, given its path or descriptor. Raises `OSError`."""
     status = os.stat(root)  # noqa: PTH116 - it may be a descriptor
     return device_of(status), status.st_ino
@@ -278,7 +278,7 @@ class Folders:
         if self.fresh:
             self.clear_cache()
             if is_nfs(self._expected[0]):
-                refresh_path(Path(self._root.configured, *map(os.fsdecode, parents)))
+                refresh_cached_path(Path(self._root.configured, *map(os.fsdecode, parents)))
             self._descriptor = _open_below_root(self.root(), self._expected[0], parents)
             self._parents = parents
         return self._descriptor
@@ -346,7 +346,9 @@ def _require_expected_root(descriptor: int, root: Root, expected: RootIdentity) 
     """Raise `RootChangedError` unless the open folder is the expected root, still at its configured path."""
     # The path that the kernel reports contains no links. If it equals the configured path, `realpath` can be skipped.
     has_no_links = root.configured == root.real and read_descriptor_path(descriptor) == root.real
-    if identify_root(descriptor) != expected or not (has_no_links or os.path.realpath(root.configured) == root.real):
+    if read_root_device_and_inode(descriptor) != expected or not (
+        has_no_links or os.path.realpath(root.configured) == root.real
+    ):
         raise RootChangedError(f"the root is another folder now: {root.configured} has just changed")
 
 
@@ -360,7 +362,7 @@ def has_moved(folder: int, real: Path) -> bool:
 
     The path that the local kernel reports for the descriptor does not show such a move.
     """
-    refresh_path(real)
+    refresh_cached_path(real)
     if real.resolve() != real or not path_exists(real):
         return True
     return not os.path.samestat(real.stat(), os.fstat(folder))

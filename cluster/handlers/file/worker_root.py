@@ -26,7 +26,7 @@ from garbagetruck.cluster.handlers.file.markers import (
     find_cluster_conflict,
     find_host_files_above,
     find_markers_above,
-    find_marks_below,
+    find_root_markers_below,
     format_overlap_error,
     read_cluster_file,
     release_root_reservation,
@@ -101,7 +101,7 @@ class HostRoot(Markers):
         first_searched = above if has_id and is_bound else self.real
         marks = chain(find_host_files_above(above), find_markers_above(first_searched))
         if not is_bound:
-            marks = chain(marks, find_marks_below(self.real, mount_points()))
+            marks = chain(marks, find_root_markers_below(self.real, mount_points()))
         if mark := next(marks, None):
             raise HostError(format_overlap_error(self.real, mark))
         self.host = ensure_host_id(self.real, label)

@@ -9,7 +9,7 @@ from garbagetruck.cluster.handlers.kubernetes.handler import KubernetesHandler
 from garbagetruck.cluster.handlers.kubernetes.options import read_kubernetes_options
 
 
-def kubernetes_handlers(run_blocking: RunBlocking) -> Callable[[Mapping[str, object], str], Handler]:
+def make_kubernetes_handler_factory(run_blocking: RunBlocking) -> Callable[[Mapping[str, object], str], Handler]:
     """Return the factory for `kubernetes` handlers, which raises `HandlerSettingsError` for invalid options."""
 
     def create_handler(options: Mapping[str, object], name: str) -> Handler:

@@ -40,7 +40,7 @@ from garbagetruck.base.reading import (
     FileError,
     check_document_limits,
     convert_to_file_error,
-    pem_path,
+    provide_utf8_pem_file,
     read_first_line,
     read_pem,
     read_text,
@@ -219,7 +219,7 @@ def _create_tls_context(config: SingleConfig) -> ssl.SSLContext:
         def make_pem_file(path: str | None, data: str | None) -> str:
             """Return the path of a PEM file. Inline base64 `data` is written to a temporary file for OpenSSL."""
             if path and not data:
-                return files.enter_context(pem_path(config.abs_file(path)))
+                return files.enter_context(provide_utf8_pem_file(config.abs_file(path)))
             file = files.enter_context(NamedTemporaryFile(buffering=0))
             file.write(base64.b64decode(data or ""))
             return file.name

@@ -20,7 +20,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.handlers import STOPPED, AttemptError, build_identity_changed_error, importing_libraries
+from garbagetruck.cluster.handlers import STOPPED, AttemptError, build_identity_changed_error, convert_import_errors
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Handler, NotYet, Store
 from garbagetruck.cluster.handlers.kubernetes.answers import ApiError
@@ -98,7 +98,7 @@ class KubernetesHandler(Handler):
         self._api = await self._run_blocking(self._create_api)
 
     def _create_api(self) -> Api:
-        with importing_libraries():
+        with convert_import_errors():
             from garbagetruck.cluster.handlers.kubernetes.connection import ApiConnection
         connection = ApiConnection(self._options)
         connection.open()

@@ -21,7 +21,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from garbagetruck.base.addresses import is_loopback
-from garbagetruck.cluster.handlers import check_keys, check_plain_name
+from garbagetruck.cluster.handlers import check_plain_name, reject_unknown_parameters
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
 from garbagetruck.cluster.handlers.services import split_url, store_address_from_url
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_options, serialize_store_options
@@ -191,7 +191,7 @@ def parse_location(parameters: Mapping[str, str], options: KubernetesOptions) ->
 
     Raise `InvalidParametersError` if the parameters are invalid.
     """
-    check_keys(parameters, ("kind", "namespace", "name", "uid"), "give `kind`, `namespace` and `name`")
+    reject_unknown_parameters(parameters, ("kind", "namespace", "name", "uid"), "give `kind`, `namespace` and `name`")
     kind = _resolve_kind(parameters.get("kind", ""), options.kinds)
     name = parameters.get("name", "")
     if not _NAME.fullmatch(name):

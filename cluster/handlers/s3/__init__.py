@@ -7,7 +7,7 @@ from garbagetruck.cluster.handlers.interface import Handler
 from garbagetruck.cluster.handlers.s3.options import read_s3_options
 
 
-def s3_handler(options: Mapping[str, object], name: str) -> Handler:
+def create_s3_handler(options: Mapping[str, object], name: str) -> Handler:
     """Create an `s3` handler from its options. Raise `HandlerSettingsError` if they are invalid.
 
     The handler's module is imported here, so that only a node that needs aiohttp imports it.

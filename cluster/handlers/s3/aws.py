@@ -21,7 +21,7 @@ from botocore.session import get_session
 from yarl import URL
 
 from garbagetruck.base.backoff import Backoff
-from garbagetruck.base.reading import pem_path
+from garbagetruck.base.reading import provide_utf8_pem_file
 from garbagetruck.cluster.handlers.blocking import run_in_daemon_thread
 from garbagetruck.cluster.handlers.s3 import google
 from garbagetruck.cluster.handlers.s3.errors import StoreError, to_single_line
@@ -63,7 +63,7 @@ class Account:
         """The signing region and service name of each bucket."""
         # Python 3.13's default TLS context is not used, because it rejects certificates that AWS's tools accept.
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        with pem_path(options.tls_authority or get_cert_path(verify=True)) as path:
+        with provide_utf8_pem_file(options.tls_authority or get_cert_path(verify=True)) as path:
             self.tls.load_verify_locations(path)
         if not options.tls_authority:
             self.tls.load_default_certs()

@@ -100,7 +100,7 @@ class Batches:
         self._free_extra_slots = EXTRA_BATCHES_MAX
 
     @contextmanager
-    def reserve_slots(self, wanted: int) -> Iterator[int]:
+    def reserve_request_slots(self, wanted: int) -> Iterator[int]:
         """Reserve capacity for up to `wanted` concurrent batch requests of one attempt, and yield how many it may send.
 
         This never waits. The attempt may always send at least one request.

@@ -27,7 +27,7 @@ import aiohttp
 from yarl import URL
 
 from garbagetruck.base.durations import parse_duration_ms
-from garbagetruck.cluster.handlers import importing_libraries
+from garbagetruck.cluster.handlers import convert_import_errors
 from garbagetruck.cluster.handlers.blocking import run_in_daemon_thread
 from garbagetruck.cluster.handlers.http import send_once
 from garbagetruck.cluster.handlers.s3.errors import StoreError, parse_error_response, to_single_line
@@ -126,7 +126,7 @@ class StoreConnection:
         )
 
     def _create_account(self) -> "Account":
-        with importing_libraries():
+        with convert_import_errors():
             from garbagetruck.cluster.handlers.s3.aws import Account
         return Account(self._options)
 

@@ -24,7 +24,13 @@ import msgspec
 from typing_extensions import override
 
 from garbagetruck.base.addresses import is_loopback
-from garbagetruck.cluster.handlers import CONTROL, PLAIN_NAME, RESERVED_PREFIX, check_keys, check_plain_name
+from garbagetruck.cluster.handlers import (
+    CONTROL,
+    PLAIN_NAME,
+    RESERVED_PREFIX,
+    check_plain_name,
+    reject_unknown_parameters,
+)
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, Store
 from garbagetruck.cluster.handlers.services import split_url, store_address_from_url
 from garbagetruck.cluster.handlers.settings import (
@@ -249,7 +255,9 @@ def parse_location(parameters: Mapping[str, str], buckets: Mapping[str, Sequence
 
     `buckets` must not be empty. Raise `InvalidParametersError` if the parameters are invalid.
     """
-    check_keys(parameters, ("bucket", "key", "prefix", "upload_id"), "give `bucket`, and `key` or `prefix`")
+    reject_unknown_parameters(
+        parameters, ("bucket", "key", "prefix", "upload_id"), "give `bucket`, and `key` or `prefix`"
+    )
     bucket = _choose_bucket(parameters, buckets)
     if ("key" in parameters) == ("prefix" in parameters):
         raise InvalidParametersError("", "must name exactly one object or prefix", "give either `key` or `prefix`")

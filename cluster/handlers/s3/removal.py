@@ -122,7 +122,7 @@ class Removal:
                     self._in_doubt.add(found)
 
         batches = list(batched(fitting, OBJECTS_MAX))
-        with self._batches.reserve_slots(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as concurrency:
+        with self._batches.reserve_request_slots(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as concurrency:
             await self._run_concurrently(batches, delete_batch, concurrency)
         left = [each for each in objects if each not in settled]
         await self._run_concurrently(left, self._delete_single_object, REQUESTS_IN_FLIGHT_MAX)

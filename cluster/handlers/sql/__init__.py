@@ -9,7 +9,7 @@ from garbagetruck.cluster.handlers.sql.handler import SqlHandler
 from garbagetruck.cluster.handlers.sql.options import Catalogue, read_sql_options
 
 
-def sql_handlers(run_blocking: RunBlocking) -> Callable[[Mapping[str, object], str], Handler]:
+def make_sql_handler_factory(run_blocking: RunBlocking) -> Callable[[Mapping[str, object], str], Handler]:
     """Return the factory for `sql` handlers. The factory raises `HandlerSettingsError` if the options are invalid."""
 
     def create_handler(options: Mapping[str, object], name: str) -> Handler:

@@ -26,7 +26,7 @@ from typing import Any
 import asyncpg
 
 from garbagetruck.base.durations import parse_duration_ms
-from garbagetruck.base.printing import HIDDEN, without_secrets
+from garbagetruck.base.printing import HIDDEN, redact_secrets
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
@@ -421,7 +421,7 @@ class Connections:
         message = str(error)
         if isinstance(error, asyncpg.IntegrityConstraintViolationError) and error.detail:
             message = message.replace(error.detail, HIDDEN)  # the detail may quote the whole row
-        message = without_secrets(" ".join(message.split()) or type(error).__name__, self._secrets)
+        message = redact_secrets(" ".join(message.split()) or type(error).__name__, self._secrets)
         message = message[:MESSAGE_CHARACTERS_MAX]
         if state:
             message += f" ({state})"

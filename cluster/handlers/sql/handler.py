@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from typing_extensions import override
 
-from garbagetruck.cluster.handlers import AttemptError, importing_libraries
+from garbagetruck.cluster.handlers import AttemptError, convert_import_errors
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import (
     NOT_OBSERVED,
@@ -170,7 +170,7 @@ class SqlHandler(Handler):
         return result
 
     def _create_connections(self) -> Connections:
-        with importing_libraries():
+        with convert_import_errors():
             from garbagetruck.cluster.handlers.sql.connections import Connections
         return Connections(self._name, self._options)
 

@@ -8,7 +8,7 @@ from unittest.mock import ANY
 
 from garbagetruck.cluster.cleanup.attempt import idempotency_key
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import FileHandler, file_handlers
+from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
 
 CLUSTER_ID = "cluster-1"
@@ -60,7 +60,7 @@ async def clean(
 @asynccontextmanager
 async def file_handler(root: Path, **options: object) -> AsyncIterator[FileHandler]:
     """A started `file` handler; each stands for a process of its own, with its own descriptors and locks."""
-    handler = file_handlers(run_directly)({"roots": [str(root)], **options}, "file")
+    handler = make_file_handler_factory(run_directly)({"roots": [str(root)], **options}, "file")
     await handler.start()
     try:
         yield handler

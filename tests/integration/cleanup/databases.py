@@ -10,7 +10,7 @@ import asyncpg
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupResult
-from garbagetruck.cluster.handlers.sql import sql_handlers
+from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql.handler import SqlHandler
 from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres
 from tests.integration.cleanup.calls import call_of
@@ -86,7 +86,7 @@ class Database:
 
     def made_handler(self, port: int | None = None, /, **options: object) -> SqlHandler:
         given: dict[str, object] = {"dsn": self.dsn(port), "password_file": str(self.server.password_file)}
-        return sql_handlers(run_directly)({**given, **options}, "orders")
+        return make_sql_handler_factory(run_directly)({**given, **options}, "orders")
 
     @asynccontextmanager
     async def handler(

@@ -13,7 +13,7 @@ from grpc_health.v1.health import aio as health
 from typing_extensions import override
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.grpc import SERVICE, GrpcHandler, grpc_handlers
+from garbagetruck.cluster.handlers.grpc import SERVICE, GrpcHandler, make_grpc_handler_factory
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
 from garbagetruck.v1 import cleanup_handler_pb2_grpc as wire_grpc
 from tests.integration.cleanup.http_service import LOOPBACK, Names
@@ -100,7 +100,7 @@ async def grpc_handler(
     **options: object,
 ) -> AsyncIterator[GrpcHandler]:
     """A started handler that may call loopback, and takes names from `names` alone. Its clock stands still."""
-    make = grpc_handlers(run_directly, resolve=names or Names(["127.0.0.1"]), monotonic_s=monotonic_s)
+    make = make_grpc_handler_factory(run_directly, resolve=names or Names(["127.0.0.1"]), monotonic_s=monotonic_s)
     given = {"address": address, "allow_addresses": list(allow_addresses), "insecure_plaintext": plaintext, **options}
     handler = make(given, "index")
     await handler.start()

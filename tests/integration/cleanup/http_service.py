@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from aiohttp import web
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.http import HttpHandler, http_handlers
+from garbagetruck.cluster.handlers.http import HttpHandler, make_http_handler_factory
 
 LOOPBACK = ["127.0.0.0/8", "::1"]
 TOKEN, SECRET = "Bearer 7", "0123456789abcdef0123456789abcdef"
@@ -69,7 +69,7 @@ async def http_handler(
     base_url: str, *, names: Names | None = None, allow_addresses: Sequence[str] = LOOPBACK, **options: object
 ) -> AsyncIterator[HttpHandler]:
     """A started handler that may call loopback, and takes names from `names` alone."""
-    make = http_handlers(run_directly, resolve=names or Names(["127.0.0.1"]), wall_s=lambda: NOW_S)
+    make = make_http_handler_factory(run_directly, resolve=names or Names(["127.0.0.1"]), wall_s=lambda: NOW_S)
     handler = make({"base_url": base_url, "allow_addresses": list(allow_addresses), **options}, "index")
     await handler.start()
     try:

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from typing_extensions import override
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import file_handlers
+from garbagetruck.cluster.handlers.file import make_file_handler_factory
 from garbagetruck.cluster.handlers.interface import Handler
 from tests.integration.cleanup.databases import Database
 from tests.integration.cleanup.held_calls import HeldCalls
@@ -65,7 +65,7 @@ class FileShelf(Shelf):
     @override
     @asynccontextmanager
     async def node(self) -> AsyncIterator[Handler]:
-        handler = file_handlers(run_directly)({"roots": [str(self._root)]}, "shelf")
+        handler = make_file_handler_factory(run_directly)({"roots": [str(self._root)]}, "shelf")
         await handler.start()
         yield handler
         await handler.stop()
@@ -73,7 +73,7 @@ class FileShelf(Shelf):
     @override
     @asynccontextmanager
     async def stoppable(self) -> AsyncIterator[Handler]:
-        handler = file_handlers(self._calls)({"roots": [str(self._root)]}, "shelf")
+        handler = make_file_handler_factory(self._calls)({"roots": [str(self._root)]}, "shelf")
         await handler.start()
         yield handler
         await handler.stop()

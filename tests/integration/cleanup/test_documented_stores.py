@@ -6,8 +6,8 @@ from typing import Any
 from garbagetruck.cluster.config.tables import LIMITS
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupResult, Handler
-from garbagetruck.cluster.handlers.s3 import s3_handler
-from garbagetruck.cluster.handlers.sql import sql_handlers
+from garbagetruck.cluster.handlers.s3 import create_s3_handler
+from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import Database
 from tests.integration.cleanup.manual import MANUAL, blocks
@@ -44,7 +44,7 @@ async def test_sql_example_deletes_one_upload_with_parts(database: Database) -> 
         "dsn": f"{database.dsn()}&search_path={database.schema}",
         "password_file": str(database.server.password_file),
     }
-    handler = sql_handlers(run_directly)({**documented("orders"), **reached}, "orders")
+    handler = make_sql_handler_factory(run_directly)({**documented("orders"), **reached}, "orders")
     parameters = {"statement": "upload", "id": "42"}
     assert handler.canonical_target(parameters) == "sql:/orders/uploads/42"
     assert await cleaned(handler, parameters, token=100) == CleanupResult.done()
@@ -58,6 +58,6 @@ async def test_s3_example_cleans_below_its_prefix(versioned: Bucket) -> None:
     await versioned.write("tmp/42.jpg")
     await versioned.write("job-7/1")
     shown["buckets"] = {versioned.name: shown["buckets"]["uploads"]}
-    handler = s3_handler({**shown, "endpoint_url": versioned.url, "credentials": CREDENTIALS}, "blobs")
+    handler = create_s3_handler({**shown, "endpoint_url": versioned.url, "credentials": CREDENTIALS}, "blobs")
     assert await cleaned(handler, {"key": "tmp/42.jpg"}, token=100) == CleanupResult.done(removed_bytes=8)
     assert await versioned.keys() == {"job-7/1"}

@@ -16,8 +16,8 @@ import pytest
 from aiohttp import web
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.grpc import grpc_handlers
-from garbagetruck.cluster.handlers.http import http_handlers
+from garbagetruck.cluster.handlers.grpc import make_grpc_handler_factory
+from garbagetruck.cluster.handlers.http import make_http_handler_factory
 from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, Verdict
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import HOST, write_certificates
@@ -48,7 +48,7 @@ async def http_example(database: Path) -> AsyncIterator[str]:
 @asynccontextmanager
 async def over_http(database: Path) -> AsyncIterator[Handler]:
     async with http_example(database) as url:
-        make = http_handlers(run_directly)
+        make = make_http_handler_factory(run_directly)
         options = {
             "base_url": f"{url}/cleanups",
             "signing_secret": SECRET,
@@ -68,7 +68,7 @@ async def over_grpc(database: Path) -> AsyncIterator[Handler]:
                 "insecure_plaintext": True,
                 "allow_addresses": LOOPBACK,
             }
-            async with started(grpc_handlers(run_directly)(options, "rows")) as handler:
+            async with started(make_grpc_handler_factory(run_directly)(options, "rows")) as handler:
                 yield handler
         finally:
             await server.stop(None)
@@ -137,7 +137,7 @@ async def test_http_example_requires_fresh_signature(database: Path) -> None:
             assert response.status == 201
         async with session.delete(f"{url}/cleanups/a/b", headers={"GarbageTruck-Fencing-Token": "9"}) as response:
             assert response.status == 401
-        make = http_handlers(run_directly, wall_s=lambda: time.time() - 3_600)
+        make = make_http_handler_factory(run_directly, wall_s=lambda: time.time() - 3_600)
         options = {"base_url": f"{url}/cleanups", "signing_secret": SECRET, "allow_addresses": LOOPBACK}
         async with started(make(options, "rows")) as handler:
             result = await handler.clean(call_of(handler, {"path": "a/b"}, token=9))
@@ -160,7 +160,7 @@ async def test_grpc_example_requires_client_certificate(database: Path, tmp_path
         server, port = await module.start(str(database), "127.0.0.1:0", credentials)
         assert isinstance(server, grpc.aio.Server)
         try:
-            make = grpc_handlers(run_directly, resolve=Names(["127.0.0.1"]))
+            make = make_grpc_handler_factory(run_directly, resolve=Names(["127.0.0.1"]))
             tls = {"authority": str(folder / "ca.pem")}
             own = {"certificate": str(folder / "node.pem"), "key": str(folder / "node.key")}
             options = {"address": f"{HOST}:{port}", "allow_addresses": LOOPBACK}

@@ -9,7 +9,7 @@ from structlog.testing import capture_logs
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.http import http_handlers
+from garbagetruck.cluster.handlers.http import make_http_handler_factory
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Keep, NotYet, ObservationError
 from garbagetruck.cluster.machine.model import ResourceState
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
@@ -199,7 +199,7 @@ async def test_cleanup_deferred_by_unless_allows_lease(database):
 
 async def test_refused_connection_blocks_no_lease(closed_port):
     options = {"base_url": f"http://127.0.0.1:{closed_port}", "allow_addresses": LOOPBACK}
-    async with leader_with(index=http_handlers(run_directly)(options, "index")) as leader:
+    async with leader_with(index=make_http_handler_factory(run_directly)(options, "index")) as leader:
         leader.use(("index", {"path": "42"}))
         await eventually(lambda: leader.meter.ends)
         accepted(leader.driver.one(leader.acquiring(("index", {"path": "42"}))), LeaseGranted)

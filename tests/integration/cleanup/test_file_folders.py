@@ -10,7 +10,7 @@ import pytest
 from garbagetruck.cluster.handlers.file import FileHandler, walk
 from garbagetruck.cluster.handlers.file.paths import Place, Root
 from garbagetruck.cluster.handlers.file.removal import observe
-from garbagetruck.cluster.handlers.file.walk import Folders, identify_root
+from garbagetruck.cluster.handlers.file.walk import Folders, read_root_device_and_inode
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult
 from tests.integration.cleanup.calls import DELETED, call_of, descriptors_in, file_handler, names_in
 
@@ -36,7 +36,7 @@ def swap(root: Path) -> None:
 
 
 def test_i4_observe_reopens_replaced_folder(root: Path) -> None:
-    device, _ = identity = identify_root(str(root))
+    device, _ = identity = read_root_device_and_inode(str(root))
 
     def look(name: int) -> str:
         place = Place(Root("root", str(root), str(root)), f"uploads/{name}")

@@ -15,7 +15,16 @@ import structlog
 
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import Markers, fence, file_handlers, floor, purging, removal, trash, walk
+from garbagetruck.cluster.handlers.file import (
+    Markers,
+    fence,
+    floor,
+    make_file_handler_factory,
+    purging,
+    removal,
+    trash,
+    walk,
+)
 from garbagetruck.cluster.handlers.file import handler as handler_module
 from garbagetruck.cluster.handlers.file.entries import TrashError, open_root_trash
 from garbagetruck.cluster.handlers.file.fence import LOCK_NAME, FenceBusyError
@@ -59,7 +68,9 @@ def no_room(number=errno.ENOSPC, *, renames=False):
 @contextlib.asynccontextmanager
 async def node(root, **options):
     """A handler that knows its cluster, once it has its lock."""
-    handler = file_handlers(run_directly, Markers(cluster_id=CLUSTER_ID))({"roots": [str(root)], **options}, "file")
+    handler = make_file_handler_factory(run_directly, Markers(cluster_id=CLUSTER_ID))(
+        {"roots": [str(root)], **options}, "file"
+    )
     await handler.start()
     try:
         await handler.identify_stores()

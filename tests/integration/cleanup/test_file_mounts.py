@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import FileHandler, file_handlers, walk
+from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory, walk
 from garbagetruck.cluster.handlers.interface import ObservationError, Verdict
 from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in
 from tests.integration.cleanup.mounting import Mounts
@@ -175,7 +175,7 @@ async def test_unmounted_root_is_not_treated_as_empty(mounts: Mounts, tmp_path: 
 async def test_i1_folder_mounted_twice_is_not_two_roots(mounts: Mounts, root: Path, other: Path) -> None:
     """A file in it would have two targets, and the end of one would remove what the other uses."""
     mounts.bind(root, other)
-    make = file_handlers(run_directly)
+    make = make_file_handler_factory(run_directly)
     first, second = (make({"roots": [str(path)]}, path.name) for path in (root, other))
     await first.start()
     with pytest.raises(ValueError, match="are the same folder, mounted twice"):

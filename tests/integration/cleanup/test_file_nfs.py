@@ -124,7 +124,7 @@ def test_refreshing_changes_nothing(root, like_nfs):
     (root / "circle").symlink_to("circle/circle")
     before = {each: each.lstat().st_ctime_ns for each in (root, *root.rglob("*"))}
     for path in ("staging/cover", "staging/missing", "missing/below", "staging/cover/below", "circle"):
-        nfs.refresh_path(root / path)
+        nfs.refresh_cached_path(root / path)
     assert {each: each.lstat().st_ctime_ns for each in (root, *root.rglob("*"))} == before
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import FileHandler, file_handlers, walk
+from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory, walk
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in
 
@@ -182,7 +182,7 @@ async def test_removal_works_without_openat2_and_renameat2(
 
 
 async def test_missing_root_fails_check_and_start(tmp_path: Path) -> None:
-    handler = file_handlers(run_directly)({"roots": [str(tmp_path / "none")]}, "file")
+    handler = make_file_handler_factory(run_directly)({"roots": [str(tmp_path / "none")]}, "file")
     assert "is not a folder" in handler.check()[0]
     with pytest.raises(OSError, match="is not a folder"):
         await handler.start()
@@ -202,14 +202,14 @@ async def test_roots_nested_through_symlink_are_refused(tmp_path: Path) -> None:
     (tmp_path / "alias").symlink_to("outer/inner")
     roots = [str(tmp_path / "outer"), str(tmp_path / "alias")]
     with pytest.raises(ValueError, match="lies within"):
-        await file_handlers(run_directly)({"roots": roots}, "file").start()
+        await make_file_handler_factory(run_directly)({"roots": roots}, "file").start()
 
 
 async def test_concurrent_threads_remove_all_files(root: Path) -> None:
     count = 200
     for number in range(count):
         (root / "uploads" / str(number)).write_text(str(number))
-    handler = file_handlers(asyncio.to_thread)({"roots": [str(root)]}, "file")
+    handler = make_file_handler_factory(asyncio.to_thread)({"roots": [str(root)]}, "file")
     await handler.start()
     try:
         results = await asyncio.gather(*(clean_own(handler, number, token=1_000 - number) for number in range(count)))

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import Markers, file_handlers, removal, roots, walk
+from garbagetruck.cluster.handlers.file import Markers, make_file_handler_factory, removal, roots, walk
 from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, find_markers_above, hash_root_path
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.roots import ID_FILE, RootState, examine_root
@@ -30,7 +30,7 @@ def root(tmp_path):
 
 @asynccontextmanager
 async def started(root, markers, run_blocking=run_directly):
-    handler = file_handlers(run_blocking, markers)({"roots": [str(root)]}, "file")
+    handler = make_file_handler_factory(run_blocking, markers)({"roots": [str(root)]}, "file")
     await handler.start()
     try:
         yield handler
@@ -154,7 +154,7 @@ async def test_i13_half_removed_folder_is_no_wrong_store(tmp_path, root, monkeyp
 async def test_stores_follow_links_even_if_start_fails(tmp_path, root):
     link, missing = tmp_path / "link", tmp_path / "missing"
     link.symlink_to(root)
-    handler = file_handlers(run_directly)({"roots": [str(link), str(missing)]}, "file")
+    handler = make_file_handler_factory(run_directly)({"roots": [str(link), str(missing)]}, "file")
     assert handler.list_stores()[0] == Store("", str(link))
     with pytest.raises(OSError, match="mount"):
         await handler.start()

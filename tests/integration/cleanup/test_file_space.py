@@ -16,9 +16,9 @@ import structlog
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.chaos.processes.small_disk import SIZE_BYTES, SmallDisk
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import file_handlers, floor, purging, survey, trash, walk
+from garbagetruck.cluster.handlers.file import floor, make_file_handler_factory, purging, survey, trash, walk
 from garbagetruck.cluster.handlers.file import handler as handler_module
-from garbagetruck.cluster.handlers.file.floor import Floor, parse_floor
+from garbagetruck.cluster.handlers.file.floor import Floor, parse_free_space_minimum
 from garbagetruck.cluster.handlers.file.purging import Purger
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from tests.integration.cleanup.calls import clean, file_handler
@@ -77,19 +77,27 @@ def keeping_free(units):
 
 def test_a_floor_is_read_as_people_type_it():
     sizes = {"20GiB": 20 << 30, "20Gi": 20 << 30, "500 MB": 5 * 10**8, "1.5g": 15 * 10**8, "64kib": 65_536}
-    assert {each: parse_floor(each).size_bytes for each in sizes} == sizes
-    assert [parse_floor(each) for each in ("2.5%", "", "0", "0%")] == [Floor(share=0.025), None, None, None]
+    assert {each: parse_free_space_minimum(each).size_bytes for each in sizes} == sizes
+    assert [parse_free_space_minimum(each) for each in ("2.5%", "", "0", "0%")] == [
+        Floor(share=0.025),
+        None,
+        None,
+        None,
+    ]
 
 
 @pytest.mark.parametrize("written", ["10", "0.1", "100%", "-5%", "5%%", "much", 10, True])
 def test_a_wrong_floor_is_refused(written):
     with pytest.raises(HandlerSettingsError) as raised:
-        file_handlers(run_directly)({"roots": ["/srv/a"], "free_space_min": written}, "file")
+        make_file_handler_factory(run_directly)({"roots": ["/srv/a"], "free_space_min": written}, "file")
     assert raised.value.option == "free_space_min"
 
 
 def test_i16_a_floor_is_no_part_of_the_store():
-    made = [file_handlers(run_directly)({"roots": ["/srv/a"], "free_space_min": each}, "f") for each in ("", "5%")]
+    made = [
+        make_file_handler_factory(run_directly)({"roots": ["/srv/a"], "free_space_min": each}, "f")
+        for each in ("", "5%")
+    ]
     assert made[0].list_stores() == made[1].list_stores() != ()
 
 
@@ -349,7 +357,7 @@ def run(name, *arguments):
 
 async def start_nodes(stack, root, count, free_space_min):
     options = {"roots": [str(root)], "trash": "7d", "directories": True, "free_space_min": free_space_min}
-    nodes = [file_handlers(asyncio.to_thread)(options, "file") for _ in range(count)]
+    nodes = [make_file_handler_factory(asyncio.to_thread)(options, "file") for _ in range(count)]
     for node in nodes:
         await node.start()
         stack.push_async_callback(node.stop)

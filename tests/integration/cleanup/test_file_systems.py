@@ -11,7 +11,7 @@ from dataclasses import replace
 import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import file_handlers, purging, removal
+from garbagetruck.cluster.handlers.file import make_file_handler_factory, purging, removal
 from garbagetruck.cluster.handlers.file.roots import spelling_problem
 from garbagetruck.cluster.handlers.interface import ObservationError, Verdict, WrongStore
 from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in, wait_for_a_new_timestamp
@@ -45,7 +45,7 @@ def mount_fuse(root, *options):
 
 
 def unstarted(root, **options):
-    return file_handlers(run_directly)({"roots": [str(root)], **options}, "file")
+    return make_file_handler_factory(run_directly)({"roots": [str(root)], **options}, "file")
 
 
 def fails_alone(result):
@@ -210,14 +210,14 @@ async def test_i1_link_made_anew_stays(root):
 async def test_file_is_closed_before_its_folder_is_removed(root, mounts, monkeypatch):
     """NFS would keep it as `.nfs…` until then. tmpfs shows it by the space that it takes."""
     mounts.memory(root)
-    free, remove = [], removal.Removal._remove_parents
+    free, remove = [], removal.Removal._remove_empty_parent_folders
     async with file_handler(root, remove_empty_folders=True) as handler:
         await clean(handler, "makes-the-lock")
         before = shutil.disk_usage(root).free
         write(root, "a/42", "x" * 100_000)
         monkeypatch.setattr(
             removal.Removal,
-            "_remove_parents",
+            "_remove_empty_parent_folders",
             lambda *given: (free.append(shutil.disk_usage(root).free), remove(*given)),
         )
         await clean(handler, "a/42")

@@ -19,8 +19,8 @@ from garbagetruck.base.platforms import O_PATH
 from garbagetruck.cli.processes.worker_files import file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import file_handlers, purging, removal, trash, walk
 from garbagetruck.cluster.handlers.file import handler as handler_module
+from garbagetruck.cluster.handlers.file import make_file_handler_factory, purging, removal, trash, walk
 from garbagetruck.cluster.handlers.file.entries import TrashError, open_root_trash
 from garbagetruck.cluster.handlers.file.purging import Purger
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
@@ -76,7 +76,7 @@ def crash_after(steps):
 def attempt_directly(root, call, *, trash_ms=7 * DAY_MS):
     """One attempt without an event loop, which would not survive a `Crash`."""
     place = removal.Place(walk.Root("root", str(root), str(root)), call.parameters["path"])
-    fence, identity = removal.Fence(str(root), call.cluster_id), walk.identify_root(str(root))
+    fence, identity = removal.Fence(str(root), call.cluster_id), walk.read_root_device_and_inode(str(root))
     batch = removal.Batch(walk.Folders(place.root, identity))
     with contextlib.ExitStack() as stack, contextlib.closing(fence), batch:
         stack.callback(batch.free_disk_blocks)
@@ -114,7 +114,7 @@ async def test_the_trash_is_off_by_default(root, options):
 @pytest.mark.parametrize("period", ["7", "a week", "10ms", "4000d", 7, True])
 def test_a_wrong_period_is_refused(period):
     with pytest.raises(HandlerSettingsError) as raised:
-        file_handlers(run_directly)({"roots": ["/srv/a"], "trash": period}, "file")
+        make_file_handler_factory(run_directly)({"roots": ["/srv/a"], "trash": period}, "file")
     assert raised.value.option == "trash"
 
 

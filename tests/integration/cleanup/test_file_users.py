@@ -17,7 +17,7 @@ from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.file import rehearsal, trash, walk
 from garbagetruck.cluster.handlers.file.entries import TrashError, open_root_trash
 from garbagetruck.cluster.handlers.file.fence import Fence
-from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, find_marks_below
+from garbagetruck.cluster.handlers.file.markers import MARKER_PREFIX, find_root_markers_below
 from garbagetruck.cluster.handlers.file.purging import RunningClock
 from garbagetruck.cluster.handlers.file.selection import Selection, select_entries
 from garbagetruck.cluster.handlers.file.sizes import walk_sizes
@@ -249,7 +249,7 @@ def test_marks_are_not_searched_through_a_swapped_folder(root, tmp_path):
     for folder in (root / "a", root / "b", tmp_path / "other"):
         folder.mkdir()
         (folder / HOST_FILE).touch()
-    marks = find_marks_below(str(root), ())
+    marks = find_root_markers_below(str(root), ())
     first = next(marks).parent
     swap(root / ({"a", "b"} - {first.name}).pop(), tmp_path / "other")
     assert list(marks) == []

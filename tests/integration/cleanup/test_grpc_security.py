@@ -12,7 +12,7 @@ import pytest
 from typing_extensions import override
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.grpc import SERVICE, grpc_handlers
+from garbagetruck.cluster.handlers.grpc import SERVICE, make_grpc_handler_factory
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
 from garbagetruck.cluster.handlers.services import RESOLVED_FOR_S
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
@@ -165,7 +165,7 @@ async def test_a_wrong_certificate_gets_no_request(certificates: Path, certifica
 
 async def problems_of(service: GrpcService, **options: object) -> list[str]:
     given = {"address": service.address, "allow_addresses": LOOPBACK, "insecure_plaintext": True, **options}
-    return list(await asyncio.to_thread(grpc_handlers(run_directly)(given, "index").check))
+    return list(await asyncio.to_thread(make_grpc_handler_factory(run_directly)(given, "index").check))
 
 
 async def test_check_queries_health_only(service: GrpcService) -> None:

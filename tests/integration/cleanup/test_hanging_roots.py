@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from garbagetruck.cluster.handlers.blocking import HOPS_MAX, ResultT
-from garbagetruck.cluster.handlers.file import file_handlers, handler, removal
+from garbagetruck.cluster.handlers.file import handler, make_file_handler_factory, removal
 from garbagetruck.cluster.handlers.file.fence import Fence
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.removal import observe
@@ -56,7 +56,7 @@ async def test_i4_hanging_root_delays_no_other_root(
         (tmp_path / name).mkdir()
         (tmp_path / name / "42").write_text("an image")
     async with threads_of_a_node() as run_blocking:
-        make = file_handlers(run_blocking)
+        make = make_file_handler_factory(run_blocking)
         roots = [str(tmp_path / "disk"), str(tmp_path / "share")]
         both = make({"roots": roots, "directories": directories}, "both")
         other = make({"roots": [str(tmp_path / "other")]}, "other")
@@ -88,7 +88,7 @@ async def test_i4_large_removals_do_not_block_observe(
     for number in range(HOPS_MAX):
         (tmp_path / f"large-{number}" / "part").mkdir(parents=True)
     async with threads_of_a_node() as run_blocking:
-        files = file_handlers(run_blocking)({"roots": [str(tmp_path)], "directories": True}, "files")
+        files = make_file_handler_factory(run_blocking)({"roots": [str(tmp_path)], "directories": True}, "files")
         await files.start()
         removing = [asyncio.create_task(clean(files, f"large-{each}", generation=each + 1)) for each in range(HOPS_MAX)]
         for _ in removing:
@@ -107,7 +107,7 @@ async def test_hanging_root_does_not_block_shutdown(
     (tmp_path / "42").write_text("an image")
     monkeypatch.setattr(Fence, "close", lambda self: answers.wait(3 * PATIENCE_S))
     async with threads_of_a_node() as run_blocking:
-        share = file_handlers(run_blocking)({"roots": [str(tmp_path)]}, "share")
+        share = make_file_handler_factory(run_blocking)({"roots": [str(tmp_path)]}, "share")
         await share.start()
         assert await clean(share, "42") == DELETED
         async with asyncio.timeout(PATIENCE_S):

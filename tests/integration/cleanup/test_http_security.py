@@ -13,7 +13,7 @@ from aiohttp import web
 
 from garbagetruck.cluster.handlers import http
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.http import http_handlers
+from garbagetruck.cluster.handlers.http import make_http_handler_factory
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from tests.integration.cleanup.calls import call_of
@@ -68,14 +68,14 @@ async def test_a_name_that_is_rebound_is_checked_again(service: Service, monkeyp
 async def test_configured_private_address_is_refused() -> None:
     for host in ("127.0.0.1", "[::1]", "10.0.0.3", "169.254.169.254", "[::ffff:127.0.0.1]", "[64:ff9b::7f00:1]"):
         with pytest.raises(HandlerSettingsError, match="allow_addresses") as caught:
-            http_handlers(run_directly)({"base_url": f"http://{host}:80"}, "index")
+            make_http_handler_factory(run_directly)({"base_url": f"http://{host}:80"}, "index")
         assert caught.value.option == "base_url"
 
 
 @pytest.mark.parametrize("host", ["2130706433", "0x7f.1", "0177.0.0.1", "127.1"])
 async def test_non_canonical_ip_address_is_refused(host: str) -> None:
     with pytest.raises(HandlerSettingsError, match="write that address in full"):
-        http_handlers(run_directly)({"base_url": f"http://{host}/", "allow_addresses": LOOPBACK}, "index")
+        make_http_handler_factory(run_directly)({"base_url": f"http://{host}/", "allow_addresses": LOOPBACK}, "index")
 
 
 async def test_redirect_is_not_followed(service: Service) -> None:
@@ -99,7 +99,7 @@ async def test_proxy_variables_are_ignored(service: Service, monkeypatch: pytest
 
 
 def test_i1_overlapping_base_urls_are_refused() -> None:
-    make = http_handlers(run_directly)
+    make = make_http_handler_factory(run_directly)
     make({"base_url": "https://index.example/rows"}, "a")
     make({"base_url": "https://index.example/rows-too"}, "b")
     make({"base_url": "https://index.example:444/rows"}, "c")
@@ -276,9 +276,9 @@ async def test_a_check_connects_and_sends_nothing(certificates: Path) -> None:
     async with Service(serving(certificates, "index")).served() as service:
         tls = {"authority": str(certificates / "ca.pem"), "server_name": HOST}
         options = {"base_url": service.url, "tls": tls, "allow_addresses": LOOPBACK}
-        assert await asyncio.to_thread(http_handlers(run_directly)(options, "index").check) == ()
+        assert await asyncio.to_thread(make_http_handler_factory(run_directly)(options, "index").check) == ()
         options["tls"] = {"authority": str(certificates / "ca.pem")}
-        (problem,) = await asyncio.to_thread(http_handlers(run_directly)(options, "index").check)
+        (problem,) = await asyncio.to_thread(make_http_handler_factory(run_directly)(options, "index").check)
     assert "certificate" in problem
     assert "correct `base_url` or `tls`" in problem
     assert service.requests == []
@@ -286,7 +286,7 @@ async def test_a_check_connects_and_sends_nothing(certificates: Path) -> None:
 
 def test_check_reports_bad_address_secret_or_tls(tmp_path: Path, closed_port) -> None:
     def problem(**options: object) -> str:
-        (found,) = http_handlers(run_directly)(options, "index").check()
+        (found,) = make_http_handler_factory(run_directly)(options, "index").check()
         return found
 
     nobody = {"base_url": f"http://127.0.0.1:{closed_port}", "allow_addresses": LOOPBACK}

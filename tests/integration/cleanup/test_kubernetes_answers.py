@@ -15,7 +15,7 @@ from aiohttp.test_utils import TestServer as Server
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError, Verdict
-from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
+from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
 from tests import programs
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.certificates import serving, write_certificates
@@ -44,7 +44,9 @@ def handler_of(folder, cluster, user):
     }
     (folder / "kubeconfig").write_text(json.dumps(written))
     options = {"cluster": "c", "verify_cluster": False, "kinds": ["pods"], "namespaces": ["n"], "label": "a=b"}
-    return kubernetes_handlers(run_directly)(options | {"kubeconfig": f"{folder}/kubeconfig", "context": "tests"}, "k")
+    return make_kubernetes_handler_factory(run_directly)(
+        options | {"kubeconfig": f"{folder}/kubeconfig", "context": "tests"}, "k"
+    )
 
 
 @asynccontextmanager

@@ -53,10 +53,10 @@ def test_attempts_share_batch_concurrency_limit():
     sending = batches.Batches(None, None)
     for _ in range(2):
         with (
-            sending.reserve_slots(0),
-            sending.reserve_slots(8) as first,
-            sending.reserve_slots(8) as second,
-            sending.reserve_slots(8) as third,
+            sending.reserve_request_slots(0),
+            sending.reserve_request_slots(8) as first,
+            sending.reserve_request_slots(8) as second,
+            sending.reserve_request_slots(8) as third,
         ):
             assert (first, second, third) == (8, 2, 1)
 

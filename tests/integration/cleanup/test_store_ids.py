@@ -11,7 +11,7 @@ from aiohttp.test_utils import TestServer as Server
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, WrongStore
-from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
+from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
 from garbagetruck.cluster.handlers.s3 import handler as s3
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
@@ -176,7 +176,7 @@ async def balancer(tmp_path):
 async def kube(request, balancer, tmp_path):
     options = {"cluster": FIRST, "verify_cluster": request.param, "kinds": ["pods"], "namespaces": ["n"]}
     way = {"kubeconfig": f"{tmp_path}/kubeconfig", "context": "t"}
-    handler = kubernetes_handlers(run_directly)(options | way | {"label": "a=b"}, "k")
+    handler = make_kubernetes_handler_factory(run_directly)(options | way | {"label": "a=b"}, "k")
     await handler.start()
     yield handler
     await handler.stop()

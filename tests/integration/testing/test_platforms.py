@@ -64,9 +64,9 @@ def test_host_id(tmp_path):
     assert ensure_host_id(tmp_path) == garbagetruck.host_id(tmp_path) and fingerprint_root_folder(tmp_path)
 
 def test_pem_with_a_byte_order_mark(tmp_path):
-    from garbagetruck.base.reading import pem_path
+    from garbagetruck.base.reading import provide_utf8_pem_file
     (tmp_path / "a.pem").write_text("text", encoding="utf-8-sig")
-    with pem_path(tmp_path / "a.pem") as path, open(path, "rb") as file:
+    with provide_utf8_pem_file(tmp_path / "a.pem") as path, open(path, "rb") as file:
         assert file.read() == b"text"
 """
 

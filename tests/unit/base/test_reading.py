@@ -76,7 +76,7 @@ def test_pem_files_accept_windows_encodings(tmp_path, monkeypatch, encoding, has
     assert isinstance(Certificate(certificate, key).get_ssl_context(), ssl.SSLContext)
     assert Credentials(token="", tls=Tls(authority, certificate, key)).uses_tls
     options = services.TlsOptions(authority=str(authority), certificate=str(certificate), key=str(key))
-    assert len(services.load_context("hook", options).get_ca_certs()) == 1
+    assert len(services.load_tls_context("hook", options).get_ca_certs()) == 1
     assert issuing.renew(tmp_path, "n1", now=now, days=2) > now + dt.timedelta(days=1)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import file_handlers
+from garbagetruck.cluster.handlers.file import make_file_handler_factory
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import OperatorVerdict
 from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
@@ -57,7 +57,7 @@ async def test_i13_what_a_running_attempt_trashed_is_erased(outcome, details, in
 
 async def test_file_trashed_during_the_order_is_erased(tmp_path):
     (tmp_path / "a").write_text("personal")
-    handler = file_handlers(run_directly)({"roots": [str(tmp_path)], "trash": "7d"}, "file")
+    handler = make_file_handler_factory(run_directly)({"roots": [str(tmp_path)], "trash": "7d"}, "file")
     async with leader_with(file=handler) as leader:
         clean_all = handler.clean_all
 

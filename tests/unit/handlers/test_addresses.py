@@ -10,14 +10,14 @@ from garbagetruck.cluster.handlers.services import (
     AllowedAddresses,
     Resolve,
     find_host_problem,
-    read_networks,
-    resolve_by_system,
+    parse_allowed_addresses,
+    resolve_with_system_resolver,
 )
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 
 def allowed(*networks: str) -> AllowedAddresses:
-    return read_networks("index", networks)
+    return parse_allowed_addresses("index", networks)
 
 
 @pytest.mark.parametrize("address", ["8.8.8.8", "93.184.215.14", "2606:4700::1111", "2a00:1450:4001::200e"])
@@ -197,5 +197,5 @@ async def test_an_address_is_not_looked_up() -> None:
 
 
 async def test_system_resolver_resolves_localhost() -> None:
-    found = await resolve_by_system("localhost", 80)
+    found = await resolve_with_system_resolver("localhost", 80)
     assert set(found) & {"127.0.0.1", "::1"}

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.grpc import grpc_handlers
+from garbagetruck.cluster.handlers.grpc import make_grpc_handler_factory
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
@@ -42,12 +42,12 @@ ROW = {"path": "rows/42"}
 )
 def test_bad_option_is_refused_with_remedy(options: dict[str, object], expected: str) -> None:
     with pytest.raises(HandlerSettingsError, match=expected) as caught:
-        grpc_handlers(run_directly)(options, "index")
+        make_grpc_handler_factory(run_directly)(options, "index")
     assert caught.value.remedy
 
 
 def test_clients_choose_nothing_but_a_path() -> None:
-    handler = grpc_handlers(run_directly)({"address": "index.internal:443"}, "index")
+    handler = make_grpc_handler_factory(run_directly)({"address": "index.internal:443"}, "index")
     assert handler.canonical_target(ROW) == "grpc:/index/rows/42"
     for parameters in ({}, {"path": ""}, {"path": "../x"}, {"path": "a\nb"}, {"path": "a", "address": "b"}):
         with pytest.raises(InvalidParametersError):

@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.http import http_handlers, read_http_options
+from garbagetruck.cluster.handlers.http import make_http_handler_factory, read_http_options
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from tests.support.configuration import MINIMAL
@@ -100,7 +100,7 @@ def test_bad_credential_error_hides_value(tmp_path: Path, source, value) -> None
 
 
 def target(**parameters: str) -> str:
-    return http_handlers(run_directly)({"base_url": BASE}, "index").canonical_target(parameters)
+    return make_http_handler_factory(run_directly)({"base_url": BASE}, "index").canonical_target(parameters)
 
 
 def test_target_uses_handler_name_not_url() -> None:

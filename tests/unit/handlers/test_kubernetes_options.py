@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
+from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
 CLUSTER = "5f0c2a6e-1b7d-4c39-9e84-3d2f6a1c8b70"
@@ -23,7 +23,7 @@ JOB = {"kind": "Job", "namespace": "batch", "name": "a"}
 
 
 def target(parameters, name="kube", **options):
-    return kubernetes_handlers(run_directly)(OPTIONS | options, name).canonical_target(parameters)
+    return make_kubernetes_handler_factory(run_directly)(OPTIONS | options, name).canonical_target(parameters)
 
 
 @pytest.mark.parametrize(

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.s3 import s3_handler
+from garbagetruck.cluster.handlers.s3 import create_s3_handler
 from garbagetruck.cluster.handlers.s3.options import KEY_BYTES_MAX, parse_location, read_s3_options
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 
@@ -130,7 +130,7 @@ def test_valid_options_hide_secrets_in_repr(changes: dict[str, object]) -> None:
 def test_missing_extra_error_has_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("garbagetruck.cluster.handlers.find_spec", lambda _name: None)
     with pytest.raises(HandlerSettingsError, match=r"pip install '\.\[s3\]"):
-        s3_handler(OPTIONS, "blobs")
+        create_s3_handler(OPTIONS, "blobs")
 
 
 def test_bucket_name_may_have_underscores():

@@ -9,8 +9,8 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry, build_registr
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql import options as sql_options
-from garbagetruck.cluster.handlers.sql import sql_handlers
 from garbagetruck.cluster.handlers.sql.options import read_sql_options
 from garbagetruck.cluster.handlers.sql.parameters import TEXT_BYTES_MAX
 
@@ -236,7 +236,7 @@ def test_password_is_read_from_file_and_hidden(tmp_path: Path) -> None:
 def test_missing_extra_error_has_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("garbagetruck.cluster.handlers.find_spec", lambda _name: None)
     with pytest.raises(HandlerSettingsError, match=r"pip install '\.\[postgres\]"):
-        sql_handlers(run_directly)({"dsn": DSN, "statements": {"upload": UPLOAD}}, "orders")
+        make_sql_handler_factory(run_directly)({"dsn": DSN, "statements": {"upload": UPLOAD}}, "orders")
 
 
 def test_rows_max_defaults_to_one() -> None:

@@ -3,13 +3,13 @@
 import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.grpc import grpc_handlers
-from garbagetruck.cluster.handlers.http import http_handlers
+from garbagetruck.cluster.handlers.grpc import make_grpc_handler_factory
+from garbagetruck.cluster.handlers.http import make_http_handler_factory
 from garbagetruck.cluster.handlers.interface import Store
-from garbagetruck.cluster.handlers.kubernetes import kubernetes_handlers
-from garbagetruck.cluster.handlers.s3 import s3_handler
+from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
+from garbagetruck.cluster.handlers.s3 import create_s3_handler
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
-from garbagetruck.cluster.handlers.sql import sql_handlers
+from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.secret import Secret
 from tests.integration.cleanup.calls import call_of
 
@@ -67,8 +67,13 @@ KUBECONFIG = {"server": "", "service_account": "", "kubeconfig": "/etc//kube", "
 
 
 def handler_of(kind, **changes):
-    factories = {"sql": sql_handlers, "kubernetes": kubernetes_handlers, "http": http_handlers, "grpc": grpc_handlers}
-    factory = s3_handler if kind == "s3" else factories[kind](run_directly)
+    factories = {
+        "sql": make_sql_handler_factory,
+        "kubernetes": make_kubernetes_handler_factory,
+        "http": make_http_handler_factory,
+        "grpc": make_grpc_handler_factory,
+    }
+    factory = create_s3_handler if kind == "s3" else factories[kind](run_directly)
     return factory(HandlerSettings(name="h", kind=kind, options=OPTIONS[kind] | changes).options_with_secrets(), "h")
 
 
@@ -149,7 +154,7 @@ async def test_error_hides_a_secret_path():
         raise OSError("no such name")
 
     options = HandlerSettings(name="h", kind="http", options={"base_url": Secret("https://index.example/hush")})
-    handler = http_handlers(run_directly, resolve=resolve)(options.options_with_secrets(), "h")
+    handler = make_http_handler_factory(run_directly, resolve=resolve)(options.options_with_secrets(), "h")
     await handler.start()
     result = await handler.clean(call_of(handler, {"path": "a"}))
     await handler.stop()
