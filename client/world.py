@@ -119,7 +119,7 @@ def _user_name() -> str:
         return str(os.getuid())
 
 
-def program_labels(script: str) -> dict[str, str]:
+def build_program_labels(script: str) -> dict[str, str]:
     """Return the label that identifies this program by its user and script, as in `program=resizer:worker.py`."""
     name = Path(script.removesuffix("__main__.py")).name
     visible_ascii = re.sub(r"[^!-~]", "_", f"{_user_name()}:{name}")
@@ -137,5 +137,5 @@ def real_world() -> World:
         random.Random(),
         lambda: f"{prefix}-{os.getpid():x}-{next(numbers):x}",
         own_thread=True,
-        labels=program_labels(str((sys.argv or [""])[0])),
+        labels=build_program_labels(str((sys.argv or [""])[0])),
     )

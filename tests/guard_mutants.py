@@ -122,7 +122,7 @@ MUTANTS = {
         "integration/temporary/test_blocks.py::test_i1_use_holds_both_ends_of_a_link",
     ),
     "a-remembered-folder-is-still-the-root": (
-        "client.temporary.places.root_identity",
+        "client.temporary.places.read_root_identity",
         lambda _: None,
         "integration/temporary/test_blocks.py::test_i16_new_things_follow_a_root_that_was_copied",
     ),

@@ -70,7 +70,7 @@ def heartbeats_stop_at_the_local_deadline(patch: Patch) -> None:
     """The client stops its heartbeats during a cluster outage, so the files of running blocks are deleted
     afterwards.
     """
-    patch.setattr(SessionState, "needs_heartbeat", lambda self: not self.check_loss())
+    patch.setattr(SessionState, "needs_heartbeat", lambda self: not self.detect_session_loss())
 
 
 @mutant(guard="the silence wait", breaks="I18", catcher=make_programs_catcher("temp", "silence", names=DELETED_IN_USE))
@@ -86,7 +86,7 @@ def silence_counts_as_an_exit(patch: Patch) -> None:
 )
 def a_heartbeat_releases_lost_blocks(patch: Patch) -> None:
     """A heartbeat releases the lost lease of a block that is still running."""
-    patch.setattr(TrackedLease, "is_dropped", property(lambda self: self.lease.lost.is_set()))
+    patch.setattr(TrackedLease, "is_lost_and_unused", property(lambda self: self.lease.lost.is_set()))
 
 
 @mutant(
@@ -106,7 +106,7 @@ def a_cancelled_acquire_leaves_its_lease(patch: Patch) -> None:
 )
 def a_failed_acquire_leaves_its_lease(patch: Patch) -> None:
     """An acquire whose response was lost leaves a lease behind for as long as its session lives."""
-    patch.setattr(LeakedLeases, "add_acquires", lambda self, *request_ids: None)
+    patch.setattr(LeakedLeases, "record_unknown_acquires", lambda self, *request_ids: None)
 
 
 @mutant(
@@ -286,7 +286,7 @@ def a_place_is_derived_twice(patch: Patch) -> None:
 
     async def begin_with_folder_as_typed(self: New) -> None:
         await begin(self)
-        place = self._entered_place()
+        place = self._require_place()
         place.path = str(self._folder).removeprefix(f"{place.root}/") + place.path.partition("/")[2]
 
     patch.setattr(New, "_begin", begin_with_folder_as_typed)

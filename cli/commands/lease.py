@@ -43,7 +43,7 @@ from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
 from garbagetruck.client.calls import leases
 from garbagetruck.client.errors import GarbageTruckError, Refused, SessionEnded
 from garbagetruck.client.temporary.functions import TTL_S_DEFAULT
-from garbagetruck.client.world import program_labels
+from garbagetruck.client.world import build_program_labels
 
 app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.", no_args_is_help=True)
 
@@ -204,13 +204,13 @@ async def _acquire_lease_and_print_warnings(
     lease = await truck.acquire(resource, request_id=invocation.request_id, **lease_options)
     erase = expand_commands(with_resource_context(invocation, resource, lease_options["cleanup"] or ()), ERASING)
     if lease.similar_resource:
-        print_note(f"Warning: {leases.similar_name_warning(lease)} and --existing")
+        print_note(f"Warning: {leases.format_similar_name_warning(lease)} and --existing")
     if lease.kept:
         print_note(
             f"Note: {leases.format_kept_notice(lease)}. The cluster does not know whether it still exists. {erase}"
         )
     if lease.contains_kept:
-        print_note(f"Warning: {leases.contains_kept_warning(lease)}. {erase}")
+        print_note(f"Warning: {leases.format_contains_kept_warning(lease)}. {erase}")
     return lease, LeaseRequest(resource=resource, **lease_options)
 
 
@@ -525,7 +525,7 @@ def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_m
     terms = {
         "ttl": TTL_S_DEFAULT if ttl_ms is None else lease_options["ttl"],
         "grace": lease_options["grace"],
-        "labels": lease_options["labels"] or program_labels(without_tickets(argv[0])),
+        "labels": lease_options["labels"] or build_program_labels(without_tickets(argv[0])),
     }
     invocation = replace(invocation, resource="")  # the ticket is a secret, so suggested commands must not show it
 

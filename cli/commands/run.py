@@ -42,7 +42,7 @@ def run(  # typer reads flags from parameters
     lost.
     """
     from garbagetruck.cli.processes.run import run_in_folder
-    from garbagetruck.client.world import program_labels
+    from garbagetruck.client.world import build_program_labels
 
     parent = dir
     if parent is None:
@@ -50,6 +50,6 @@ def run(  # typer reads flags from parameters
     if parent and not parent.startswith(BUCKET_SCHEME) and lists.is_list_of_folders(parent):
         lists.warn_about_list(parent, "--dir", "folder", "choose one of them")
     grace_s = None if grace is None else grace / 1_000
-    labels = read_labels(label) or program_labels(argv[0])
+    labels = read_labels(label) or build_program_labels(argv[0])
     code = run_in_folder(invocation, argv, parent, ttl=ttl / 1_000, grace=grace_s, labels=labels, fallback=fallback)
     raise typer.Exit(code)

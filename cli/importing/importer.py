@@ -105,10 +105,10 @@ class ImportReport:
             self.remarks.setdefault("kept", f"{leases.format_kept_notice(lease)}. {TO_ERASE}")
         if lease.contains_kept:
             self.contains_kept += 1
-            self.remarks.setdefault("contains_kept", f"{leases.contains_kept_warning(lease)}. {TO_ERASE}")
+            self.remarks.setdefault("contains_kept", f"{leases.format_contains_kept_warning(lease)}. {TO_ERASE}")
         if lease.similar_resource:
             self.similar += 1
-            self.remarks.setdefault("similar", leases.similar_name_warning(lease))
+            self.remarks.setdefault("similar", leases.format_similar_name_warning(lease))
 
     def add_refusal(self, line: int, resource: str | None, reason: str, message: str) -> None:
         """Record why a line was not imported."""

@@ -103,7 +103,9 @@ class Holding:
             self._mark_permanently_lost_and_raise(recovery.CLEANED_BEFORE, end)
         (answer,) = await self.truck.acquire_many([replace(request, holder=old.holder, ttl=old.ttl, renewed=True)])
         if isinstance(answer, GarbageTruckError):
-            asked = recovery.decide_after_refusal(self.asked, answer, is_expiry=request.existing, resumes=True)
+            asked = recovery.choose_retry_request_or_loss_reason(
+                self.asked, answer, is_expiry=request.existing, resumes=True
+            )
             if isinstance(asked, str):
                 self._mark_permanently_lost_and_raise(asked, answer)
             self.asked = asked

@@ -76,7 +76,7 @@ class TicketCommand(ExecCommand[Lease | None]):
         leaves running.
         """
         held = blocks.protected_location(self._block)
-        lock = None if lease is None else places.lock(held.place, is_part=held.is_part)
+        lock = None if lease is None else places.lock_against_deletion(held.place, is_part=held.is_part)
         if lock is not None and lock.descriptor is not None:
             self.pass_fds = [lock.descriptor]
         return await self._run_command(lease, NO_DEADLINE_MS)

@@ -26,7 +26,7 @@ from garbagetruck.client.errors import (
 )
 from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.records import CleanupArgument
-from garbagetruck.client.records.translate import cleanup_message, parse_cleanup_argument
+from garbagetruck.client.records.translate import build_cleanup_message, parse_cleanup_argument
 from garbagetruck.v1.access_pb2 import WhoAmIRequest
 from garbagetruck.v1.lease_pb2 import GetLeaseRequest
 from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse, Place
@@ -255,7 +255,7 @@ class Keeps:
             earlier_token=kept.token,
             earlier_lease_id=kept.lease_id,
             resource=name if len(name.encode()) <= RESOURCE_BYTES_MAX else "",
-            cleanups=[cleanup_message(each) for each in parse_cleanup_argument(kept.cleanup)],
+            cleanups=[build_cleanup_message(each) for each in parse_cleanup_argument(kept.cleanup)],
             ticket=kept.ticket,
             place=kept.place,
         )

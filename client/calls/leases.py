@@ -614,7 +614,7 @@ def lease_id_of(lease: One) -> str:
 # -- Leases held by this process ---------------------------------------------------------------------------------------
 
 
-def similar_name_warning(lease: Lease) -> str:
+def format_similar_name_warning(lease: Lease) -> str:
     """Return the warning for a lease that has a `similar_resource`.
 
     The names are escaped to ASCII, because two Unicode forms of a name can look the same.
@@ -630,7 +630,7 @@ def format_kept_notice(lease: Lease) -> str:
     return f"{lease.resource!a} or one of its targets was kept earlier, and will not be cleaned"
 
 
-def contains_kept_warning(lease: Lease) -> str:
+def format_contains_kept_warning(lease: Lease) -> str:
     """Return the warning for a lease whose target contains something that was kept."""
     return f"{lease.resource!a} will not be cleaned, because its target contains something that was kept"
 
@@ -677,11 +677,11 @@ class HeldLeases:
         if TICKET_PREFIX in message.resource and resembles_ticket(message.resource):
             logger.warning("%s", format_ticket_as_name_warning("write `with garbagetruck.use(ticket)`"))
         if message.similar_resource:
-            logger.warning("%s and existing=True", similar_name_warning(lease))
+            logger.warning("%s and existing=True", format_similar_name_warning(lease))
         if message.kept:
             logger.info("%s; to erase it, acquire it with unkeep=True", format_kept_notice(lease))
         if message.contains_kept:
-            logger.warning("%s; to erase all of it, acquire it with unkeep=True", contains_kept_warning(lease))
+            logger.warning("%s; to erase all of it, acquire it with unkeep=True", format_contains_kept_warning(lease))
         if message.grace_warning:
             _warn_once_about_grace(message.grace_warning)
         self._leases[lease.id] = lease

@@ -98,7 +98,7 @@ class Attempts(Generic[ResponseT]):
             self._record_failure(failure, sent_ns)
             raise
 
-    async def run_overlapping(
+    async def run_overlapping_attempt(
         self,
         attempt_call: Coroutine[Any, Any, ResponseT],
         sent_ns: int,
@@ -128,7 +128,7 @@ class Attempts(Generic[ResponseT]):
             if latest in ended:
                 latest.result()  # The latest attempt failed, so this raises its error.
 
-    async def wait_for_remaining(self, within_s: float) -> tuple[ResponseT, int] | None:
+    async def wait_for_attempts_in_flight(self, within_s: float) -> tuple[ResponseT, int] | None:
         """Wait up to `within_s` seconds for the attempts in flight, and return the first response or None."""
         loop = asyncio.get_running_loop()
         until = loop.time() + within_s
@@ -235,9 +235,9 @@ class LatestIncarnation:
 
         If the response shows a newer restore, this also records that restore as the latest.
         """
-        return self.check_superseded(incarnation_from_response(response))
+        return self.is_outdated_else_record(incarnation_from_response(response))
 
-    def check_superseded(self, incarnation: Incarnation) -> bool:
+    def is_outdated_else_record(self, incarnation: Incarnation) -> bool:
         """Return True if `incarnation` is from before the latest known restore of the cluster.
 
         If `incarnation` is newer than all that were seen so far, this also records it as the latest.
@@ -615,7 +615,7 @@ class Connection:
                 else:
                     attempt = self._send_attempt(endpoint, select, request, remaining_s)
                     may_give_up = partial(self._may_time_out_attempt, endpoint)
-                    answer = await attempts.run_overlapping(attempt, sent_ns, within_s, may_give_up)
+                    answer = await attempts.run_overlapping_attempt(attempt, sent_ns, within_s, may_give_up)
                 error = self._error_if_outdated_or_other_cluster(endpoint, incarnation_from_response(answer[0]))
                 if error is None:
                     return _build_reply(*answer, attempts)
@@ -641,7 +641,7 @@ class Connection:
                 break
             await asyncio.sleep(delay_s)
             remaining_s = deadline - loop.time()
-        late = await attempts.wait_for_remaining(deadline - loop.time())
+        late = await attempts.wait_for_attempts_in_flight(deadline - loop.time())
         if late is not None and not self.incarnation.is_response_outdated_else_record(late[0]):
             return _build_reply(*late, attempts)
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
@@ -883,7 +883,7 @@ class Connection:
         if is_learned and incarnation.cluster_id not in ("", self.members.known.cluster_id):
             self._endpoints.remove_discovered_endpoint(endpoint.address)
             return Unavailable(f"{endpoint.address} {NO_MEMBER}")
-        if not self.incarnation.check_superseded(incarnation):
+        if not self.incarnation.is_outdated_else_record(incarnation):
             return None
         return Unavailable(
             f"{endpoint.address} answers for incarnation {incarnation.number} of cluster {incarnation.cluster_id}, "

@@ -238,7 +238,7 @@ class Portal:
             job.give_up(undo, cancels=False)
             raise OutcomeUnknown(f"{CANNOT_WAIT}, so the call was sent, but its outcome is unknown")
         try:
-            _wait_for(ended, thread)
+            _wait_for_job_or_stuck_thread(ended, thread)
         except BaseException:
             job.give_up(undo)
             raise
@@ -356,7 +356,7 @@ def may_wait_for_block_exit(error: BaseException | None) -> bool:
     return may_block_this_thread() and not isinstance(error, GeneratorExit)
 
 
-def _wait_for(ended: threading.Lock, thread: ClientThread) -> None:
+def _wait_for_job_or_stuck_thread(ended: threading.Lock, thread: ClientThread) -> None:
     """Block until the lock `ended` is released. Raises `OutcomeUnknown` if the client's thread is stuck."""
     while not ended.acquire(timeout=CHECK_S):
         if problem := thread.describe_if_stuck():

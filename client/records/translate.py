@@ -83,7 +83,7 @@ def _parse_one_cleanup(given: object) -> records.Cleanup:
     )
 
 
-def cleanup_message(cleanup: records.Cleanup) -> cleanup_spec_pb2.CleanupSpec:
+def build_cleanup_message(cleanup: records.Cleanup) -> cleanup_spec_pb2.CleanupSpec:
     """Build the API's message for a cleanup. Raises `InvalidArgument` for a parameter that cannot be sent."""
     return build_message(
         "cleanup", cleanup_spec_pb2.CleanupSpec, handler=cleanup.handler, parameters=dict(cleanup.parameters)
@@ -98,7 +98,7 @@ def write_cleanup_to_message(cleanup: records.Cleanup, message: cleanup_spec_pb2
         for key, value in cleanup.parameters.items():
             parameters[key] = value
     except (TypeError, ValueError):
-        cleanup_message(cleanup)  # This raises an `InvalidArgument` that names the invalid field.
+        build_cleanup_message(cleanup)  # This raises an `InvalidArgument` that names the invalid field.
         raise
 
 

@@ -71,17 +71,17 @@ class LeakedLeases:
         except (Refused, Unavailable):
             raise
         except BaseException:
-            self.add_acquires(*request_ids)
+            self.record_unknown_acquires(*request_ids)
             raise
 
-    def add_acquires(self, *request_ids: str) -> None:
+    def record_unknown_acquires(self, *request_ids: str) -> None:
         """Record acquires whose outcome is unknown. Empty request ids are ignored."""
         self._acquires.update(dict.fromkeys(filter(None, request_ids)))
 
     def requeue_releases_after_restore(self) -> None:
         """Queue the recent releases again, because a restored cluster may have lost them."""
         self.lease_ids += [each for each, is_request in self._released if not is_request]
-        self.add_acquires(*(each for each, is_request in self._released if is_request))
+        self.record_unknown_acquires(*(each for each, is_request in self._released if is_request))
         self._released.clear()
 
     async def release(self, within_s: float) -> None:

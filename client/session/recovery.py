@@ -209,8 +209,8 @@ class Recovery:
     ) -> GarbageTruckError | None:
         """Handle a refused acquire: mark the lease as lost, or return the error if the acquire must be retried."""
         if isinstance(error, OutcomeUnknown):
-            self.leaked.add_acquires(item.request_id)
-        asked = decide_after_refusal(tracked.asked, error, is_expiry=item.existing, resumes=self.resumes)
+            self.leaked.record_unknown_acquires(item.request_id)
+        asked = choose_retry_request_or_loss_reason(tracked.asked, error, is_expiry=item.existing, resumes=self.resumes)
         if isinstance(asked, str):
             mark_lease_lost(tracked, asked)
             return None
@@ -280,7 +280,7 @@ def describe_generation_mismatch(asked_generation: int, generation: int) -> str:
     )
 
 
-def decide_after_refusal(
+def choose_retry_request_or_loss_reason(
     asked: LeaseRequest, error: GarbageTruckError, is_expiry: bool, resumes: bool
 ) -> LeaseRequest | str:
     """Decide what to do after the cluster has refused to replace an ended lease.

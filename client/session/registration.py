@@ -369,7 +369,7 @@ class Registration:
         return [
             each
             for each in self._state.tracked.values()
-            if each.wish is Wish.RELEASE or (may_release_lost and each.is_dropped)
+            if each.wish is Wish.RELEASE or (may_release_lost and each.is_lost_and_unused)
         ]
 
     async def _release_unused_leases(self, unused: list[TrackedLease], within_s: float) -> None:

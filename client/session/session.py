@@ -381,7 +381,7 @@ class Session(Openable):
 
     async def _finish_keeps_and_close(self) -> None:
         """Wait for the pending keeps, stop the heartbeat, and close the session on the cluster unless it is lost."""
-        is_lost = self._state.check_loss()
+        is_lost = self._state.detect_session_loss()
         is_acquiring = self._holdings.is_acquiring
         self._state.lost.give_back()
         for tracked in self._state.tracked.values():

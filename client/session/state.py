@@ -98,9 +98,11 @@ class SessionState:
 
         Even a lost session is renewed while one of its leases has an open `with` block or a pending keep request (I15).
         """
-        return not self.check_loss() or any(each.needs_heartbeats_even_if_lost for each in self.tracked.values())
+        return not self.detect_session_loss() or any(
+            each.needs_heartbeats_even_if_lost for each in self.tracked.values()
+        )
 
-    def check_loss(self) -> bool:
+    def detect_session_loss(self) -> bool:
         """Return True if the session is lost. If its deadline has just passed, also mark its leases as lost."""
         if self.lost.is_set():
             self.mark_lost(self.lost.reason)

@@ -135,7 +135,7 @@ class TrackedLease:
         return self.needs_heartbeats_even_if_lost or not self.lease.lost.is_set()
 
     @property
-    def is_dropped(self) -> bool:
+    def is_lost_and_unused(self) -> bool:
         """True if the program considers the lease lost and no longer needs it, but the cluster may still have it."""
         return (
             self.lease.lost.is_set()

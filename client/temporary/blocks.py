@@ -303,10 +303,10 @@ class Temporary(ShortTracebacks, ABC):
             TypeError: The object is in a bucket. Use `bucket` and `key` instead.
             RuntimeError: The block has not been entered yet.
         """
-        place = self._entered_place()
+        place = self._require_place()
         if places.is_in_bucket(place):
             raise TypeError(f"{self} is in a bucket, and has no path; use its `bucket` and `key`")
-        return places.path_of(place)
+        return places.to_local_path(place)
 
     @property
     def bucket(self) -> str:
@@ -354,13 +354,13 @@ class Temporary(ShortTracebacks, ABC):
 
     @override
     def __str__(self) -> str:
-        return places.format_path_or_url(self._entered_place())
+        return places.format_path_or_url(self._require_place())
 
     @override
     def __repr__(self) -> str:
         return f"<Temporary {self if self._held else 'that is not entered yet'}>"
 
-    def _entered_place(self) -> Place:
+    def _require_place(self) -> Place:
         """Return the location of the protected file, folder or object. Raise `RuntimeError` before the block is
         entered.
         """
@@ -395,7 +395,7 @@ class Temporary(ShortTracebacks, ABC):
         return not any(each.method in {"keep", "hand_over"} for each in self._calls)
 
     def _require_bucket_location(self) -> Place:
-        place = self._entered_place()
+        place = self._require_place()
         if not places.is_in_bucket(place):
             raise TypeError(f"{self} is not in a bucket; use its `path`")
         return place
@@ -431,7 +431,7 @@ class Temporary(ShortTracebacks, ABC):
                     "keep", "it cannot be kept where it is", "call keep_as for a file"
                 )
             if self._held[-1].is_part and not self._is_kept:
-                remedy = "copy it to a key outside it" if places.is_in_bucket(self._entered_place()) else "use keep_as"
+                remedy = "copy it to a key outside it" if places.is_in_bucket(self._require_place()) else "use keep_as"
                 raise invalid("keep", f"{self} is a part of a leased folder; keep that, or {remedy}")
         return cast("None", self._run_or_return_coroutine(call, partial(self._keep_and_check, timeout)))
 
@@ -442,7 +442,7 @@ class Temporary(ShortTracebacks, ABC):
         temporary.
         """
         await self._run(self._keep(timeout))
-        place = self._entered_place()
+        place = self._require_place()
         if self._block is None and places.is_missing(place):  # no lease protected the file before the keep
             raise Gone(f"{self} was removed before it was kept")
         with suppress(OSError, RuntimeError):  # the keep has succeeded, so a failed check must not raise
@@ -474,7 +474,7 @@ class Temporary(ShortTracebacks, ABC):
     async def _keep(self, timeout: float | None) -> None:
         if self._is_kept:
             return
-        place = self._entered_place()
+        place = self._require_place()
         if self._block is not None:
             self._block.record_file_location(place)
             await self._keep_by_lease(self._block.lease, timeout)
@@ -529,7 +529,7 @@ class Temporary(ShortTracebacks, ABC):
         """
         _check_mode(mode)
         typed = places.parse_location(path, "path")
-        if places.is_in_bucket(self._entered_place()) or typed.startswith(BUCKET_SCHEME):
+        if places.is_in_bucket(self._require_place()) or typed.startswith(BUCKET_SCHEME):
             remedy = "copy it to its key with your own client, or keep() it where it is"
             raise invalid("path", f"keep_as works only between paths, because a bucket cannot rename; {remedy}")
         ends_with_slash = os.fsdecode(path).endswith(("/", os.sep))
@@ -543,24 +543,24 @@ class Temporary(ShortTracebacks, ABC):
         if self._held[-1].scratch:
             scratch.check_keep_as(self.path, destination)
         destination = await self._rebase_on_outermost_root(destination)
-        if self._calls.renamed_to == places.path_of(destination) and places.is_missing(self._entered_place()):
+        if self._calls.renamed_to == places.to_local_path(destination) and places.is_missing(self._require_place()):
             return  # an earlier `keep_as` has already renamed the source to this destination
         self._require_open_and_not_renamed("keep_as")
         self._require_lease("keep_as")
-        if places.is_missing(self._entered_place()):  # a cleanup may have deleted the source
+        if places.is_missing(self._require_place()):  # a cleanup may have deleted the source
             await self._run(self._confirm_lease(timeout))
         named = places.use_callers_root_spelling(destination, typed)
-        if self._entered_place().root and not destination.root:
+        if self._require_place().root and not destination.root:
             # The destination must be on the source's mount. The source's root is visible on that mount, so the mount
             # cannot be hiding a root's marker files.
             named.mount_point = ""
 
         def note_rename() -> None:
-            call.renamed_to = places.path_of(destination)
+            call.renamed_to = places.to_local_path(destination)
             self._is_kept_as = bool(destination.root)
 
         await KeepAs(
-            source=self._entered_place(),
+            source=self._require_place(),
             destination=destination,
             mode=mode,
             record_keep=lambda: self._run(
@@ -581,7 +581,7 @@ class Temporary(ShortTracebacks, ABC):
         if self._block is None or not self._may_rename:
             return False
         is_alone = await self._run(
-            self._leasing.is_alone(self._entered_place(), self._session, self._block.lease, timeout)
+            self._leasing.is_alone(self._require_place(), self._session, self._block.lease, timeout)
         )
         self._require_lease("keep_as")
         return is_alone and self._may_rename  # another task may have called `hand_over` during the request
@@ -652,10 +652,10 @@ class Temporary(ShortTracebacks, ABC):
     async def _hand_over(self, ttl_ms: int, timeout: float | None) -> str:
         lease = None if self._block is None or self._is_kept else self._block.lease
         generation = lease.generation if lease else 0
-        asked = self._leasing.build_hand_over_fields(self._entered_place(), self._ticket, generation, ttl_ms)
+        asked = self._leasing.build_hand_over_fields(self._require_place(), self._ticket, generation, ttl_ms)
         try:
             ticket = await self._run(self._make_ticket(lease, asked, timeout))
-            is_local = not places.is_in_bucket(self._entered_place())
+            is_local = not places.is_in_bucket(self._require_place())
             writing = await self._find_files_open_for_writing() if is_local else {}
             if writing:
                 self._leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
@@ -937,7 +937,7 @@ class Temporary(ShortTracebacks, ABC):
 
         asked = LeaseRequest(resource=resource, grace=self._terms.grace, labels=self._labels, **fields)
         await self._run(self._leasing.acquire(asked, to_seconds(self._terms.ttl, "ttl"), record_lease))
-        held.lock = places.lock(held.place, is_part=held.is_part)
+        held.lock = places.lock_against_deletion(held.place, is_part=held.is_part)
 
     async def _exit(self, error: BaseException | None) -> None:
         if not self._scratches:
@@ -1163,7 +1163,7 @@ class New(Temporary):
     async def _lease_and_create(self, folder: Folder) -> None:
         found = folder.found
         access = self._leasing.caller.connection.access_summary
-        if problem := places.describe_cleaner_problem(
+        if problem := places.describe_why_folder_cannot_be_cleaned(
             found, for_folders=self._is_folder, owner=folder.owner, access=access
         ):
             raise invalid("dir", problem)
@@ -1177,10 +1177,12 @@ class New(Temporary):
         cleanup = Cleanup(found.cleanup.handler, **parameters)
         held = Held(place)
         self._held[:] = [held]
-        fields = {"cleanup": cleanup, "root": places.root_identity(place), "ticket": self._ticket}
+        fields = {"cleanup": cleanup, "root": places.read_root_identity(place), "ticket": self._ticket}
         await self._acquire(held, found.resource_prefix + name, drawn=True, **fields)
         if not places.is_in_bucket(place):
-            places.create(places.path_of(places.refresh_nfs_cache(place)), self._mode, is_folder=self._is_folder)
+            places.create_file_or_folder(
+                places.to_local_path(places.refresh_nfs_cache(place)), self._mode, is_folder=self._is_folder
+            )
 
 
 class Existing(Temporary):

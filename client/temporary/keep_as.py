@@ -53,8 +53,8 @@ class KeepAs:
 
     async def run(self) -> None:
         """Check the source and the destination, record the keep, and then rename or copy the source."""
-        source = places.path_of(self.source)
-        destination = places.path_of(self.destination)
+        source = places.to_local_path(self.source)
+        destination = places.to_local_path(self.destination)
         kind = source.stat().st_mode
         is_folder = stat.S_ISDIR(kind)
         if not (is_folder or stat.S_ISREG(kind)):
@@ -97,7 +97,9 @@ class KeepAs:
 
     async def _rename(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
         self.require_lease()
-        folders = results.rename(result, places.path_of(self.destination), is_in_root=bool(self.destination.root))
+        folders = results.rename_to_destination(
+            result, places.to_local_path(self.destination), is_in_root=bool(self.destination.root)
+        )
         note()
         await self.on_disk(results.fsync_paths, *folders)
 
@@ -110,7 +112,7 @@ class KeepAs:
         The destination's own folder is a later choice. The cluster still tracks the copy for a while after the rename,
         which would block an operator's erasure of that folder.
         """
-        destination = places.path_of(self.destination)
+        destination = places.to_local_path(self.destination)
         problems = []
         in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
         other_folders = [str(each) for each in in_roots if each]

@@ -142,7 +142,7 @@ def refresh_nfs_cache(place: Place) -> Place:
     """If the place is on NFS, refresh the cache so that this host sees what the nodes see. Return `place`."""
     with suppress(OSError):
         if place.root and not is_in_bucket(place) and nfs.is_nfs(os.stat(place.root).st_dev):  # noqa: PTH116
-            nfs.refresh_cached_path(path_of(place))
+            nfs.refresh_cached_path(to_local_path(place))
     return place
 
 
@@ -212,15 +212,15 @@ def is_in_bucket(place: Place) -> bool:
     return place.root.startswith(BUCKET_SCHEME)
 
 
-def path_of(place: Place) -> Path:
+def to_local_path(place: Place) -> Path:
     return Path(place.root, place.path)
 
 
 def format_path_or_url(place: Place) -> str:
-    return f"{place.root}/{place.path}" if is_in_bucket(place) else str(path_of(place))
+    return f"{place.root}/{place.path}" if is_in_bucket(place) else str(to_local_path(place))
 
 
-def lock(place: Place, *, is_part: bool = False) -> Lock:
+def lock_against_deletion(place: Place, *, is_part: bool = False) -> Lock:
     """Lock a local file or folder against deletion, and return the lock.
 
     With `is_part`, the file lies in a leased folder, so each folder between it and the root is locked instead.
@@ -248,14 +248,14 @@ def is_missing(place: Place) -> bool:
 
     For a bucket this returns False, because the nodes check objects themselves.
     """
-    return not is_in_bucket(place) and not _exists(path_of(refresh_nfs_cache(place)))
+    return not is_in_bucket(place) and not _exists(to_local_path(refresh_nfs_cache(place)))
 
 
 def is_local_path_absent(place: Place) -> bool:
     """Return True only if the file system reports that a local path does not exist. Other errors give False."""
     try:
         if not is_in_bucket(place):
-            path_of(place).lstat()
+            to_local_path(place).lstat()
     except OSError as error:
         return error.errno == errno.ENOENT
     return False
@@ -277,7 +277,7 @@ def nearest_existing_path(path: Path) -> Path:
     return next(filter(_exists, (path, *path.parents)))
 
 
-def root_identity(place: Place) -> tuple[str, str, str] | None:
+def read_root_identity(place: Place) -> tuple[str, str, str] | None:
     """Return the root's path, id and machine as this process sees them, for `LeaseRequest.root`. None for a bucket.
 
     Call `describe_root_mismatch` first, which verifies that id.
@@ -337,13 +337,13 @@ def owner_of_new_files(folder: FindFolderResponse) -> int | None:
     if not is_in_bucket(place) and (place.host or folder.cleaner_uid):
         with (
             suppress(OSError),
-            tempfile.TemporaryFile(prefix=PROBE_PREFIX, dir=nearest_existing_path(path_of(place))) as file,
+            tempfile.TemporaryFile(prefix=PROBE_PREFIX, dir=nearest_existing_path(to_local_path(place))) as file,
         ):
             return os.fstat(file.fileno()).st_uid
     return None
 
 
-def describe_cleaner_problem(
+def describe_why_folder_cannot_be_cleaned(
     folder: FindFolderResponse, *, for_folders: bool, owner: int | None = None, access: tuple[str, bool] = ("", False)
 ) -> str:
     """Return an error message if the cluster could not delete what this process creates in the folder, and else "".
@@ -355,7 +355,7 @@ def describe_cleaner_problem(
     if is_in_bucket(place):
         return ""
     root = Path(place.root)
-    wanted = path_of(place)
+    wanted = to_local_path(place)
     present = nearest_existing_path(wanted) if place.path else root
     if present != root and (problem := _describe_blocking_link_or_mount(root, present)):
         return f"{problem}; {choices}"
@@ -459,7 +459,7 @@ def _find_folder_denying_deletion(root: Path, last: Path, uid: int, gids: Collec
     return ""
 
 
-def create(path: Path, mode: int | None, *, is_folder: bool) -> None:
+def create_file_or_folder(path: Path, mode: int | None, *, is_folder: bool) -> None:
     """Create a file or folder, and any missing parents. It gets `mode` regardless of the umask, or else is private."""
     create_with_parents(
         path, lambda: path.mkdir(0o700) if is_folder else path.touch(0o600, exist_ok=False), like_root=True

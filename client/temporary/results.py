@@ -199,7 +199,7 @@ def _umask() -> int:
     return umask
 
 
-def rename(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
+def rename_to_destination(result: Path, destination: Path, *, is_in_root: bool) -> list[Path]:
     """Rename the file or folder `result` to `destination`, and create any missing parent folders.
 
     Return the folders that the caller must fsync to make the rename durable.

@@ -101,7 +101,7 @@ class Scratch:
         # not clean it a second time if it were created again.
         path.parent.stat()
         needs_marker = DRAWN_NAME.search(str(path.parent)) or places.split_into_root_and_path(str(path.parent)).root
-        places.create(path, mode, is_folder=is_folder)
+        places.create_file_or_folder(path, mode, is_folder=is_folder)
         made = cls(str(path), is_leased=False)
         at_exit = weakref.finalize(made, _delete, path, made._pid)
 

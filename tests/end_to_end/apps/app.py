@@ -65,7 +65,12 @@ def kill_at(step):
 
     blocks.Temporary._run = run
     shutil.copyfileobj = lambda file, into: (into.write(file.read(1)), into.flush(), count(), into.write(file.read()))
-    for owner, name in (places, "create"), (os, "fsync"), (Path, "chmod"), (results, "rename"):
+    for owner, name in (
+        (places, "create_file_or_folder"),
+        (os, "fsync"),
+        (Path, "chmod"),
+        (results, "rename_to_destination"),
+    ):
         setattr(owner, name, around(getattr(owner, name)))
 
 

@@ -11,7 +11,7 @@ from tests.unit.client.fake_cluster import FakeClock, Node, truck_of
 async def test_answer_from_older_incarnation_is_rejected(node: Node, clock: FakeClock, monkeypatch) -> None:
     latest = LatestIncarnation()
     answers = [("", 0), ("c", 2), ("c", 1), ("d", 1), ("", 0), ("c", 3), ("c", 2)]
-    assert [each for each in answers if latest.check_superseded(Incarnation(*each))] == [("c", 1), ("c", 2)]
+    assert [each for each in answers if latest.is_outdated_else_record(Incarnation(*each))] == [("c", 1), ("c", 2)]
     assert latest.number == 3
     header = header_pb2.ResponseHeader(cluster_id="c", incarnation=3)
     node.answer("GetStatus", cluster_pb2.GetStatusResponse(header=header))

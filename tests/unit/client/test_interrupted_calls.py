@@ -93,7 +93,7 @@ async def test_i4_interrupted_sync_acquire_leaves_no_lease(scene, monkeypatch, a
 
     def program(session):
         with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
-            patch.setattr("garbagetruck.client.connection.portal._wait_for", interrupted)
+            patch.setattr("garbagetruck.client.connection.portal._wait_for_job_or_stuck_thread", interrupted)
             session.lease("a").__enter__() if as_block else session.acquire("a")
 
     with connect_sync(f"127.0.0.1:{scene.api.port}", timeout=30) as truck:

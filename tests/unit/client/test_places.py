@@ -5,7 +5,7 @@ import os
 import pytest
 
 from garbagetruck.client.temporary import places
-from garbagetruck.client.temporary.places import describe_cleaner_problem
+from garbagetruck.client.temporary.places import describe_why_folder_cannot_be_cleaned
 from garbagetruck.v1.temporary_pb2 import FindFolderResponse, Place
 
 CLEANER = 61_001
@@ -14,7 +14,7 @@ CLEANER = 61_001
 def problem(root, path="", *, uid=CLEANER, shares_group=True, for_folders=False):
     gids = [root.stat().st_gid] if shares_group else []
     folder = FindFolderResponse(place=Place(root=str(root), path=path), cleaner_uid=uid, cleaner_gids=gids)
-    return describe_cleaner_problem(folder, for_folders=for_folders)
+    return describe_why_folder_cannot_be_cleaned(folder, for_folders=for_folders)
 
 
 @pytest.mark.parametrize("uid", [0, os.geteuid()])
@@ -47,7 +47,7 @@ def test_remedy_under_credentials_names_the_unit_or_what_is_missing(tmp_path, mo
     monkeypatch.setattr(places, "UNIT_FILES", [str(tmp_path if installed else tmp_path / "worker.env")])
     choices = "/srv/uploads, the root of a `garbagetruck worker host --root`"
     folder = FindFolderResponse(place=Place(root=str(tmp_path)), cleaner_uid=CLEANER, choices=choices)
-    said = describe_cleaner_problem(folder, for_folders=True, access=("n1:7601", True))
+    said = describe_why_folder_cannot_be_cleaned(folder, for_folders=True, access=("n1:7601", True))
     assert ("systemctl enable" in said, f"lacks {tmp_path}/worker.env" in said) == (installed, not installed)
 
 

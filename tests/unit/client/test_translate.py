@@ -126,7 +126,7 @@ def test_newer_event_type_is_unknown() -> None:
 
 def test_cleanup_round_trips() -> None:
     cleanup = records.Cleanup("http", url="a", method="DELETE")
-    message = translate.cleanup_message(cleanup)
+    message = translate.build_cleanup_message(cleanup)
     assert isinstance(message, cleanup_spec_pb2.CleanupSpec)
     assert translate.record_from_message(records.Cleanup, message) == cleanup
     assert hash(translate.record_from_message(records.Cleanup, message)) == hash(cleanup)
