@@ -272,7 +272,7 @@ def a_keep_without_a_lease_is_not_recorded(patch: Patch) -> None:
 def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
     """A node that lacks the bucket's handler treats its objects as permanent, so `use` takes no lease."""
     patch.setattr(places, "_refuse_unknown_key", lambda call, place: None)
-    patch.setattr(places, "require_bucket_known", lambda call, place, **_: asyncio.sleep(0))
+    patch.setattr(places, "require_no_missing_bucket_handler", lambda call, place, **_: asyncio.sleep(0))
 
 
 @mutant(

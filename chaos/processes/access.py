@@ -65,7 +65,7 @@ class Access:
         if name == API:
             signed = issuing.make_api(self._authority, ["localhost"], now=since, days=1)
         else:
-            signed = issuing.make_client(self._authority, name, now=since, days=1)
+            signed = issuing.make_client_certificate(self._authority, name, now=since, days=1)
         issuing.write(self.folder, "new", signed)
         for suffix in ("key", "pem"):
             (self.folder / f"new.{suffix}").replace(self.folder / f"{name}.{suffix}")
@@ -74,7 +74,7 @@ class Access:
     def write_grants(self, **mistakes: str | Sequence[str]) -> None:
         """Replace the grants file. Each keyword argument overrides one setting of the test service's grant."""
         everything = {"namespaces": ["*"], "cleanups": ["*"]}
-        proofs = [token_proof(self.service_token), issuing.client_proof(SERVICE)]
+        proofs = [token_proof(self.service_token), issuing.client_certificate_uri(SERVICE)]
         grants = {
             "chaos": {"role": "admin", "proofs": [token_proof(self.admin_token)], "holders": ["*"], **everything},
             SERVICE: {"role": "client", "proofs": proofs, **everything, **mistakes},

@@ -13,7 +13,7 @@ from grpc import aio
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.client import errors
 from garbagetruck.client.connection.failures import error_from_rpc, error_from_status, may_have_been_applied
-from garbagetruck.cluster.api.lease import item_request_id
+from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.machine.model import REFUSED_HOLD
 from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2, temporary_pb2
 
@@ -126,7 +126,9 @@ class Witness:
 def _get_request_ids_of_acquires(request: Any) -> list[str]:
     """Return the request id of each acquire in a single or batch request. Other requests have none."""
     if isinstance(request, lease_pb2.BatchAcquireRequest):
-        return [each.request_id or item_request_id(request.request_id, at) for at, each in enumerate(request.items)]
+        return [
+            each.request_id or derive_item_request_id(request.request_id, at) for at, each in enumerate(request.items)
+        ]
     return [request.request_id] if isinstance(request, lease_pb2.AcquireRequest) else []
 
 

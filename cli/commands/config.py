@@ -256,8 +256,11 @@ def _issue_certificates(
         )
     for name in dict.fromkeys(clients):
         authority = issuing.ensure_authority(folder, "api-ca", cluster_id, now)
-        issuing.write(folder, f"client-{name}", issuing.make_client(authority, name, now=now, days=days))
-        yield f"# in the grant for {folder}/client-{name}.pem and .key", f'proofs = ["{issuing.client_proof(name)}"]'
+        issuing.write(folder, f"client-{name}", issuing.make_client_certificate(authority, name, now=now, days=days))
+        yield (
+            f"# in the grant for {folder}/client-{name}.pem and .key",
+            f'proofs = ["{issuing.client_certificate_uri(name)}"]',
+        )
 
 
 @tls_app.command(
@@ -292,9 +295,9 @@ def ensure_certificates(folder: Path, clients: list[str]) -> None:
     """Create any certificates that `garbagetruck up --tls` needs and that are missing from the folder."""
     _check_certificate_names(clients)
     with _exit_on_certificate_error():
-        from garbagetruck.cluster.access.issuing import ensure_local
+        from garbagetruck.cluster.access.issuing import ensure_loopback_certificates
 
-        ensure_local(folder, clients)
+        ensure_loopback_certificates(folder, clients)
 
 
 def _check_certificate_names(names: Iterable[str]) -> None:

@@ -196,7 +196,7 @@ class Access:
         while self._path or self.tls or self._other_certificates or self.history.has_authorities:
             await asyncio.sleep(REFRESH_INTERVAL_S)
             await run_blocking(self.refresh)
-            self.review_expiries()
+            self.log_urgent_expiries()
             if self._warned[0] is not self.grants and has_caught_up():
                 self._log_grant_warnings()
 
@@ -258,7 +258,7 @@ class Access:
     def _all_credential_expiries(self) -> dict[str, Validity]:
         return self._own_expiries | dict(self._caller_expiries.credentials_in_use(self.wall_ms())[:ROWS_MAX])
 
-    def review_expiries(self) -> None:
+    def log_urgent_expiries(self) -> None:
         """Log each credential whose expiry has become more urgent, and drop the records of unused credentials.
 
         This does nothing if it already ran within the last minute.
@@ -386,7 +386,7 @@ class Access:
             return caller._replace(certificate_expires_ms=AUTHORITY_MISSING)
         return caller
 
-    def known_grants(self, credentials: Credentials) -> list[Grant]:
+    def current_and_former_grants(self, credentials: Credentials) -> list[Grant]:
         """Return the current and recent grants of these credentials, reduced to their namespaces and holder names."""
         token = credentials.token_proof
         return self.history.find_grants_for_proofs(

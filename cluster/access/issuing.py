@@ -72,13 +72,13 @@ def make_api(authority: Signed, hosts: Sequence[str], *, now: dt.datetime, days:
     return _issue_certificate(authority, hosts[0], names, [_SERVER], now=now, days=days)
 
 
-def make_client(authority: Signed, name: str, *, now: dt.datetime, days: int) -> Signed:
+def make_client_certificate(authority: Signed, name: str, *, now: dt.datetime, days: int) -> Signed:
     return _issue_certificate(
-        authority, name, [x509.UniformResourceIdentifier(client_proof(name))], [_CLIENT], now=now, days=days
+        authority, name, [x509.UniformResourceIdentifier(client_certificate_uri(name))], [_CLIENT], now=now, days=days
     )
 
 
-def client_proof(name: str) -> str:
+def client_certificate_uri(name: str) -> str:
     """Return the URI in this client's certificate, which is also the entry that a grant lists in `proofs`."""
     return f"spiffe://{TRUST_DOMAIN}/clients/{name}"
 
@@ -120,11 +120,13 @@ def new_authority(name: str, cluster_id: str, now: dt.datetime) -> Signed:
     return make_authority(cluster_id if name == NODE_AUTHORITY else f"API {cluster_id}", now=now, days=AUTHORITY_DAYS)
 
 
-def ensure_local(folder: Path, clients: Sequence[str] = ()) -> None:
+def ensure_loopback_certificates(folder: Path, clients: Sequence[str] = ()) -> None:
     """Create any missing certificates for an API on loopback and for the named clients. Raises OSError, ValueError."""
     now = dt.datetime.now(dt.UTC)
     authority = ensure_authority(folder, API_AUTHORITY, "local", now)
-    wanted = {f"client-{name}": make_client(authority, name, now=now, days=AUTHORITY_DAYS) for name in clients}
+    wanted = {
+        f"client-{name}": make_client_certificate(authority, name, now=now, days=AUTHORITY_DAYS) for name in clients
+    }
     wanted["api-localhost"] = make_api(authority, _LOOPBACK, now=now, days=AUTHORITY_DAYS)
     for name, signed in wanted.items():
         if not (folder / f"{name}.pem").exists():
@@ -175,7 +177,7 @@ def is_issued_by(certificate: x509.Certificate, authority: x509.Certificate) -> 
     return True
 
 
-def missing_hosts(certificate: x509.Certificate, hosts: Sequence[str]) -> list[str]:
+def hosts_missing_from_certificate(certificate: x509.Certificate, hosts: Sequence[str]) -> list[str]:
     """Return the DNS names in `hosts` that the certificate does not list."""
     listed = {each.value for each in _subject_alternative_names(certificate)}
     return [each for each in hosts if each not in listed]

@@ -12,7 +12,7 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
-from garbagetruck.cluster.api.lease import item_request_id
+from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.translate import OUTCOMES
 from garbagetruck.cluster.errors import OutcomeUnknown
@@ -164,7 +164,7 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
         SettleCleanup(
             entered_ms,
             namespace,
-            item_request_id(request.request_id, position),
+            derive_item_request_id(request.request_id, position),
             call.resolve_actor_name(request.actor),
             item.resource,
             verdict,

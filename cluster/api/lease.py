@@ -172,7 +172,7 @@ def _build_item_operation(call: Call, item: lease_pb2.AcquireItem, position: int
         check_text("request_id", request_id, REQUEST_ID_BYTES_MAX)
     if ticket := item.ticket:
         check_text("ticket", ticket, OTHER_BYTES_MAX)
-    return _build_acquire_operation(call, item, request_id or item_request_id(call.request_id, position))
+    return _build_acquire_operation(call, item, request_id or derive_item_request_id(call.request_id, position))
 
 
 def _is_access_denied_error(error: CallError) -> bool:
@@ -635,7 +635,7 @@ def _describe_grace_override(request: AnyAcquireRequest, namespace: Namespace) -
     return f"the grace of {asked} has no effect, because {why}"
 
 
-def item_request_id(batch: str, position: int) -> str:
+def derive_item_request_id(batch: str, position: int) -> str:
     """Derive the `request_id` of one batch item from the batch's id. Return "" if the batch has no id.
 
     The result is longer than any id that a caller may send, so it never collides with a caller's id. The digits after

@@ -233,7 +233,7 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
         raise errors.invalid("path", f"{problem}; write s3://BUCKET/KEY, without a host or credentials")
 
 
-async def require_bucket_known(call: Call, place: temporary_pb2.Place, *, to_keep: bool = False) -> str:
+async def require_no_missing_bucket_handler(call: Call, place: temporary_pb2.Place, *, to_keep: bool = False) -> str:
     """Raise `CallError` if an object's key matches no handler on this node, but a missing handler might delete it.
 
     Return "" if no missing handler could delete the object. Return a warning instead of raising if no node has the

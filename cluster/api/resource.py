@@ -9,7 +9,7 @@ from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
-from garbagetruck.cluster.api.translate import story_message
+from garbagetruck.cluster.api.translate import build_explain_response
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState, Tombstone
 from garbagetruck.cluster.machine.obstacles import Obstacle
@@ -160,7 +160,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
         )
     if (missing := _missing_handler_obstacle(story.record, missing_handlers)) is not None:
         story = dataclasses.replace(story, obstacles=(*story.obstacles, missing))
-    return story_message(story, view, missing)
+    return build_explain_response(story, view, missing)
 
 
 async def bound_stories(call: Call, request: resource_pb2.BoundStoriesRequest) -> resource_pb2.BoundStoriesResponse:

@@ -131,7 +131,7 @@ class Rights:
         )
         if is_still_allowed and not self.caller.problem:
             return []
-        known = self._access.known_grants(self._credentials)
+        known = self._access.current_and_former_grants(self._credentials)
         return [
             each for each in known if each.covers_namespace(namespace) and (not holder or each.owns(namespace, holder))
         ]
@@ -139,7 +139,7 @@ class Rights:
     @property
     def had_lease_grant(self) -> bool:
         """True if the caller's credentials belong, or recently belonged, to a grant that may lease."""
-        return bool(self._access.known_grants(self._credentials))
+        return bool(self._access.current_and_former_grants(self._credentials))
 
     def check_method_access(self, request: Any) -> None:
         """Refuse the request unless the caller is authenticated, and its grant allows this method.

@@ -371,7 +371,7 @@ class ApiServer:
                     response = await method(parse(received), context)
                 else:
                     if guard.identifies_callers:
-                        call.rights = Rights(guard, credentials_of(context), short_name, right)
+                        call.rights = Rights(guard, extract_call_credentials(context), short_name, right)
                     running = self._admit_call(call, right, streams=counts_as_stream, peek=lambda: parse(received))
                     request = received if streams_requests else parse(received)
                     call.begin(request)
@@ -519,7 +519,7 @@ def _rpc_kind(descriptor: Any) -> str:
     return "server_stream" if descriptor.server_streaming else "unary"
 
 
-def credentials_of(context: Context) -> Credentials:
+def extract_call_credentials(context: Context) -> Credentials:
     """Extract the caller's bearer token and client certificate from a call. Only the token's hash is returned."""
     proof = ""
     properties = context.auth_context()

@@ -105,7 +105,7 @@ async def _run_session_stream(
         elif loop.time() > allowed_s + DENIED_S_MAX:
             await access.authorize(call, request)
         should_probe = due_in_ms <= 0 and loop.time() >= probe_at_s
-        if should_probe or loop.time() >= min(respond_at_s, stream.next_probe_s(responded_s)):
+        if should_probe or loop.time() >= min(respond_at_s, stream.next_probe_time_s(responded_s)):
             quiet_s = min(max(len(call.node.session_streams) / RESPONSES_PER_S, QUIET_S_MIN), QUIET_S_MAX)
             valid_for_s = quiet_s + LATE_S_MAX if call.node.gateway.header().leader_id else 0
             yield AttachSessionResponse(valid_for_ms=round(valid_for_s * 1_000))
@@ -123,7 +123,7 @@ async def _run_session_stream(
             # A failed renewal is retried, because access or a leader may be restored before the session expires.
             with suppress(errors.CallError, OperatingError):
                 await _renew_attached_session(call, request)
-        await asyncio.sleep(min(wait_s, min(respond_at_s, stream.next_probe_s(responded_s)) - loop.time()))
+        await asyncio.sleep(min(wait_s, min(respond_at_s, stream.next_probe_time_s(responded_s)) - loop.time()))
 
 
 async def _renewal_due_in_ms(call: Call, stream: Watched) -> int | None:

@@ -73,7 +73,7 @@ def cluster_status(
         incarnation=view.machine.incarnation,
         warning_advice={warning: advice for warning, advice in advised.items() if advice},
         feature_level=view.machine.feature_level,
-        quorum=build_message(cluster_pb2.Quorum, _quorum(members, statuses, header.leader_id)),
+        quorum=build_message(cluster_pb2.Quorum, _compute_quorum_status(members, statuses, header.leader_id)),
     )
     add_counts(status, view.machine, view.clock_ms)
     add_notices(status.cleanup, view, statuses.get(header.leader_id), report, call.rights.effective_grant)
@@ -168,7 +168,9 @@ def build_node_status_message(
     )
 
 
-def _quorum(members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus], leader_id: str) -> Quorum:
+def _compute_quorum_status(
+    members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus], leader_id: str
+) -> Quorum:
     """Compute how many failures the cluster tolerates, and whether a node can safely be stopped.
 
     A node that answers still does not count if it failed a health check, is not ready, knows no leader, or has no Raft

@@ -76,7 +76,7 @@ class Watched:
     heartbeat seem older than it is, but never newer.
     """
 
-    def next_probe_s(self, responded_s: float) -> float:
+    def next_probe_time_s(self, responded_s: float) -> float:
         """Return when to send the next extra response, which makes a proxy notice that the client was killed.
 
         The proxy must notice within `on_time_s` of the last heartbeat. Return infinity if it is already too late for

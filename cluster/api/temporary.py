@@ -178,7 +178,7 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
         elif not thing.ownership.is_kept:
             doubt = _warning_for_unverified_object(call, thing.place)
     elif thing.cleanup is None and places.is_in_bucket(thing.place):
-        doubt = await places.require_bucket_known(call, thing.place)
+        doubt = await places.require_no_missing_bucket_handler(call, thing.place)
     found = thing.ownership
     if (owner := found.owner) is None:
         if found.is_kept or request.ticket:
@@ -569,7 +569,7 @@ async def _require_outside_all_roots(
     No keep is recorded for a path outside all roots, so such a file could still be deleted.
     """
     if places.is_in_bucket(place):
-        await places.require_bucket_known(call, place, to_keep=True)
+        await places.require_no_missing_bucket_handler(call, place, to_keep=True)
     elif doubt := _hidden_root_warning(call, place):
         what = "put anything there" if request.is_destination else "keep it"
         remedy = f"mount the whole root where the nodes have it, or {what} from a program that sees it"

@@ -476,13 +476,13 @@ HOLDERS_NAMED_MAX = 3
 """The most holders that the summary of `Explain` lists by name."""
 
 
-def story_message(story: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
+def build_explain_response(story: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
     """Build the `Explain` response from the resource's story: its record, leases, obstacles and events."""
     machine = view.machine
     leases = [lease_message(each, machine) for each in story.leases]
     return resource_pb2.ExplainResponse(
         resource=None if story.record is None else resource_message(story.record, view, leases, missing),
-        summary=summarize_story(story, view),
+        summary=summarize_resource_status(story, view),
         obstacles=[
             build_message(resource_pb2.Obstacle, each, description=describe_obstacle(each)) for each in story.obstacles
         ],
@@ -494,7 +494,7 @@ def story_message(story: Story, view: ReadView, missing: Obstacle | None) -> res
     )
 
 
-def summarize_story(story: Story, view: ReadView) -> str:
+def summarize_resource_status(story: Story, view: ReadView) -> str:
     """Summarize in one sentence what has happened or will happen to the resource, and why."""
     record = story.record
     left_ms = story.embargo_until_ms - view.clock_ms

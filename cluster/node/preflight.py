@@ -75,7 +75,7 @@ def check_configuration(
     ]
 
 
-def check_start(path: Path, environ: Mapping[str, str]) -> list[str]:
+def find_startup_problems(path: Path, environ: Mapping[str, str]) -> list[str]:
     """Return the problems in a node's own files that would prevent it from starting.
 
     The storage and the handlers' stores are not contacted, because a node can start while they are down.
@@ -257,5 +257,5 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
 
 
 if __name__ == "__main__":
-    errors = [f"Error: {each}" for each in check_start(Path(sys.argv[1]), os.environ)]
+    errors = [f"Error: {each}" for each in find_startup_problems(Path(sys.argv[1]), os.environ)]
     sys.exit("\n".join(errors) or None)

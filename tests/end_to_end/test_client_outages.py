@@ -236,7 +236,7 @@ async def test_i15_files_survive_pinning_to_isolated_node(cluster, balancer, com
 
 async def test_i15_files_survive_certificate_expiry(tmp_path, command_of):
     tls, now = tmp_path / "tls", dt.datetime.now(dt.UTC)
-    issuing.ensure_local(tls)
+    issuing.ensure_loopback_certificates(tls)
     with LocalCluster(tmp_path / "cluster", nodes=1) as cluster:
         address = f"127.0.0.1:{cluster.base_port + 301}"
         settings = {"LISTEN": address, "CERTIFICATE": tls / "api-localhost.pem", "KEY": tls / "api-localhost.key"}

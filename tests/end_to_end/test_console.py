@@ -12,7 +12,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 import garbagetruck
-from garbagetruck.cluster.access.issuing import ensure_local
+from garbagetruck.cluster.access.issuing import ensure_loopback_certificates
 from tests.cluster_fixtures.local import LocalCluster
 from tests.end_to_end.browser import chromium
 from tests.support.console import GRANTS, HOSTILE, TOKENS
@@ -68,7 +68,7 @@ async def test_no_badge_overflows_its_table(browser):
 
 @pytest.fixture
 def secured(tmp_path):
-    ensure_local(tmp_path, clients=[])
+    ensure_loopback_certificates(tmp_path, clients=[])
     (tmp_path / "grants.toml").write_text(GRANTS)
     environ = {
         "GARBAGETRUCK_ACCESS_MODE": "enforce",

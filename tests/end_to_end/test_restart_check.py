@@ -9,7 +9,14 @@ import tomllib
 import pytest
 import tomlkit
 
-from garbagetruck.cluster.access.issuing import client_proof, encoded, make_api, make_authority, make_client, make_node
+from garbagetruck.cluster.access.issuing import (
+    client_certificate_uri,
+    encoded,
+    make_api,
+    make_authority,
+    make_client_certificate,
+    make_node,
+)
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.support.certificates import pem_of, redated
@@ -53,7 +60,7 @@ class Site:
         self.put("ca", NODES_CA, node)
         self.put("clients", API_CA, node)
         self.file("secret", node).write_text("a secret")
-        grants = {"ann": {"role": "admin", "namespaces": ["*"], "proofs": [client_proof("ann")]}}
+        grants = {"ann": {"role": "admin", "namespaces": ["*"], "proofs": [client_certificate_uri("ann")]}}
         self.file("grants", node).write_text(tomlkit.dumps(grants))
         port = self.cluster.base_port + 3 + int(node[1])
         self.configure("raft", node, tls_certificate=path("node.pem"), tls_key=path("node.key"))
@@ -180,7 +187,7 @@ def test_changes_that_need_a_restart_do_not_forbid_it(site):
 async def test_only_a_certificate_that_lapses_is_critical(site, driver):
     def issue(left_s):
         ends_s = time.time() + left_s
-        site.put("client", redated(make_client(API_CA, "ann", **VALID), API_CA, ends_s - 86_400, ends_s))
+        site.put("client", redated(make_client_certificate(API_CA, "ann", **VALID), API_CA, ends_s - 86_400, ends_s))
 
     async def expiry_warnings():
         await driver("listed", "namespaces")

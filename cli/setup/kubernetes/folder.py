@@ -165,7 +165,7 @@ class KubernetesFolder(OperatorFolder):
         if name in self._signed:
             return
         certificate = issuing.read_certificate(self.path / file)
-        missing = issuing.missing_hosts(certificate, hosts)
+        missing = issuing.hosts_missing_from_certificate(certificate, hosts)
         if not missing:
             return
         has_signing_key = self._has_file(f"tls/{issuing.API_AUTHORITY}.key")

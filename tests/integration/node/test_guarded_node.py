@@ -39,8 +39,8 @@ async def test_low_memory_refuses_acquire_but_not_renewal(tmp_path):
 
 async def test_i12_expired_api_certificate_stops_time(tmp_path):
     place, folder, grants, now = prepared(tmp_path), tmp_path / "tls", tmp_path / "grants.toml", dt.datetime.now(dt.UTC)
-    grants.write_text(f'[me]\nrole = "admin"\nnamespaces = ["*"]\nproofs = ["{issuing.client_proof("me")}"]')
-    issuing.ensure_local(folder, ["me"])
+    grants.write_text(f'[me]\nrole = "admin"\nnamespaces = ["*"]\nproofs = ["{issuing.client_certificate_uri("me")}"]')
+    issuing.ensure_loopback_certificates(folder, ["me"])
     issuing.renew(folder, "api-localhost", now=now - dt.timedelta(days=2), days=1)
     options = UpOptions(data_dir=tmp_path, nodes=1, base_port=place.base_port, tls=True, grants=grants)
     write_node_configs(cluster := plan_cluster(options, new_cluster_id="tests"), options)

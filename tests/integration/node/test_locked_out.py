@@ -18,7 +18,7 @@ from tests.unit.cli.running import as_printed
 ROOT = grant("root", "admin", cleanups=["*"])
 WORKER = grant("worker", "client", ["default"], cleanups=["*"])
 ROTATED = grant("worker", "client", ["default"], cleanups=["*"], proofs=["dns:new"])
-CERTIFIED = grant("worker", "client", ["default"], cleanups=["*"], proofs=[issuing.client_proof("worker")])
+CERTIFIED = grant("worker", "client", ["default"], cleanups=["*"], proofs=[issuing.client_certificate_uri("worker")])
 
 
 class Site:
@@ -27,7 +27,7 @@ class Site:
     def __init__(self, folder):
         self.place, self.tls, self.grants = prepared(folder), folder / "tls", folder / "grants.toml"
         self.grants.write_text(ROOT + WORKER)
-        issuing.ensure_local(self.tls, ["worker"])
+        issuing.ensure_loopback_certificates(self.tls, ["worker"])
         options = UpOptions(data_dir=folder, nodes=1, base_port=self.place.base_port, tls=True, grants=self.grants)
         write_node_configs(cluster := plan_cluster(options, new_cluster_id="tests"), options)
         self.ports, self.node = cluster.nodes[0].tls, None
@@ -119,7 +119,7 @@ async def test_i12_certificate_expiry_protects_holders_file(site):
 @pytest.mark.long
 async def test_i12_removed_authority_protects_clients_files(site, tmp_path, how):
     authorities, other = site.tls / "api-ca.pem", tmp_path / "other"
-    issuing.ensure_local(other)
+    issuing.ensure_loopback_certificates(other)
     old, new = authorities.read_bytes(), (other / "api-ca.pem").read_bytes()
     (tmp_path / "old.pem").write_bytes(old)
     authorities.write_bytes(old if how == "replaced while stopped" else old + new)

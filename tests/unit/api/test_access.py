@@ -13,7 +13,7 @@ from garbagetruck.cluster.access.grants import Mode, token_proof
 from garbagetruck.cluster.access.guard import Credentials
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.api.server import credentials_of
+from garbagetruck.cluster.api.server import extract_call_credentials
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec, Removed
@@ -389,7 +389,7 @@ async def test_refusal_after_session_expiry_protects_orphans(api, method):
 def test_former_token_is_remembered_across_restarts(tmp_path):
     def known(grants, day):
         access = closed(tmp_path, grants, history=tmp_path / "history", wall_ms=lambda: day * DAY_MS)
-        return [each.name for each in access.known_grants(Credentials(token_proof(token("resizer"))))]
+        return [each.name for each in access.current_and_former_grants(Credentials(token_proof(token("resizer"))))]
 
     (tmp_path / "history").write_text("damaged")
     runs = (RESIZER, 1), ("", 100), (OTHERS, 101), (OTHERS, 131), (OTHERS, 133)
@@ -545,7 +545,7 @@ async def test_rate_limit_exempts_renewals_and_releases(api):
 def test_plaintext_token_needs_loopback(tmp_path, peer, name):
     metadata = [("authorization", f"bearer {token('resizer')}")]
     context = SimpleNamespace(auth_context=dict, peer=lambda: peer, invocation_metadata=lambda: metadata)
-    assert closed(tmp_path, RESIZER).identify(credentials_of(context)).grant.name == name
+    assert closed(tmp_path, RESIZER).identify(extract_call_credentials(context)).grant.name == name
 
 
 async def test_in_process_calls_are_authorized_too(api):

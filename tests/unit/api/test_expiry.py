@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 
 from garbagetruck.cluster.access.grants import Mode
 from garbagetruck.cluster.access.guard import Access, Credentials
-from garbagetruck.cluster.access.issuing import client_proof, make_authority, make_client
+from garbagetruck.cluster.access.issuing import client_certificate_uri, make_authority, make_client_certificate
 from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
 from garbagetruck.cluster.notices import Critical
 from garbagetruck.cluster.status import NodeRole, NodeStatus
@@ -27,19 +27,21 @@ class Node:
     def __init__(self, folder, **options):
         self.now = int(START.timestamp())
         grants = folder / "grants.toml"
-        grants.write_text(f'[app]\nrole = "viewer"\nnamespaces = ["*"]\nproofs = {[*map(client_proof, "ab")]}\n')
+        grants.write_text(
+            f'[app]\nrole = "viewer"\nnamespaces = ["*"]\nproofs = {[*map(client_certificate_uri, "ab")]}\n'
+        )
         self.access = Access(mode=Mode.ENFORCE, grants=grants, wall_ms=lambda: self.now * 1_000, **options)
         self.access.load()
 
     def issue(self, lifetime, left=None, name="a"):
         expires = self.now + (left or lifetime)
-        return pem_of(redated(make_client(CA, name, now=START, days=1), CA, expires - lifetime, expires))
+        return pem_of(redated(make_client_certificate(CA, name, now=START, days=1), CA, expires - lifetime, expires))
 
     def call(self, certificate, **options):
         assert self.access.identify(Credentials("", certificate), **options).grant.name == "app"
 
     def ranks(self, **changes):
-        self.access.review_expiries()
+        self.access.log_urgent_expiries()
         status = NodeStatus("n1", NodeRole.LEADER, 1, 1, 1, "", 0, 0, access=replace(self.access.status(), **changes))
         warnings = expiry_warnings([status], self.now * 1_000)
         return ["critical" if isinstance(each, Critical) else "warning" for each in warnings]
@@ -103,7 +105,7 @@ def test_only_a_rare_caller_is_remembered_for_long(node, gap, ranks):
     certificate = node.issue(90 * DAY, 10 * DAY)
     node.call(certificate)
     node.now += gap
-    node.access.review_expiries()
+    node.access.log_urgent_expiries()
     node.call(certificate)
     node.now += 6 * MINUTE
     assert node.ranks() == ranks

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.lease import item_request_id, keep_alive
+from garbagetruck.cluster.api.lease import derive_item_request_id, keep_alive
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.operations import RegisterMember
@@ -88,7 +88,7 @@ async def test_i6_repeated_partly_failed_batch_applies_once(api: Stand) -> None:
     assert [result.lease.id for result in first.results] == [result.lease.id for result in second.results]
     assert first.results[1].error.code == grpc.StatusCode.INVALID_ARGUMENT.value[0]
     assert [getattr(operation, "request_id", "") for operation in api.gateway.submitted[:2]] == [
-        item_request_id("r-1", position) for position in (0, 2)
+        derive_item_request_id("r-1", position) for position in (0, 2)
     ]
     assert api.gateway.machine.summary().leases == 2
 

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from garbagetruck.cluster.api.lease import item_request_id
+from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX
 from garbagetruck.cluster.machine import validation
 from garbagetruck.v1 import cleanup_pb2, lease_pb2
@@ -22,7 +22,7 @@ async def take_batch(api: Stand) -> None:
 
 
 async def take_alone(api: Stand) -> None:
-    for request_id in ("x", "x/0", "x/000", item_request_id("x", 0)[:REQUEST_ID_BYTES_MAX]):
+    for request_id in ("x", "x/0", "x/000", derive_item_request_id("x", 0)[:REQUEST_ID_BYTES_MAX]):
         request = lease_pb2.AcquireRequest(request_id=request_id, resource=request_id, holder="h", ttl_ms=1_000)
         assert (await api.leases.Acquire(request)).lease.resource == request_id
 
@@ -36,7 +36,7 @@ async def test_i6_batch_and_single_request_ids_never_collide(api: Stand, order: 
 
 
 async def test_i6_item_request_id_is_refused_from_callers(api: Stand) -> None:
-    taken = lease_pb2.AcquireRequest(request_id=item_request_id("x", 0), resource="r", holder="h", ttl_ms=1_000)
+    taken = lease_pb2.AcquireRequest(request_id=derive_item_request_id("x", 0), resource="r", holder="h", ttl_ms=1_000)
     told = await refusal(api.leases.Acquire(taken))
     assert (told.code, told.bad_fields) == (grpc.StatusCode.INVALID_ARGUMENT, ["request_id"])
 
@@ -46,9 +46,9 @@ async def test_i6_item_request_id_is_refused_from_callers(api: Stand) -> None:
 @example("x/0", 0, "x", 0)
 @example("x", 0, "x", 0)
 def test_i6_no_two_items_share_an_id(batch: str, position: int, other: str, another: int) -> None:
-    derived = item_request_id(batch, position)
+    derived = derive_item_request_id(batch, position)
     assert REQUEST_ID_BYTES_MAX < len(derived.encode()) <= validation.REQUEST_ID_BYTES_MAX
-    assert (derived == item_request_id(other, another)) == ((batch, position) == (other, another))
+    assert (derived == derive_item_request_id(other, another)) == ((batch, position) == (other, another))
 
 
 async def test_lagging_node_refuses_whole_batch(api: Stand, monkeypatch) -> None:

@@ -70,9 +70,9 @@ async def test_two_responses_come_while_a_close_would_show_an_exit():
     """HAProxy needs both to notice a kill."""
     for on_time_s, beat_s in ((0.5, 1 / 3), (10.5, 7)):
         stream = stream_closes.Watched("default", "session", "stream", 2 * on_time_s, on_time_s, heard_s=100.0)
-        first_s = stream.next_probe_s(responded_s=99.0)
-        assert 100 + beat_s < first_s < stream.next_probe_s(first_s) < 100 + stream.on_time_s
-        assert stream.next_probe_s(100 + stream.on_time_s) == math.inf
+        first_s = stream.next_probe_time_s(responded_s=99.0)
+        assert 100 + beat_s < first_s < stream.next_probe_time_s(first_s) < 100 + stream.on_time_s
+        assert stream.next_probe_time_s(100 + stream.on_time_s) == math.inf
 
 
 def test_i18_heartbeats_that_pass_after_a_lost_ping_show_no_exit():

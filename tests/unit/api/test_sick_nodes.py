@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from garbagetruck.cluster.api.status import _quorum, status_warnings
+from garbagetruck.cluster.api.status import _compute_quorum_status, status_warnings
 from garbagetruck.cluster.machine.model import MemberRole
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import cluster_pb2
@@ -47,7 +47,7 @@ def test_the_sick_node_is_named_and_does_not_count(size, reports, warnings, is_s
         if (report := reports.get(name, {})) is not None
     }
     assert [getattr(each, "warning", each) for each in status_warnings(members, heard, "n1")] == warnings
-    assert _quorum(members, heard, "n1").safe_to_stop == is_safe
+    assert _compute_quorum_status(members, heard, "n1").safe_to_stop == is_safe
 
 
 async def test_a_sick_node_degrades_the_cluster_and_is_why_none_may_stop(api):

@@ -80,7 +80,7 @@ def test_grant_that_matches_no_store_is_a_warning(tmp_path):
 def test_server_only_certificate_needs_client_one(tmp_path):
     authority = issuing.ensure_authority(tmp_path, "ca", "c", NOW)
     issuing.write(tmp_path, "server", issuing.make_api(authority, ["n1"], now=NOW, days=90))
-    issuing.write(tmp_path, "other", issuing.make_client(authority, "other", now=NOW, days=90))
+    issuing.write(tmp_path, "other", issuing.make_client_certificate(authority, "other", now=NOW, days=90))
     alone, calling = RAFT.replace("n1", "server"), "--raft-tls-client-certificate {0}.pem --raft-tls-client-key {0}.key"
     assert "raft.tls_client_certificate" in check(alone)
     assert "nothing is wrong" in check(f"{alone} {calling.format('n1')}")

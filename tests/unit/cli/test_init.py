@@ -16,7 +16,7 @@ from garbagetruck.cli.app import app
 from garbagetruck.cli.setup import operator_folder
 from garbagetruck.cluster.access import grants
 from garbagetruck.cluster.config.loading import load_settings
-from garbagetruck.cluster.node.preflight import check_start
+from garbagetruck.cluster.node.preflight import find_startup_problems
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.pages import blocks
 
@@ -328,7 +328,7 @@ def test_any_name_of_a_machine_gets_a_lasting_id(folder, given, host, node_id):
     assert (settings.node.id, settings.cluster.members[1].raft.host) == (node_id, host)
     assert f"\nnode={node_id}\n" in (folder / host / "install").read_text()
     assert split_address(variables_of(folder / "app.env")["ENDPOINTS"].split(",")[1]) == (host, 7601)
-    assert check_start(folder / host / "node.toml", {}) == []
+    assert find_startup_problems(folder / host / "node.toml", {}) == []
     before = contents(folder)
     assert init("--node", host).stderr == ""
     assert contents(folder) == before

@@ -124,7 +124,7 @@ def test_certificate_has_every_name_of_the_service_and_the_pods(folder):
         "truck-4.truck-members.apps.svc",
         "truck-4.truck-members.apps.svc.cluster.local",
     ]
-    assert issuing.missing_hosts(issuing.read_certificate(folder / "tls/api-truck.pem"), names) == []
+    assert issuing.hosts_missing_from_certificate(issuing.read_certificate(folder / "tls/api-truck.pem"), names) == []
 
 
 def test_another_cluster_domain_gets_its_names_under_the_same_key(folder):
@@ -133,7 +133,12 @@ def test_another_cluster_domain_gets_its_names_under_the_same_key(folder):
     edit(folder / "values.yaml", "replicas: 3", "replicas: 7\nclusterDomain: k8s.example")
     assert init().stderr == ""
     signed = issuing.read(folder / "tls", "api-truck")
-    assert issuing.missing_hosts(signed.certificate, ["truck-6.truck-members.apps.svc.k8s.example", "truck"]) == []
+    assert (
+        issuing.hosts_missing_from_certificate(
+            signed.certificate, ["truck-6.truck-members.apps.svc.k8s.example", "truck"]
+        )
+        == []
+    )
     assert signed.certificate.public_key() == signed.key.public_key()
     assert secrets_of(folder)["truck"]["api-truck.key"] == key
     assert secrets_of(folder)["truck"]["api-truck.pem"] == (folder / "tls/api-truck.pem").read_bytes()

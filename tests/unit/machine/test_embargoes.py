@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api.translate import summarize_story
+from garbagetruck.cluster.api.translate import summarize_resource_status
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
@@ -95,7 +95,7 @@ def test_story_explains_embargo_after_records_expire(log: MachineDriver) -> None
     told = log.machine.build_story("default", "r", log.at_ms)
     assert told is not None
     assert (told.record, told.events, told.embargo_until_ms) == (None, (), made.deadline_ms + 3_600_001)
-    assert "the name is blocked for" in summarize_story(told, ReadView(log.machine, log.at_ms, 0, 0))
+    assert "the name is blocked for" in summarize_resource_status(told, ReadView(log.machine, log.at_ms, 0, 0))
 
 
 def test_sibling_target_is_not_embargoed(log: MachineDriver) -> None:

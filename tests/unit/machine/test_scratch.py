@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.kinds import TICKET_HOLDER
-from garbagetruck.cluster.api.translate import story_message
+from garbagetruck.cluster.api.translate import build_explain_response
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import CleanupSettings, ResourceState, Succession
 from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason
@@ -147,7 +147,7 @@ def test_it_is_unset_by_default_and_has_bounds(log):
 
 def test_explain_names_both_graces_until_the_lease_has_ended(log):
     def told():
-        return story_message(
+        return build_explain_response(
             log.machine.build_story("default", "r", log.at_ms), ReadView(log.machine, log.at_ms, 0, 0), None
         )
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.api.translate import summarize_story
+from garbagetruck.cluster.api.translate import summarize_resource_status
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import EventType, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
@@ -87,7 +87,9 @@ def test_summary_counts_an_outage_in_what_was_long_ago(log: MachineDriver) -> No
     log.enter_epoch("n2")
     log.pass_time(1_000)
     view = ReadView(log.machine, log.at_ms, 0, 0)
-    assert summarize_story(log.machine.build_story("default", "orphan", log.at_ms), view).startswith(
+    assert summarize_resource_status(log.machine.build_story("default", "orphan", log.at_ms), view).startswith(
         "an orphan for 6h,"
     )
-    assert summarize_story(log.machine.build_story("default", "kept", log.at_ms), view).startswith("kept 6h ago")
+    assert summarize_resource_status(log.machine.build_story("default", "kept", log.at_ms), view).startswith(
+        "kept 6h ago"
+    )

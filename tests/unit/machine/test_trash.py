@@ -32,7 +32,7 @@ def clean(log, until_ms=0, result=ReportResult.DONE):
 
 
 def story(log):
-    return translate.story_message(
+    return translate.build_explain_response(
         log.machine.build_story("default", "r", log.at_ms), ReadView(log.machine, log.at_ms, 0, 0), None
     )
 

@@ -32,14 +32,14 @@ def config(tmp_path, closed_port):
     ],
 )
 def test_bad_file_is_a_problem(config, text, key):
-    (problem,) = preflight.check_start(config(text), {})
+    (problem,) = preflight.find_startup_problems(config(text), {})
     assert problem.startswith(key)
 
 
 def test_late_root_and_silent_database_are_no_problem(config, tmp_path):
     path = config(f'{POSTGRES}[handlers.file]\nroots = ["{tmp_path}/late"]')
     assert len(preflight.check_configuration(path, {}, {}, warn=lambda _: None)) == 2
-    assert preflight.check_start(path, {}) == []
+    assert preflight.find_startup_problems(path, {}) == []
 
 
 @pytest.mark.long

@@ -7,7 +7,7 @@ from garbagetruck.cluster.observe.listener import Certificate
 
 
 def test_console_ignores_invalid_new_certificate(tmp_path):
-    issuing.ensure_local(tmp_path, ["me"])
+    issuing.ensure_loopback_certificates(tmp_path, ["me"])
     files = tmp_path / "api-localhost.pem", tmp_path / "api-localhost.key"
     certificate = Certificate(*files)
     before = certificate.get_ssl_context()

@@ -13,7 +13,7 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from garbagetruck.cluster.access.issuing import ensure_local
+from garbagetruck.cluster.access.issuing import ensure_loopback_certificates
 from garbagetruck.cluster.observe import listener
 from tests.unit.observe.site import Site, served
 
@@ -23,7 +23,7 @@ UNFINISHED = (b"", b"GET /li", b"\x16\x03", UNFINISHED_BODY)
 
 @pytest.fixture
 def tls(tmp_path):
-    ensure_local(tmp_path, clients=[])
+    ensure_loopback_certificates(tmp_path, clients=[])
     return tmp_path / "api-localhost.pem", tmp_path / "api-localhost.key"
 
 
@@ -72,7 +72,7 @@ async def test_tls_redirects_pages_and_reloads_certificate(tls, tmp_path):
         assert (await site.get("/readyz", allow_redirects=False)).status == 200
         moved = await site.get("/events?ns=a", allow_redirects=False)
         assert moved.headers["Location"] == f"https://127.0.0.1:{site.port}/events?ns=a"
-        ensure_local(tmp_path / "new", clients=[])
+        ensure_loopback_certificates(tmp_path / "new", clients=[])
         for replaced, authority in zip(tls, ("api-ca.pem", "new/api-ca.pem"), strict=True):  # half a pair is ignored
             shutil.copy(tmp_path / "new" / replaced.name, replaced)
             assert "All well" in (await site.get("/", ssl=ssl.create_default_context(cafile=tmp_path / authority))).text
