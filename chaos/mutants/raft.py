@@ -119,7 +119,7 @@ def voter_changes_overlap(patch: Patch) -> None:
 )
 def restart_uses_outdated_voters(patch: Patch) -> None:
     """A restarted node counts votes using an outdated list of voters."""
-    patch.setattr(Metadata, "with_proven_commit", lambda found, _changes: found)
+    patch.setattr(Metadata, "with_commit_implied_by_voter_changes", lambda found, _changes: found)
     patch.setattr(Journal, "store_commit_index", lambda _self: None)
 
 

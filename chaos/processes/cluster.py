@@ -32,7 +32,7 @@ from garbagetruck.chaos.processes.vault import Vault
 from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.ports import free_base_port
-from garbagetruck.cluster.local.supervisor import node_environment, start_logged
+from garbagetruck.cluster.local.supervisor import build_node_environment, start_process_with_log_file
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.v1 import cluster_pb2
 
@@ -329,7 +329,7 @@ class Cluster:
         level = {} if node.feature_level is None else {LEVEL_VARIABLE: str(node.feature_level)}
         shell = ("sh", "-c", f'{node.prelude} && exec "$@"', "sh") if node.prelude else ()
         command = (*shell, *build_node_command(self.folder, node_id, self.plug_ins, node.config), *flags)
-        node.process = await start_logged(command, node.log, node_environment(os.environ) | level)
+        node.process = await start_process_with_log_file(command, node.log, build_node_environment(os.environ) | level)
 
     async def kill(self, node_ids: Iterable[str]) -> None:
         """Send SIGKILL to all the given nodes, and then wait until they have exited."""

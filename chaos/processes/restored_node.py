@@ -24,7 +24,7 @@ from garbagetruck.chaos.processes.cluster import (
 from garbagetruck.chaos.processes.orders import build_node_command
 from garbagetruck.client.connection.endpoints import Stubs
 from garbagetruck.cluster.local.ports import HTTP_PORT_OFFSET, PEER_PORT_OFFSET, RAFT_PORT_OFFSET, free_base_port
-from garbagetruck.cluster.local.supervisor import node_environment, start_logged
+from garbagetruck.cluster.local.supervisor import build_node_environment, start_process_with_log_file
 
 ID = "r1"
 GARBAGETRUCK = (*python(), "-c", "from garbagetruck.cli.main import main; main()")
@@ -55,7 +55,7 @@ class RestoredCluster:
         await self._restore(config)
         command = build_node_command(self._folder, ID, self._old.plug_ins, config)
         log = self._folder / f"{ID}.log"
-        self._process = await start_logged(command, log, node_environment(os.environ))
+        self._process = await start_process_with_log_file(command, log, build_node_environment(os.environ))
         self.stubs = Stubs(self._old.channel(addresses["api"]))
         async with fail_after(f"the restored cluster (see {log}) does not serve", READY_TIMEOUT_S):
             while not (status := await fetch_status(self.stubs)) or status.leader_id != ID:  # noqa: ASYNC110

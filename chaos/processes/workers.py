@@ -15,7 +15,7 @@ from garbagetruck.chaos.processes.orders import Orders
 from garbagetruck.chaos.processes.proxy import Wire
 from garbagetruck.chaos.processes.waiting import poll_until
 from garbagetruck.chaos.processes.worker import PROXIES, READY
-from garbagetruck.cluster.local.supervisor import start_logged
+from garbagetruck.cluster.local.supervisor import start_process_with_log_file
 
 _BEGINNING = "import sys; from garbagetruck.chaos.processes import worker; "
 FUNCTION = _BEGINNING + "worker.run_custom_function_worker(*sys.argv[1:])"
@@ -56,7 +56,7 @@ class WorkerProcess:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
         environment |= {"GARBAGETRUCK_ENDPOINTS": ",".join(proxies), PROXIES: json.dumps(proxies)}
         command = (*python(), "-c", program, str(self._orders_path), handler, str(root))
-        self.process = await start_logged(command, self._log, environment)
+        self.process = await start_process_with_log_file(command, self._log, environment)
         await poll_until(
             READY_TIMEOUT_S, lambda: READY in self.orders.effects() or self.exit_code is not None, poll_s=POLL_S
         )

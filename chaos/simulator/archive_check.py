@@ -13,7 +13,7 @@ from garbagetruck.chaos.simulator.history_check import HistoryCheck
 from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.chaos.simulator.restore_check import FOUNDER, RestoreCheck
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
-from garbagetruck.cluster.backup.recovery.restore import first_snapshot_pieces
+from garbagetruck.cluster.backup.recovery.restore import stream_restored_snapshot
 from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource, make_restore_plan, read_stored_source
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
@@ -140,7 +140,7 @@ def build_restored_snapshot(storage: MemoryStorage, source: StoredSource, succes
     """Build the snapshot with which a restored cluster starts, and return its chunks."""
     return run_without_loop(
         _collect_snapshot_chunks(
-            first_snapshot_pieces(storage, source, succession, index=source.last_index + 1, skips={})
+            stream_restored_snapshot(storage, source, succession, index=source.last_index + 1, skips={})
         )
     )
 

@@ -45,7 +45,7 @@ from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import AccessSection
 from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.raft.pysyncobj import virtual_time
+from garbagetruck.cluster.raft.pysyncobj import use_simulated_time
 from garbagetruck.storage.memory import MemoryStorage, Vault
 
 PROGRAMS = ("p1", "p2", "p3", "p4")
@@ -129,7 +129,7 @@ class Simulation:
         """Install the simulated clock, transport and logging for the block, and close all processes afterwards."""
         world = self._world
         with (
-            virtual_time(world.running_clock_s, world.random("pysyncobj")),
+            use_simulated_time(world.running_clock_s, world.random("pysyncobj")),
             self._transport.installed(),
             _capture_client_logs(world),
         ):

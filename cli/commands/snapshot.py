@@ -174,10 +174,10 @@ def list_(
         print_list(invocation.output, "snapshots", local[: invocation.rows_max], DISK_COLUMNS, "file")
         return
     else:
-        from garbagetruck.cluster.backup.recovery.snapshots import list_stored
+        from garbagetruck.cluster.backup.recovery.snapshots import list_stored_snapshots
 
         with _exit_on_error():
-            found = [_stored_snapshot_to_row(each) for each in list_stored(place)][: invocation.rows_max]
+            found = [_stored_snapshot_to_row(each) for each in list_stored_snapshots(place)][: invocation.rows_max]
     print_list(invocation.output, "snapshots", found, STORAGE_COLUMNS, "snapshot_id", more)
 
 
@@ -324,7 +324,7 @@ def _verify_through_node(invocation: Invocation, ids: list[str]) -> list[Fields]
 
 def _verify_storage_directly(place: "StorageLocation", ids: list[str]) -> list[Fields]:
     """Verify snapshots by reading the storage directly, without a cluster. Return a row for each."""
-    from garbagetruck.cluster.backup.recovery.snapshots import verify_stored as read_all
+    from garbagetruck.cluster.backup.recovery.snapshots import verify_stored_snapshots as read_all
 
     def verification_result_to_row(step: "OutsideSnapshot") -> Fields:
         return {**_stored_snapshot_to_row(step), **to_json(step, VERIFIED)}
@@ -520,7 +520,12 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     """
     settings = load_settings_or_exit(config, []).settings
     from garbagetruck.cluster.backup.recovery.report import report
-    from garbagetruck.cluster.backup.recovery.restore import RestoreRequest, is_storage, restore_from, without_password
+    from garbagetruck.cluster.backup.recovery.restore import (
+        RestoreRequest,
+        format_without_password,
+        is_storage,
+        restore_from,
+    )
 
     if not is_storage(source) and (at is not None or old_cluster_is_dead):
         raise typer.BadParameter(
@@ -532,7 +537,7 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
             "If this cluster was restored since that copy was made, pass an --incarnation above all earlier ones."
         )
     invocation.confirm(
-        f"Cluster {settings.cluster.id} will be restored from {without_password(source)}. Writes that this source"
+        f"Cluster {settings.cluster.id} will be restored from {format_without_password(source)}. Writes that this source"
         " lacks will be lost, and the old nodes can never rejoin."
     )
     with _exit_on_error():
@@ -588,7 +593,7 @@ def _format_advice_after_restore(restored: Fields) -> list[str]:
     serve, check_step, resume, join = restored["next"]
     steps = [serve, check_step, join, resume]
     if restored["doubt"] == report.IN_DOUBT:
-        missing = report.reword_missing_for_doubt(missing)
+        missing = report.reword_data_loss_warning(missing)
         command_only = resume.rpartition("  # ")[0]
         steps = [
             serve,

@@ -188,7 +188,7 @@ def write_node_configs(cluster: LocalCluster, options: UpOptions, storage: Mappi
         (folder / _FILES).mkdir(exist_ok=True)
         if options.storage == "folder":
             (folder / _STORAGE).mkdir(mode=0o700, exist_ok=True)
-        copy_handlers(folder, options)
+        update_handlers_file_copy(folder, options)
         for node in cluster.nodes:
             replace_file(node.config, tomlkit.dumps(_build_node_config(cluster, node, options, storage, handlers)))
     except OSError as error:
@@ -360,7 +360,7 @@ def _may_delete_directories(folder: Path, options: UpOptions) -> bool:
         return options.fresh or not (folder / "n1").exists()
 
 
-def copy_handlers(folder: Path, options: UpOptions) -> None:
+def update_handlers_file_copy(folder: Path, options: UpOptions) -> None:
     """Update the nodes' copy of the `--handlers` file. Raises `OSError`.
 
     The copy lets the nodes restart even after the original file is gone.

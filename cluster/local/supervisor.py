@@ -149,7 +149,7 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
                     out=out or sys.stdout,
                     err=err,
                     greeting=greeting,
-                    refresh=partial(layout.copy_handlers, cluster.folder, options),
+                    refresh=partial(layout.update_handlers_file_copy, cluster.folder, options),
                 )
                 code = asyncio.run(supervisor.run())
                 _release_file_roots(cluster.nodes[0])
@@ -167,18 +167,20 @@ def _release_file_roots(node: LocalNode) -> None:
             release_root_reservation(Path(root), settings.cluster.id)
 
 
-def serve_command(node: LocalNode) -> Sequence[str]:
+def build_serve_command(node: LocalNode) -> Sequence[str]:
     """Return the command line that starts a node, without `--bootstrap`."""
     return (*python(), "-m", "garbagetruck.cluster.node", "--config", str(node.config))
 
 
-def node_environment(environ: Mapping[str, str]) -> dict[str, str]:
+def build_node_environment(environ: Mapping[str, str]) -> dict[str, str]:
     """Return the environment for a node process, without the variables that would override `up`'s settings."""
     decided = {leaf.variable for leaf in list_settings() if leaf.key.startswith(DECIDED_BY_UP)}
     return {name: value for name, value in environ.items() if name not in decided}
 
 
-async def start_logged(command: Sequence[str], log: Path, env: Mapping[str, str]) -> asyncio.subprocess.Process:
+async def start_process_with_log_file(
+    command: Sequence[str], log: Path, env: Mapping[str, str]
+) -> asyncio.subprocess.Process:
     """Start a process in a new session, and append its output to the file `log`.
 
     Because of the new session, Ctrl-C reaches only the current process, which can then stop its children one by one.
@@ -217,7 +219,7 @@ class Supervisor:
     ready_s_max: float
     out: TextIO
     err: TextIO
-    command: Callable[[LocalNode], Sequence[str]] = serve_command
+    command: Callable[[LocalNode], Sequence[str]] = build_serve_command
     greeting: str = ""
     refresh: Callable[[], None] = lambda: None
 
@@ -281,7 +283,7 @@ class Supervisor:
             command = tuple(self.command(node))
             if bootstrap:
                 command += ("--bootstrap",)
-            child.process = await start_logged(command, node.log, node_environment(os.environ))
+            child.process = await start_process_with_log_file(command, node.log, build_node_environment(os.environ))
 
     async def _wait_until_ready(self) -> str:
         """Wait until every node is ready or a signal arrives. Return an error message on failure, and otherwise ""."""

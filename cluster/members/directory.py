@@ -241,7 +241,7 @@ class MemberDirectory(ApplyListener):
         ]
 
 
-def members_to_dial(
+def list_members_to_dial(
     own: RaftMember,
     places: Iterable[MemberAddresses],
     address_of: Callable[[MemberAddresses], str],
@@ -297,11 +297,11 @@ class MemberFinder:
         """Poll until cancelled. Raise `CopyServed` if a peer sees another process with a copy of this node's folder."""
         for number in itertools.count(1):
             await asyncio.sleep(ASK_EVERY_S)
-            self.choose_addresses(elsewhere=number % ELSEWHERE_ONE_IN == 0)
+            self.choose_dial_addresses(elsewhere=number % ELSEWHERE_ONE_IN == 0)
             if self.status().leader is None or number % COPY_CHECK_ONE_IN == 0:
                 await self.poll_peers()
 
-    def choose_addresses(self, *, elsewhere: bool) -> None:
+    def choose_dial_addresses(self, *, elsewhere: bool) -> None:
         """Choose which address to dial for each disconnected member: the configured one if `elsewhere`, else the known
         one.
 

@@ -41,7 +41,12 @@ from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.config.tables import MemberSettings
 from garbagetruck.cluster.gateway import WorkerCalls
 from garbagetruck.cluster.members.address_book import MemberAddresses
-from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, members_to_dial, to_wire_addresses
+from garbagetruck.cluster.members.directory import (
+    MemberDirectory,
+    MemberFinder,
+    list_members_to_dial,
+    to_wire_addresses,
+)
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment, MembershipDriver, SettingsMemberCheck
 from garbagetruck.cluster.node.health import ClockWatch, Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
@@ -129,7 +134,9 @@ class Core:
         own = RaftMember(identity.node_id, str(settings.raft_listen))
 
         def to_raft_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
-            return members_to_dial(own, places, lambda each: each.raft, settings.node.raft_routes, self.directory.disks)
+            return list_members_to_dial(
+                own, places, lambda each: each.raft, settings.node.raft_routes, self.directory.disks
+            )
 
         folder = DataFolder(settings.node.data_dir)
         self.log = world.make_replica(
@@ -362,7 +369,9 @@ class NodeParts:
         own = RaftMember(identity.node_id, str(settings.peer_listen))
 
         def to_peer_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
-            return members_to_dial(own, places, lambda each: each.peer, settings.node.peer_routes, core.directory.disks)
+            return list_members_to_dial(
+                own, places, lambda each: each.peer, settings.node.peer_routes, core.directory.disks
+            )
 
         self.mesh = PeerMesh(
             identity=_to_raft_identity(identity),

@@ -249,7 +249,7 @@ def check_peer_certificate(settings: NodeSettings) -> Iterator[Problem]:
         cluster_id = settings.cluster.id
         node_id = settings.node.id
         for (key, certificate), names in zip(certificates.items(), shown, strict=False):
-            if names is None or not names.identify_node(cluster_id=cluster_id, node_id=node_id):
+            if names is None or not names.matches_node(cluster_id=cluster_id, node_id=node_id):
                 problem = f"{certificate} is not valid for node {node_id} of cluster {cluster_id}"
                 yield Problem(
                     key, problem, f"create a matching one: garbagetruck tls init {cluster_id} --node {node_id}"

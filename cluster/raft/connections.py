@@ -171,7 +171,7 @@ class Admission:
             return mismatch
         if not self.is_allowed_sender(hello):
             return NO_LONGER if hello.node_id in self._former else "not a member"
-        if names is not None and not names.identify_node(cluster_id=own.cluster_id, node_id=hello.node_id):
+        if names is not None and not names.matches_node(cluster_id=own.cluster_id, node_id=hello.node_id):
             return "certificate of another node"
         if expected is not None and expected != hello.node_id:
             return "another node at this address"
@@ -192,7 +192,7 @@ class Admission:
 
     def on_refusal(self, reason: str, by: str, names: PeerNames | None) -> None:
         """Handle the peer `by` refusing this node. Raises FoundedTwice if the reason means that this node must exit."""
-        is_authenticated = names is None or names.identify_node(cluster_id=self._identity.cluster_id, node_id=by)
+        is_authenticated = names is None or names.matches_node(cluster_id=self._identity.cluster_id, node_id=by)
         if reason == FOUNDED_ANEW and self._origin is not None and is_authenticated:
             self._origin.on_duplicate_bootstrap(by)
 

@@ -13,7 +13,14 @@ from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown, NotLe
 from garbagetruck.cluster.raft.log import AddVoter, Change, RemoveVoter
 from garbagetruck.cluster.raft.pysyncobj import Consensus
 from garbagetruck.cluster.raft.settings import Identity, RaftMember
-from garbagetruck.cluster.raft.storage import JOURNAL, Origin, PeerDisks, Storage, VoterDisks, open_founding
+from garbagetruck.cluster.raft.storage import (
+    JOURNAL,
+    Origin,
+    PeerDisks,
+    Storage,
+    VoterDisks,
+    load_or_create_founding_file,
+)
 from garbagetruck.cluster.raft.transport import GuardedTransport
 from garbagetruck.cluster.raft.voters import LEARNER_LAG_ENTRIES_MAX, NAME_CHARS_MAX, VOTERS_MAX, VoterChange, Voters
 from garbagetruck.cluster.raft.wire import MEMBERSHIP_FORMAT
@@ -39,7 +46,7 @@ class Membership:
         self.met = PeerDisks(folder / "peers.json", disk)
         self.met.load()
         has_log = JOURNAL in disk.list_names(folder)
-        founding = open_founding(
+        founding = load_or_create_founding_file(
             disk, folder, node_id=identity.node_id, members=member_ids, founders=founders, has_log=has_log
         )
         self.origin = Origin(identity, storage, founding)

@@ -50,7 +50,7 @@ cluster/raft/README.md lists the tests for each.
 21. A failed accept ends listening. Names are resolved inside the tick. A pipe fills up.
     Closed: `network` and `connections.Peering` own the sockets; `NoPoller`; no pipe notifier.
 22. A follower that refuses entries steps back by only one (1000), so under load the logs never converge.
-    Closed: `transport.rewind_to_match`.
+    Closed: `transport.rewind_to_last_matching_entry`.
 
 The adapter relies on these unpublished parts:
 
@@ -68,7 +68,7 @@ The adapter relies on these unpublished parts:
 - The globals `syncobj.createJournal`, `createPoller` and `Serializer` accept our objects in place of names.
 - The globals `socket.inet_pton` and `inet_ntop` are restored: importing pysyncobj installs versions for Windows.
 - The global `syncobj.PIPE_NOTIFIER_ENABLED` is off: the unread pipe would be full after 65,536 commands.
-- `syncobj.monotonicTime`, `syncobj.random` and `Node.__hash__` are replaced in simulators only (`virtual_time`).
+- `syncobj.monotonicTime`, `syncobj.random` and `Node.__hash__` are replaced in simulators only (`use_simulated_time`).
 
 Importing this module sets the globals for the whole process, so nothing else in the process may use pysyncobj.
 
@@ -217,7 +217,7 @@ socket.inet_pton, socket.inet_ntop = _socket.inet_pton, _socket.inet_ntop
 
 
 @contextmanager
-def virtual_time(monotonic_s: Callable[[], float], chance: random.Random) -> Iterator[None]:
+def use_simulated_time(monotonic_s: Callable[[], float], chance: random.Random) -> Iterator[None]:
     """Temporarily replace pysyncobj's clock and random generator in the whole process, for deterministic simulation.
 
     pysyncobj iterates over sets of nodes when it sends, so nodes also get hashes that are equal in every process.

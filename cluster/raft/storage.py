@@ -121,7 +121,7 @@ class Founding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return hashlib.blake2b(names, digest_size=8).hexdigest() if self.is_founder else ""
 
 
-def open_founding(
+def load_or_create_founding_file(
     disk: Disk, folder: Path, *, node_id: str, members: Iterable[str], founders: Sequence[str] | None, has_log: bool
 ) -> Founding:
     """Load `founding.json`, or create it if this is the node's first start.
@@ -142,11 +142,11 @@ def open_founding(
         founding = Founding(sorted({*members} - {node_id}), is_founder=False)
     else:
         founding = Founding(sorted(founders), is_founder=True)
-    store_founding(disk, folder, founding)
+    write_founding_file(disk, folder, founding)
     return founding
 
 
-def store_founding(disk: Disk, folder: Path, founding: Founding) -> None:
+def write_founding_file(disk: Disk, folder: Path, founding: Founding) -> None:
     """Write `founding.json` atomically, with its checksum. Raises DiskFailed."""
     stored = replace(founding, checksum=compute_checksum(founding))
     _write_json(disk, folder / "founding.json", stored)
@@ -439,7 +439,7 @@ class Origin:
         return FoundedTwice(self._identity.cluster_id, self._identity.node_id, by)
 
     def _store(self, founding: Founding) -> None:
-        store_founding(self._storage.disk, self._storage.folder, founding)
+        write_founding_file(self._storage.disk, self._storage.folder, founding)
         self._founding = founding
 
 

@@ -58,7 +58,7 @@ class PeerNames:
     uris: frozenset[str]
     dns: frozenset[str]
 
-    def identify_node(self, *, cluster_id: str, node_id: str) -> bool:
+    def matches_node(self, *, cluster_id: str, node_id: str) -> bool:
         """Return True if one of the certificate's names identifies the node `node_id` of the cluster `cluster_id`."""
         return node_id in self.dns or any(_parse_spiffe_id(uri) == (cluster_id, node_id) for uri in self.uris)
 

@@ -18,7 +18,7 @@ Ousterhout, section 5.3, rule 3 of AppendEntries). Both sides are corrected:
 
 - The leader sends an entry only once on each connection (`SentEntries`).
 - The follower drops from a message the entries that it already has (`drop_known_entries`). When it rejects a message,
-  it names the index from which it needs the log (`rewind_to_match`).
+  it names the index from which it needs the log (`rewind_to_last_matching_entry`).
 
 The transport also ensures that:
 
@@ -124,7 +124,7 @@ def drop_known_entries(message: AppendEntries, log: Journal) -> Fitted:
     return Fitted(replace(fitted, commit_index=min(message.commit_index, end_index)), verified_index=end_index)
 
 
-def rewind_to_match(refusal: NextIndex, log: Journal, commit_index: int) -> NextIndex:
+def rewind_to_last_matching_entry(refusal: NextIndex, log: Journal, commit_index: int) -> NextIndex:
     """Make a rejected `AppendEntries` request everything after the last entry that is sure to match the leader's log.
 
     pysyncobj steps back by only one entry (syncobj.py 1000), and a leader that keeps sending is rejected again at a
@@ -344,7 +344,8 @@ class GuardedTransport(StockTransport):
                     self._notices[node_id] = message
             case NextIndex(success=False):
                 self.send_when_durable(
-                    node_id, rewind_to_match(message, self._consensus.journal, self._consensus.commit_index)
+                    node_id,
+                    rewind_to_last_matching_entry(message, self._consensus.journal, self._consensus.commit_index),
                 )
             case NextIndex():
                 if not self._suppress_answer:

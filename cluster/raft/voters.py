@@ -176,7 +176,7 @@ class Voters:
 
     def configuration_at(self, index: int) -> Mapping[str, str]:
         """Return the voters as of the entry at `index`, which must not be below the last index given to
-        `forget_before`.
+        `forget_configurations_before`.
         """
         return next(disks for since, disks in reversed(self._history) if since <= index)
 
@@ -188,7 +188,7 @@ class Voters:
         disks = self.configuration_at(index)
         return None if disks is self._founding else dict(disks)
 
-    def forget_before(self, index: int) -> None:
+    def forget_configurations_before(self, index: int) -> None:
         """Drop the old configurations that had already been replaced at `index`."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             del self._history[0]

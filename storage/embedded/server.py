@@ -67,7 +67,7 @@ class Account:
     user: int | None = None
     group: int | None = None
 
-    def give(self, path: Path) -> None:
+    def take_ownership(self, path: Path) -> None:
         """Make this account the owner of `path`. Raises OSError."""
         if self.user is not None and self.group is not None:
             os.chown(path, self.user, self.group)
@@ -104,7 +104,7 @@ class Account:
                 "use a folder whose parents all users may enter, or do not run this as root"
             )
 
-    def command(self, *command: str | Path) -> list[str | Path]:
+    def wrap_command(self, *command: str | Path) -> list[str | Path]:
         """Wrap `command` so that it runs as this account, and keeps the process id that it is started with.
 
         The `user` argument of `subprocess` would fork, and fork handlers such as gRPC's may crash the child.
@@ -170,7 +170,11 @@ def find_binaries(named: Path | None = None, *, version: int | None = None) -> B
 
     Raises PostgresNotFound, and PostgresNotStarted if there is no account for the server.
     """
-    folders = [named] if named is not None else [*_find_folder_on_path(), *system_folders(), *beside_python()]
+    folders = (
+        [named]
+        if named is not None
+        else [*_find_folder_on_path(), *find_system_postgres_folders(), *find_folder_in_python_environment()]
+    )
     account = account_for_server()
     others = []
     for folder in folders:
@@ -195,7 +199,7 @@ def _find_folder_on_path() -> Iterator[Path]:
         yield Path(found).resolve().parent
 
 
-def system_folders() -> Iterator[Path]:
+def find_system_postgres_folders() -> Iterator[Path]:
     """Yield the folders in which system packages install PostgreSQL, newest version first for each location."""
     for pattern in _SYSTEM_FOLDERS:
         yield from sorted(Path("/").glob(pattern), key=_version_sort_key, reverse=True)
@@ -205,7 +209,7 @@ def _version_sort_key(path: Path) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", str(path))]
 
 
-def beside_python() -> Iterator[Path]:
+def find_folder_in_python_environment() -> Iterator[Path]:
     """Yield the folder of the PostgreSQL binaries in the current Python environment, if there are any."""
     program = Path(sysconfig.get_path("scripts")) / "postgres"
     if program.exists():
@@ -370,11 +374,11 @@ class EmbeddedPostgres:
         shutil.rmtree(staging, ignore_errors=True)
         initial_password.unlink(missing_ok=True)
         staging.mkdir(mode=0o700)
-        account.give(staging)
+        account.take_ownership(staging)
         password = secrets.token_urlsafe(24)
         create_file(initial_password, password, mode=PRIVATE)
-        account.give(initial_password)
-        command = account.command(
+        account.take_ownership(initial_password)
+        command = account.wrap_command(
             self._binaries.initdb, "--pgdata", staging, "--username", USER, "--pwfile", initial_password
         )
         command += ["--auth", "scram-sha-256", "--encoding", "UTF8", "--locale", "C"]
@@ -421,7 +425,7 @@ class EmbeddedPostgres:
         options = {"listen_addresses": HOST, "port": str(port)} | _OPTIONS
         if not self._durable:
             options |= _NOT_DURABLE
-        command = account.command(self._binaries.postgres, "-D", self._data_folder)
+        command = account.wrap_command(self._binaries.postgres, "-D", self._data_folder)
         for name, value in (options | self._options).items():
             command += ["-c", f"{name}={value}"]
         with self.log_file.open("ab") as log:

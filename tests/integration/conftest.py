@@ -7,7 +7,7 @@ import random
 import pytest
 from pytest_asyncio import is_async_test
 
-from garbagetruck.cluster.raft.pysyncobj import virtual_time
+from garbagetruck.cluster.raft.pysyncobj import use_simulated_time
 from tests.integration.clock import SteadyClock
 
 
@@ -17,7 +17,7 @@ async def steady_clock(monkeypatch):
     clock.drive(asyncio.get_running_loop())
     for name in ("fsync", "fdatasync", "posix_fallocate"):
         monkeypatch.setattr(os, name, clock.waiting_for()(getattr(os, name)))
-    with virtual_time(clock.now_s, random.Random(1)):
+    with use_simulated_time(clock.now_s, random.Random(1)):
         yield
 
 

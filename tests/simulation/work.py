@@ -50,7 +50,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import Bounds
 from garbagetruck.cluster.node.compose import Tuning
 from garbagetruck.cluster.node.logs import configure_logs
-from garbagetruck.cluster.raft.pysyncobj import virtual_time
+from garbagetruck.cluster.raft.pysyncobj import use_simulated_time
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from tests.support import file_roots
 
@@ -309,7 +309,7 @@ def count_row(name):
     """Each row has a cluster of its own. `idle_second` is what is subtracted from the others."""
     stage = Stage()
     with (
-        virtual_time(stage.world.running_clock_s, stage.world.random("pysyncobj")),
+        use_simulated_time(stage.world.running_clock_s, stage.world.random("pysyncobj")),
         stage.transport.installed(),
         mock.patch("garbagetruck.chaos.simulator.nodes.TUNING", Tuning()),
         mock.patch("garbagetruck.chaos.simulator.remote_storage.DELAY_MS", DELAY_MS),

@@ -14,7 +14,7 @@ from garbagetruck.chaos.simulator.raft.refounding import Refounding
 from garbagetruck.chaos.simulator.raft.tcp import SimulatedTcp
 from garbagetruck.chaos.simulator.result import Result, RunOutcome
 from garbagetruck.chaos.simulator.world import World
-from garbagetruck.cluster.raft.pysyncobj import virtual_time
+from garbagetruck.cluster.raft.pysyncobj import use_simulated_time
 from garbagetruck.cluster.raft.settings import RaftSettings
 
 MEMBERS = "members"
@@ -119,7 +119,7 @@ class RaftSimulation:
 
     def run(self) -> Result:
         """Run the simulation to its end, and return the result."""
-        with virtual_time(self._world.running_clock_s, self._world.random("pysyncobj")):
+        with use_simulated_time(self._world.running_clock_s, self._world.random("pysyncobj")):
             try:
                 return self._run()
             finally:

@@ -182,7 +182,7 @@ class IncarnationKeeper:
         await self.storage.incarnations.reserve(incarnation, by=self.node_id)
         return incarnation
 
-    async def handle_refusal(self, error: Fenced | IncarnationTaken) -> str:
+    async def handle_refused_write(self, error: Fenced | IncarnationTaken) -> str:
         """Return an explanation of why the storage refused a write.
 
         Pause cleanups if another incarnation is the cause.
@@ -508,7 +508,7 @@ class Archiver(LeadershipObserver):
                     await self._poll_archive_progress()
                     await self._sleep_until_woken(FOLLOW_S)
             except (Fenced, IncarnationTaken) as error:
-                await self._record_failure_and_back_off(await self.keeper.handle_refusal(error))
+                await self._record_failure_and_back_off(await self.keeper.handle_refused_write(error))
             except (StorageError, IncarnationNotReady, NothingToCopy, OperatingError) as error:
                 await self._record_failure_and_back_off(str(error))
             except Exception as error:  # noqa: BLE001  # a crash here would also crash each new leader

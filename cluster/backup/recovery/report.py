@@ -64,7 +64,7 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
     }
 
 
-def reword_missing_for_doubt(may_be_missing: str) -> str:
+def reword_data_loss_warning(may_be_missing: str) -> str:
     """Reword the report's warning about lost data, for a cluster that marks restored resources as "in doubt".
 
     A resource in doubt is not cleaned merely because cleanups resume. So the reworded warning tells the operator to

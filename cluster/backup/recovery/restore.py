@@ -103,7 +103,7 @@ def require_empty_destination(path: Path, *, source: Path | None) -> None:
         )
 
 
-def write_folder(path: Path, identity: NodeIdentity, beginning: Beginning) -> None:
+def write_restored_data_folder(path: Path, identity: NodeIdentity, beginning: Beginning) -> None:
     """Create the restored node's data folder, with its identity and first snapshot. Raises RecoveryError."""
     try:
         DataFolder(path).create(identity, lambda raft: _write_first_snapshot(raft, identity, beginning))
@@ -212,7 +212,7 @@ def restore(
         # The restore changes the state, so it uses the next index. The same index must not name two different states.
         index = found.last_index + 1
         snapshot_id = random.randbytes(ID_BYTES).hex()
-        write_folder(
+        write_restored_data_folder(
             folder, identity, Beginning(encode_as_pieces(state, index, found.term), snapshot_id, index, found.term)
         )
         return Restored(identity, folder, found, holds, wait_ms)
@@ -292,7 +292,7 @@ ENTRIES_BYTES = 512 * 1024
 """The payload size at which a chunk of archived entries is full, and the next chunk starts."""
 
 
-async def first_snapshot_pieces(
+async def stream_restored_snapshot(
     storage: Storage, source: StoredSource, succession: Succession, *, index: int, skips: Skips
 ) -> AsyncIterator[bytes]:
     """Yield the restored cluster's first snapshot, which is at `index`, in pieces. Raises StorageError.
@@ -343,7 +343,7 @@ async def _encode_later_entries(storage: Storage, source: StoredSource, skips: S
         yield restoring.encode_later_entries(entries)
 
 
-def blocking_iterator(pieces: AsyncIterator[bytes]) -> Iterator[bytes]:
+def to_blocking_iterator(pieces: AsyncIterator[bytes]) -> Iterator[bytes]:
     """Wrap `pieces` in a blocking iterator for use on another thread. The calling task's loop must keep running.
 
     The iterator raises CancelledError once the calling task is cancelled or done, as after Ctrl-C. The loop then closes
@@ -443,7 +443,7 @@ def build_storage_section(section: StorageSection, source: str) -> StorageSectio
     return changed
 
 
-def without_password(source: str) -> str:
+def format_without_password(source: str) -> str:
     """Return `source` in a form that is safe to display, with any password removed."""
     if source.partition("://")[0] not in SCHEMES:
         return source
@@ -473,7 +473,7 @@ async def _run_storage_restore(
             await read_up_to(found)  # fail on too early a restore point before locking out the old cluster
         if not wanted.old_cluster_is_dead:
             watch_ms = max(WATCH_MS_MIN, WATCH_INTERVALS * section.archive_interval_ms)
-            base = await find_base_while_watching(storage, found, level, watch_ms)
+            base = await find_snapshot_and_watch_for_writes(storage, found, level, watch_ms)
         number = choose_incarnation(wanted.incarnation, reserved[-1].incarnation.number)
         incarnation = Incarnation(number, random.randbytes(ID_BYTES).hex())
         await storage.incarnations.reserve(incarnation, by=f"a restore by {settings.node.id}")
@@ -487,14 +487,14 @@ async def _run_storage_restore(
         )
         # The restore changes the state, so it uses the next index. The same index must not name two different states.
         index = source.last_index + 1
-        pieces = first_snapshot_pieces(storage, source, succession, index=index, skips=skips)
-        beginning = Beginning(blocking_iterator(pieces), random.randbytes(ID_BYTES).hex(), index, source.term)
-        await asyncio.to_thread(write_folder, folder, identity, beginning)
+        pieces = stream_restored_snapshot(storage, source, succession, index=index, skips=skips)
+        beginning = Beginning(to_blocking_iterator(pieces), random.randbytes(ID_BYTES).hex(), index, source.term)
+        await asyncio.to_thread(write_restored_data_folder, folder, identity, beginning)
         holds = Holdings() if source.found is None else source.found.holds
         return Restored(identity, folder, source, holds, None)
 
 
-async def find_base_while_watching(storage: Storage, found: Plan, level: int, watch_ms: int) -> BaseSnapshot:
+async def find_snapshot_and_watch_for_writes(storage: Storage, found: Plan, level: int, watch_ms: int) -> BaseSnapshot:
     """Find the snapshot to restore from, while concurrently checking that the old cluster has stopped writing.
 
     Both steps take seconds and change nothing. The first error of either is raised. Reading a large snapshot can take

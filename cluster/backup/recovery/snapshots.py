@@ -183,12 +183,12 @@ def locate_storage(source: str, section: StorageSection | None, cluster_id: str)
     return StorageLocation(build_storage_section(section or StorageSection(), source), cluster_id)
 
 
-def list_stored(place: StorageLocation) -> Sequence[OutsideSnapshot]:
+def list_stored_snapshots(place: StorageLocation) -> Sequence[OutsideSnapshot]:
     """List the complete snapshots in the storage, newest first. Raises RecoveryError."""
     return asyncio.run(_run_with_storage(place, lambda storage: _list_snapshots(storage, place)))
 
 
-def verify_stored(
+def verify_stored_snapshots(
     place: StorageLocation, snapshot_ids: Sequence[str], on_step: Callable[[OutsideSnapshot], None]
 ) -> Sequence[OutsideSnapshot]:
     """Verify the stored snapshots with the given ids, or all of them if no id is given. Raises RecoveryError.

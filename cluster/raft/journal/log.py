@@ -86,7 +86,7 @@ class Journal:
         self.payload_bytes = sum(len(command) for command, index, _ in replay.entries if index > snapshot_index)
         self._previous_term = replay.base_term
         self._changes = [index for command, index, _ in replay.entries if command[:1] == _MEMBERSHIP]
-        self._metadata = tip.metadata.with_proven_commit(self._changes)
+        self._metadata = tip.metadata.with_commit_implied_by_voter_changes(self._changes)
         self._stored_commit_index = tip.metadata.commit_index
         self._durable_index = tip.next_index - 1
         self.writer = JournalWriter(segments, on_progress=self._on_progress)

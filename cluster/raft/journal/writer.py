@@ -96,7 +96,7 @@ def segment_file_name(sequence: int, first_index: int) -> str:
     return f"{sequence:010d}-{first_index:020d}{SUFFIX}"
 
 
-def first_record(metadata: Metadata) -> Record:
+def build_first_segment_record(metadata: Metadata) -> Record:
     """Return the first record of a new segment, which repeats the current term, vote and commit index."""
     return metadata.to_record()
 
@@ -198,7 +198,9 @@ def begin_segment(site: Site, header: SegmentHeader, tip: Tip) -> Active:
     The segment starts with the term, vote and commit index from `tip`, so that earlier segments can be deleted.
     """
     page, seed = encode_header(header)
-    group, chain = encode_group([first_record(tip.metadata)], number=0, offset=HEADER_BYTES, chain=seed, seed=seed)
+    group, chain = encode_group(
+        [build_first_segment_record(tip.metadata)], number=0, offset=HEADER_BYTES, chain=seed, seed=seed
+    )
     path = site.folder / segment_file_name(header.sequence, header.first_index)
     unfinished = path.with_name(path.name + UNFINISHED)
     end = HEADER_BYTES + len(group)

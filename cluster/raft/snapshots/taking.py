@@ -186,7 +186,7 @@ class SnapshotSchedule:
         self._interval_ms = self._random_interval_ms()
         self._compact_before_index = self._store.keep_from
         self._compact_if_allowed()
-        self._voters.forget_before(header.index)
+        self._voters.forget_configurations_before(header.index)
         _log.info("snapshot_taken", index=header.index, log_kept_from=self._store.keep_from)
 
     def end_attempt(self) -> None:

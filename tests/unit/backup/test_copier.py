@@ -57,7 +57,9 @@ def folder(tmp_path: Path) -> Path:
     state = State()
     state.cluster_id, state.incarnation = "c", 1
     identity = NodeIdentity(cluster_id="c", node_id="n1", disk_id="d", incarnation=1, has_journal=False)
-    restore.write_folder(tmp_path / "n1", identity, restore.Beginning(encode_as_pieces(state, 41, 7), "5nap", 41, 7))
+    restore.write_restored_data_folder(
+        tmp_path / "n1", identity, restore.Beginning(encode_as_pieces(state, 41, 7), "5nap", 41, 7)
+    )
     return tmp_path / "n1" / "raft" / "snapshots"
 
 
@@ -102,7 +104,7 @@ async def test_snapshot_written_by_restore_is_not_copied(
     opening = restoring.encode_header(header, 41, 7, Succession(2, (), "a test"))
     told = [opening, *encode_as_pieces(State(), 0, 0), restoring.encode_end_marker(0)]
     identity = NodeIdentity(cluster_id="c", node_id="n1", disk_id="d", incarnation=2, has_journal=False)
-    restore.write_folder(tmp_path / "n2", identity, restore.Beginning(told, "5nap", 41, 7))
+    restore.write_restored_data_folder(tmp_path / "n2", identity, restore.Beginning(told, "5nap", 41, 7))
     asked: list[Log] = []
 
     async def take_snapshot(log: Log) -> SnapshotHeader:

@@ -52,7 +52,7 @@ async def test_i10_other_incarnation_pauses_cleanups(
 ) -> None:
     queue = Queue()
     keeper = life_of(queue)
-    told = await keeper.handle_refusal(error)
+    told = await keeper.handle_refused_write(error)
     assert keeper.superseded
     (pausing,) = queue.given
     assert isinstance(pausing, PauseCleanups)
@@ -65,7 +65,7 @@ def test_incarnation_is_not_superseded_initially() -> None:
 
 async def test_i10_superseded_even_after_losing_leadership() -> None:
     keeper = life_of(Queue(leads=False))
-    await keeper.handle_refusal(Fenced("no", incarnation=3))
+    await keeper.handle_refused_write(Fenced("no", incarnation=3))
     assert keeper.superseded
 
 
@@ -77,5 +77,5 @@ async def test_other_refusals_do_not_pause_cleanups(
 ) -> None:
     queue = Queue()
     keeper = life_of(queue)
-    await keeper.handle_refusal(error)
+    await keeper.handle_refused_write(error)
     assert (keeper.superseded, queue.given) == (False, [])

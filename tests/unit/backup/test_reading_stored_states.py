@@ -99,7 +99,7 @@ def test_stored_verify_holds_one_state_at_a_time(tmp_path: Path, before: int) ->
     with ThreadPoolExecutor(1) as executor:
         asyncio.run(store_five(executor))
     gc.collect()  # what was stored
-    found = snapshots.verify_stored(
+    found = snapshots.verify_stored_snapshots(
         snapshots.StorageLocation(section, "c"), [], lambda _: held.append(states() - before)
     )
     assert [(each.damage, each.leases) for each in found] == [("", 0)] * 5
@@ -108,7 +108,7 @@ def test_stored_verify_holds_one_state_at_a_time(tmp_path: Path, before: int) ->
 
 def test_local_verify_holds_one_state_at_a_time(tmp_path: Path, before: int) -> None:
     identity = NodeIdentity(cluster_id="c", node_id="n1", disk_id="d", incarnation=1, has_journal=False)
-    restore.write_folder(
+    restore.write_restored_data_folder(
         tmp_path / "n1", identity, restore.Beginning(encode_as_pieces(empty_state(), 41, 7), "5nap", 41, 7)
     )
     (path,) = snapshots.find_snapshot_files(tmp_path / "n1")
@@ -241,7 +241,7 @@ async def test_i9_live_cluster_is_detected_during_long_read(
     monkeypatch.setattr(restore, "watch_for_writes", watch_and_tell)
     monkeypatch.setattr(storage.snapshots, "read", read_for_long)
     with pytest.raises(StillWriting):
-        await restore.find_base_while_watching(storage, found, LEVEL_NEWEST, 0)
+        await restore.find_snapshot_and_watch_for_writes(storage, found, LEVEL_NEWEST, 0)
 
 
 async def test_i9_left_out_ticket_counts_for_its_own_namespace() -> None:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
-from garbagetruck.cluster.backup.recovery.restore import blocking_iterator, first_snapshot_pieces
+from garbagetruck.cluster.backup.recovery.restore import stream_restored_snapshot, to_blocking_iterator
 from garbagetruck.cluster.backup.recovery.sources import StoredSource
 from garbagetruck.cluster.machine.model import MemberRecord, Succession
 from garbagetruck.storage.errors import EntriesMissing
@@ -26,7 +26,7 @@ async def test_i2_restore_fails_if_archived_entries_vanish() -> None:
     await storage.archive.append(Writer(life, 1), [ArchivedEntry(index, 1, b"entry", 7) for index in (1, 2)])
     source = StoredSource("a test", 1, None, None, 3, 1, 7, 3, later_entries=3)
     with pytest.raises(EntriesMissing, match="entry 3"):
-        _ = [each async for each in first_snapshot_pieces(storage, source, NEXT, index=4, skips={})]
+        _ = [each async for each in stream_restored_snapshot(storage, source, NEXT, index=4, skips={})]
 
 
 def test_i9_interrupted_restore_is_not_finalized() -> None:
@@ -49,7 +49,7 @@ def test_i9_interrupted_restore_is_not_finalized() -> None:
 
     async def restore() -> None:
         interrupt = threading.Event()
-        writing = asyncio.ensure_future(asyncio.to_thread(write, blocking_iterator(pieces()), interrupt))
+        writing = asyncio.ensure_future(asyncio.to_thread(write, to_blocking_iterator(pieces()), interrupt))
         await asyncio.to_thread(interrupt.wait, WAIT_S)
         signal.raise_signal(signal.SIGINT)
         await writing

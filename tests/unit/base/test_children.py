@@ -11,7 +11,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.base.children import python
-from garbagetruck.cluster.local.supervisor import serve_command
+from garbagetruck.cluster.local.supervisor import build_serve_command
 
 TELL = "import garbagetruck, json, os, sys; print(json.dumps([garbagetruck.__file__, sys.argv[1:], dict(os.environ)]))"
 
@@ -31,7 +31,7 @@ def output_of(*command):
 @pytest.mark.long
 @pytest.mark.usefixtures("strange_folder")
 def test_node_of_up_ignores_the_current_folder():
-    assert "Run one node" in output_of(*serve_command(SimpleNamespace(config="node.toml")), "--help")
+    assert "Run one node" in output_of(*build_serve_command(SimpleNamespace(config="node.toml")), "--help")
 
 
 @pytest.mark.usefixtures("strange_folder")

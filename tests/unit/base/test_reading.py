@@ -68,7 +68,7 @@ def test_pem_files_accept_windows_encodings(tmp_path, monkeypatch, encoding, has
     files = [tmp_path / name for name in ("n1.pem", "n1.key", "ca.pem")]
     certificate, key, authority = (saved(each, each.read_text(), encoding) for each in files)
 
-    assert tls.run_test_handshake(tls.load(tls.TlsFiles(certificate, key, authority)))[0].identify_node(
+    assert tls.run_test_handshake(tls.load(tls.TlsFiles(certificate, key, authority)))[0].matches_node(
         cluster_id="c", node_id="n1"
     )
     assert tls.includes_or_issued_ca(authority, authority)

@@ -49,7 +49,7 @@ def folder(tmp_path: Path, request: pytest.FixtureRequest) -> Path:
     log.release(log.lease("orphan", cleanup=file("o")).id)
     state = state_of(log.machine)
     identity = NodeIdentity(cluster_id="cluster-1", node_id="n3", disk_id="disk-3", incarnation=1, has_journal=False)
-    restore.write_folder(
+    restore.write_restored_data_folder(
         tmp_path / "n3",
         identity,
         Beginning(encode_as_pieces(state, 41, 7), random.Random(0).randbytes(16).hex(), 41, 7),

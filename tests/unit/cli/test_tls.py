@@ -35,9 +35,9 @@ def test_each_node_gets_certificate_and_private_key(tmp_path: Path) -> None:
         assert stat.S_IMODE(files.key.stat().st_mode) == 0o600
         assert uris(files.certificate) == [f"spiffe://{TRUST_DOMAIN}/garbagetruck/production/{node_id}"]
         names = PeerNames(frozenset(uris(files.certificate)), frozenset())
-        assert names.identify_node(cluster_id="production", node_id=node_id)
-        assert not names.identify_node(cluster_id="production", node_id="n9")
-        assert not names.identify_node(cluster_id="staging", node_id=node_id)
+        assert names.matches_node(cluster_id="production", node_id=node_id)
+        assert not names.matches_node(cluster_id="production", node_id="n9")
+        assert not names.matches_node(cluster_id="staging", node_id=node_id)
     assert stat.S_IMODE((folder / "ca.key").stat().st_mode) == 0o600
 
 

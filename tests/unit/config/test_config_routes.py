@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.cluster.config.values import ROUTES_MAX
 from garbagetruck.cluster.members.address_book import MemberAddresses
-from garbagetruck.cluster.members.directory import members_to_dial
+from garbagetruck.cluster.members.directory import list_members_to_dial
 from garbagetruck.cluster.raft.settings import RaftMember
 from tests.support.configuration import MINIMAL, load, problems
 
@@ -43,7 +43,7 @@ def test_route_overrides_address_but_adds_no_member() -> None:
     places = [MemberAddresses(each, "a:1", "h:1", f"127.0.0.1:730{each[1]}", "") for each in ("n1", "n2", "n3")]
     own = RaftMember("n1", "127.0.0.1:7301")
     routes = {"n2": "127.0.0.1:9002", "n9": "127.0.0.1:9009"}
-    found = members_to_dial(own, places, lambda place: place.raft, routes, {"n2": "disk-2"})
+    found = list_members_to_dial(own, places, lambda place: place.raft, routes, {"n2": "disk-2"})
     assert [(each.node_id, each.address) for each in found] == [
         ("n1", "127.0.0.1:7301"),
         ("n2", "127.0.0.1:9002"),

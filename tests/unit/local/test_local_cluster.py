@@ -16,14 +16,14 @@ from garbagetruck.cluster.local.layout import (
     UpError,
     UpOptions,
     check_ports,
-    copy_handlers,
     lock_cluster_folder,
     plan_cluster,
+    update_handlers_file_copy,
     validate_options,
     write_cluster_json,
     write_node_configs,
 )
-from garbagetruck.cluster.local.supervisor import node_environment, up
+from garbagetruck.cluster.local.supervisor import build_node_environment, up
 from tests.cluster_fixtures.ports import free_base_port
 
 
@@ -222,7 +222,7 @@ def test_default_root_of_handlers_file_comes_first(tmp_path):
     cluster = prepared(options := UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more))
     assert defaults() == ["file"]
     more.write_text(f"{table}default_root = true\n")
-    copy_handlers(cluster.folder, options)
+    update_handlers_file_copy(cluster.folder, options)
     assert defaults() == ["scratch", "file"]
 
 
@@ -253,9 +253,9 @@ def test_node_can_restart_after_the_handlers_file_is_gone(tmp_path):
     options = UpOptions(data_dir=tmp_path / "data", nodes=1, handlers=more)
     cluster = prepared(options)
     more.write_text('[handlers.carts]\nkind = "worker"\n')
-    copy_handlers(cluster.folder, options)
+    update_handlers_file_copy(cluster.folder, options)
     more.unlink()
-    copy_handlers(cluster.folder, options)
+    update_handlers_file_copy(cluster.folder, options)
     assert "carts" in load_settings(cluster.nodes[0].config, {}).settings.handlers
 
 
@@ -313,7 +313,7 @@ def test_invalid_handlers_file_is_refused(tmp_path: Path, content: str) -> None:
 
 
 def test_nodes_do_not_inherit_variables_that_up_decides() -> None:
-    inherited = node_environment(
+    inherited = build_node_environment(
         {
             "GARBAGETRUCK_NODE_ID": "n7",
             "GARBAGETRUCK_HANDLERS": "{}",

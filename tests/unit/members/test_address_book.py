@@ -229,16 +229,16 @@ def test_missing_member_is_tried_at_configured_address(tmp_path: Path) -> None:
         peers=Silent(),
         directory=follower.directory,
     )
-    finder.choose_addresses(elsewhere=False)
+    finder.choose_dial_addresses(elsewhere=False)
     assert told == []
-    finder.choose_addresses(elsewhere=True)
+    finder.choose_dial_addresses(elsewhere=True)
     assert told.pop()[:2] == [moved[1].raft, old[1]], "n2 is where it was"
     assert follower.directory.places[0] == place(1), "what others are told is what the records say"
-    finder.choose_addresses(elsewhere=False)
+    finder.choose_dial_addresses(elsewhere=False)
     assert told == [[*old[:2], moved[3].raft]]
-    finder.choose_addresses(elsewhere=True)
+    finder.choose_dial_addresses(elsewhere=True)
     connected = frozenset({"n1", "n2"})
-    finder.choose_addresses(elsewhere=False)
+    finder.choose_dial_addresses(elsewhere=False)
     assert told[-1][0] == moved[1].raft, "whoever was found there is not let go of"
 
 

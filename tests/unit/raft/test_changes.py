@@ -244,7 +244,7 @@ class TestARestart:
         assert node.voters.ids == {"n1", "n2", "n3", "n4"}
 
     def test_without_inferred_commit_minority_can_elect(self, stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(Metadata, "with_proven_commit", lambda found, _changes: found)
+        monkeypatch.setattr(Metadata, "with_commit_implied_by_voter_changes", lambda found, _changes: found)
         node = self.crashed(stage)
         node.stand_for_election()
         node.hear("n3", wire.Vote(node.consensus.term))

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.errors import LogDiverged
-from garbagetruck.cluster.raft.transport import SentEntries, drop_known_entries, rewind_to_match
+from garbagetruck.cluster.raft.transport import SentEntries, drop_known_entries, rewind_to_last_matching_entry
 from tests.unit.raft.stage import Stage, appending
 
 
@@ -120,12 +120,12 @@ class TestRewindToMatch:
     def test_i4_rejection_rewinds_to_known_match(self, asked: int) -> None:
         """A leader that keeps sending gets the same refusal for every message, so the logs converge."""
         refusal = wire.NextIndex(3, asked, reset=True, success=False)
-        answer = rewind_to_match(refusal, Log([0, 1, 1, 2, 2, 2]), 3)
+        answer = rewind_to_last_matching_entry(refusal, Log([0, 1, 1, 2, 2, 2]), 3)
         assert answer == wire.NextIndex(3, 4, reset=True, success=False)
 
     def test_short_log_requests_only_missing_tail(self) -> None:
         refusal = wire.NextIndex(3, 5, reset=True, success=False)
-        assert rewind_to_match(refusal, Log([0, 1, 1, 3]), 1).next_index == 5
+        assert rewind_to_last_matching_entry(refusal, Log([0, 1, 1, 3]), 1).next_index == 5
 
 
 class TestCarriage:

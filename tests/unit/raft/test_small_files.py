@@ -8,17 +8,17 @@ import pytest
 
 from garbagetruck.cluster.raft.disk import REAL_DISK
 from garbagetruck.cluster.raft.errors import JournalDamaged
-from garbagetruck.cluster.raft.storage import Founding, PeerDisks, open_founding, store_founding
+from garbagetruck.cluster.raft.storage import Founding, PeerDisks, load_or_create_founding_file, write_founding_file
 
 FOUNDING = Founding(["n1", "n2", "n3"], is_founder=True, origin="5f0c")
 
 
 def read_founding(folder: Path) -> object:
-    return open_founding(REAL_DISK, folder, node_id="n1", members=(), founders=("n1",), has_log=True)
+    return load_or_create_founding_file(REAL_DISK, folder, node_id="n1", members=(), founders=("n1",), has_log=True)
 
 
 def write_founding(folder: Path) -> None:
-    store_founding(REAL_DISK, folder, FOUNDING)
+    write_founding_file(REAL_DISK, folder, FOUNDING)
 
 
 def read_peers(folder: Path) -> object:

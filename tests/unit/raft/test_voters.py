@@ -11,7 +11,7 @@ from garbagetruck.cluster.raft.disk import REAL_DISK
 from garbagetruck.cluster.raft.errors import JournalDamaged
 from garbagetruck.cluster.raft.log import Role
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader, decode_header, encode_header
-from garbagetruck.cluster.raft.storage import Founding, PeerDisks, VoterDisks, open_founding
+from garbagetruck.cluster.raft.storage import Founding, PeerDisks, VoterDisks, load_or_create_founding_file
 from garbagetruck.cluster.raft.voters import MARK, NAME_CHARS_MAX, VOTERS_MAX, Voters, decode_change, encode_change
 from tests.unit.raft.links import voting
 from tests.unit.raft.stage import Stage, appending
@@ -92,7 +92,7 @@ class TestVoters:
             ["n1", "n2", "n3", "n4"],
             ["n1", "n3", "n4"],
         ]
-        voters.forget_before(7)
+        voters.forget_configurations_before(7)
         assert voters.configuration_at(7) == FOUR
         with pytest.raises(StopIteration):
             voters.configuration_at(4)
@@ -163,41 +163,49 @@ class TestTheFounding:
         assert Founding(["n1", "n2"], is_founder=False).founders_digest == ""
 
     def test_founding_record_is_written_once(self, tmp_path: Path) -> None:
-        first = open_founding(
+        first = load_or_create_founding_file(
             REAL_DISK, tmp_path, node_id="n1", members=("n1", "n2"), founders=("n1", "n2"), has_log=False
         )
         assert first == Founding(["n1", "n2"], is_founder=True)
         for founders in (None, ("n1", "n9")):
-            again = open_founding(
+            again = load_or_create_founding_file(
                 REAL_DISK, tmp_path, node_id="n1", members=("n1", "n9"), founders=founders, has_log=True
             )
             assert again == first
 
     def test_joining_node_starts_with_configured_peers(self, tmp_path: Path) -> None:
-        founding = open_founding(REAL_DISK, tmp_path, node_id="n4", members=("n1", "n4"), founders=None, has_log=False)
+        founding = load_or_create_founding_file(
+            REAL_DISK, tmp_path, node_id="n4", members=("n1", "n4"), founders=None, has_log=False
+        )
         assert founding == Founding(["n1"], is_founder=False)
 
     def test_founder_refuses_missing_founding_file(self, tmp_path: Path) -> None:
         told = ("n1", "n2", "n3")
         with pytest.raises(JournalDamaged, match=r"founding\.json is damaged: the file is missing"):
-            open_founding(REAL_DISK, tmp_path, node_id="n2", members=told, founders=told, has_log=True)
+            load_or_create_founding_file(REAL_DISK, tmp_path, node_id="n2", members=told, founders=told, has_log=True)
         assert not [*tmp_path.iterdir()]
 
     def test_joined_node_refuses_missing_founding_file(self, tmp_path: Path) -> None:
         """It would count votes by an unverified list, and exit at the removal of an earlier node of its name."""
         with pytest.raises(JournalDamaged, match=r"founding\.json is damaged: the file is missing"):
-            open_founding(REAL_DISK, tmp_path, node_id="n4", members=("n1", "n4"), founders=None, has_log=True)
+            load_or_create_founding_file(
+                REAL_DISK, tmp_path, node_id="n4", members=("n1", "n4"), founders=None, has_log=True
+            )
         assert not [*tmp_path.iterdir()]
 
     def test_a_founding_without_this_node_is_refused(self, tmp_path: Path) -> None:
         with pytest.raises(ValueError, match="do not include the node that begins it, n1"):
-            open_founding(REAL_DISK, tmp_path, node_id="n1", members=("n1", "n2"), founders=("n2",), has_log=False)
+            load_or_create_founding_file(
+                REAL_DISK, tmp_path, node_id="n1", members=("n1", "n2"), founders=("n2",), has_log=False
+            )
         assert not [*tmp_path.iterdir()]
 
     def test_a_damaged_file_is_refused_by_its_name(self, tmp_path: Path) -> None:
         (tmp_path / "founding.json").write_text('{"voters": 3}')
         with pytest.raises(JournalDamaged, match=r"founding\.json is damaged"):
-            open_founding(REAL_DISK, tmp_path, node_id="n1", members=("n1",), founders=("n1",), has_log=True)
+            load_or_create_founding_file(
+                REAL_DISK, tmp_path, node_id="n1", members=("n1",), founders=("n1",), has_log=True
+            )
 
 
 class TestDisks:

@@ -42,7 +42,7 @@ def test_a_journal_that_leaves_out_a_sync_is_detected(operation: str) -> None:
 
 
 def test_detects_vote_lost_with_its_segment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writer, "first_record", lambda _metadata: Metadata().to_record())
+    monkeypatch.setattr(writer, "build_first_segment_record", lambda _metadata: Metadata().to_record())
     assert notices()
 
 

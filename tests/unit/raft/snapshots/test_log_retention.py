@@ -38,7 +38,7 @@ def taking(forgot: list[int], journal: SimpleNamespace) -> SnapshotSchedule:
         store=cast("SnapshotStore", SimpleNamespace(newest=HEADER, keep_from=40)),
         journal=cast("Journal", journal),
         compaction=cast("Compaction", SimpleNamespace(compact_before=forgot.append)),
-        voters=cast("Voters", SimpleNamespace(is_certain=True, forget_before=lambda _: None)),
+        voters=cast("Voters", SimpleNamespace(is_certain=True, forget_configurations_before=lambda _: None)),
         random=random.Random(1),
         monotonic_ns=lambda: 7,
         begin=lambda: None,
