@@ -21,8 +21,8 @@ from garbagetruck.cli.bench.load import (
     Run,
     Samples,
     call_at_fixed_rate,
-    in_background,
     milliseconds,
+    run_in_background,
 )
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
@@ -210,7 +210,7 @@ async def _resume_and_time_cleanups(
         await asyncio.sleep(CALLED_WITHIN_MS / 1_000)
         renewals.latencies_ns.clear()
         probe_loops = [probe.run(subject.acquire)] if probe else []
-        async with in_background(*probe_loops):
+        async with run_in_background(*probe_loops):
             with run.timed() as cost:
                 await subject.leader.cleanup.Resume(resume, timeout=SETUP_TIMEOUT_S)
                 await wait_for_usage([watched], CLEANED, "resources", 0, wait_s=wait_s)

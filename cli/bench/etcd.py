@@ -28,9 +28,9 @@ from garbagetruck.cli.bench.load import (
     Samples,
     Stream,
     fail_after,
-    in_background,
     milliseconds,
     run_closed_loop,
+    run_in_background,
 )
 from garbagetruck.cli.bench.subject import CALL_TIMEOUT_S, LEASE_TTL_MS, LONG_WAIT_S_MAX, NODES, cpu_time_s
 from garbagetruck.cluster.local.ports import free_base_port
@@ -227,7 +227,7 @@ async def measure_keep_alive(etcd: Etcd, run: Run) -> list[Row]:
         is_refused = response.ttl <= 0
         return 1 if is_refused else 0
 
-    async with in_background(*(stream.read_responses() for stream in streams)):
+    async with run_in_background(*(stream.read_responses() for stream in streams)):
         return [await run.measure(renew_one, len(streams) * window) for window in scenarios.WINDOWS]
 
 

@@ -26,9 +26,9 @@ from garbagetruck.cli.bench.load import (
     Run,
     Samples,
     fail_after,
-    in_background,
     milliseconds,
     run_closed_loop,
+    run_in_background,
 )
 from garbagetruck.cli.bench.subject import NODES, Subject, new_id, resident_mib, start_second_cluster
 from garbagetruck.v1 import cluster_pb2
@@ -106,7 +106,7 @@ async def _measure_during_snapshots(subject: Subject, run: Run) -> Row:
     run.print_progress("asking each node for a snapshot, while another client acquires")
     probe = Probe()
     term = (await _wait_until_healthy(subject)).term
-    async with in_background(probe.run(subject.acquire)):
+    async with run_in_background(probe.run(subject.acquire)):
         spans, sizes = zip(*[await subject.copy_snapshot(node_id) for node_id in sorted(subject.nodes)], strict=True)
     return {
         "snapshot_ms_max": milliseconds(max(end - begin for begin, end in spans)),

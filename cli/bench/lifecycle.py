@@ -23,9 +23,9 @@ from garbagetruck.cli.bench.load import (
     Run,
     Samples,
     fail_after,
-    in_background,
     milliseconds,
     run_closed_loop,
+    run_in_background,
 )
 from garbagetruck.cli.bench.subject import LONG_WAIT_S_MAX, NAMESPACE, Subject
 
@@ -133,7 +133,7 @@ async def run_workload(run: Run, lease: Lease, root: Path, count: int, rate_per_
             watch.coming.append((sent_ns + KEPT_NS, path))
 
     run.print_progress(f"leasing and creating {count} files at {load} load")
-    async with in_background(watch.poll_files_forever()):
+    async with run_in_background(watch.poll_files_forever()):
         with run.timed() as cost:
             began_ns = time.perf_counter_ns()
             await run_closed_loop(lease_and_create_file, CALLERS, count, math.inf)

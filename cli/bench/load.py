@@ -200,7 +200,7 @@ async def call_at_fixed_rate(call: Callable[[], Awaitable[object]], rate_per_s: 
             under_way.append(asyncio.create_task(call_and_record(due_ns)))
 
     try:
-        async with in_background(schedule_calls()):
+        async with run_in_background(schedule_calls()):
             yield samples
         await asyncio.gather(*under_way)
     finally:
@@ -209,7 +209,7 @@ async def call_at_fixed_rate(call: Callable[[], Awaitable[object]], rate_per_s: 
 
 
 @contextlib.asynccontextmanager
-async def in_background(*loops: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+async def run_in_background(*loops: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     """Run these endless coroutines as tasks while the block runs. Then cancel them, and re-raise any task's error."""
     tasks = [asyncio.create_task(each) for each in loops]
     try:
@@ -235,7 +235,7 @@ async def fail_after(timeout_s: float, what: Callable[[], str]) -> AsyncIterator
         raise BenchError(f"timed out after {timeout_s:g} s waiting for {what()}") from error
 
 
-def median_row(rounds: Sequence[Row]) -> Row:
+def merge_rounds_by_median(rounds: Sequence[Row]) -> Row:
     """Merge the result rows that several rounds of the same measurement produced into one row.
 
     Each number becomes its median, and `errors` becomes the sum. For the rate and the percentiles, the range over the

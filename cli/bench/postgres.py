@@ -23,7 +23,7 @@ import uvloop
 
 from garbagetruck.cli.bench import lifecycle
 from garbagetruck.cli.bench.load import Row, Run
-from garbagetruck.cli.bench.subject import cpu_time_s, run_program, with_descendants
+from garbagetruck.cli.bench.subject import cpu_time_s, list_pid_and_descendants, run_program
 from garbagetruck.cli.exits import treat_termination_as_interrupt
 from garbagetruck.storage.embedded.server import (
     START_TIMEOUT_S,
@@ -73,7 +73,7 @@ async def _measure_lifecycle_with_standbys(run: Run, standbys: int) -> list[Row]
         folder.chmod(0o711)  # noqa: ASYNC240  # the server may run under another account
         (folder / "files").mkdir()
         with run_program(sys.executable, REAPER, [folder, standbys], folder / "reaper.log") as (pid, dsn):
-            run = replace(run, server_cpu_s=lambda: cpu_time_s(with_descendants(pid)))
+            run = replace(run, server_cpu_s=lambda: cpu_time_s(list_pid_and_descendants(pid)))
             password = (folder / "server" / "password").read_text(encoding="ascii")
             async with asyncpg.create_pool(
                 dsn, password=password, min_size=CONNECTIONS, max_size=CONNECTIONS, reset=_skip_connection_reset

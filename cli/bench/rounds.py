@@ -16,7 +16,7 @@ from pathlib import Path
 import uvloop  # a slower event loop in the client would be measured as latency of the cluster
 
 from garbagetruck.cli.bench import etcd
-from garbagetruck.cli.bench.load import Row, Run, median_row
+from garbagetruck.cli.bench.load import Row, Run, merge_rounds_by_median
 from garbagetruck.cli.bench.scenarios import SCENARIOS
 from garbagetruck.cli.bench.subject import Throwaway, connect
 from garbagetruck.cli.exits import TERMINATION_SIGNALS, UsageError, override_signal_handler
@@ -110,7 +110,7 @@ def measure_in_rounds(run: Run, endpoints: str | None, rounds: int | None) -> li
             postgres = import_module("garbagetruck.cli.bench.postgres")  # it needs asyncpg, which is optional
             rows += uvloop.run(postgres.measure(run))
         measured.append(rows)
-    return [median_row(same) for same in zip(*measured, strict=True)]
+    return [merge_rounds_by_median(same) for same in zip(*measured, strict=True)]
 
 
 async def _run_scenario_on_etcd(run: Run) -> list[Row]:

@@ -26,8 +26,8 @@ from garbagetruck.cli.bench.load import (
     Span,
     Stream,
     fail_after,
-    in_background,
     milliseconds,
+    run_in_background,
 )
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
@@ -177,7 +177,7 @@ async def measure_session_heartbeat(subject: Subject, run: Run) -> list[Row]:
         await subject.acquire_many(SESSIONS * LEASES_PER_SESSION, sessions=sessions)
         streams = [Stream(stub.KeepSessionAlive()) for _ in range(STREAMS)]
         more = {"streams": STREAMS, "leases_per_session": LEASES_PER_SESSION}
-        async with in_background(*(stream.read_responses() for stream in streams)):
+        async with run_in_background(*(stream.read_responses() for stream in streams)):
             return [await run.measure(send_heartbeat, STREAMS * window) | more for window in WINDOWS]
     finally:
         for session_id in sessions:
@@ -218,7 +218,7 @@ async def _measure_one_mass_expiry(subject: Subject, run: Run, namespace: str, c
         sent_ns.append(time.perf_counter_ns())
         await subject.shorten_lease_ttls(namespace, lease_ids, EXPIRY_TTL_MS)
 
-    async with in_background(probe.run(subject.acquire)):
+    async with run_in_background(probe.run(subject.acquire)):
         with run.timed() as cost:
             await asyncio.gather(*map(shorten_ttls_of_batch, batched(leases, BATCH_ITEMS_MAX)))
             deadline_ns = max(sent_ns) + EXPIRY_TTL_MS * NS_PER_MS  # the earliest time at which the last lease may end
@@ -312,7 +312,7 @@ async def measure_failover(
                 outages.errors[failure.code().name] += 1
                 await asyncio.sleep(RETRY_DELAY_S)
 
-    async with in_background(*map(acquire_repeatedly, range(FAILOVER_CALLERS))):
+    async with run_in_background(*map(acquire_repeatedly, range(FAILOVER_CALLERS))):
         with run.timed() as cost:
             for _ in range(min(run.operations or KILLS, KILLS)):
                 await cluster.wait_until_healthy()
@@ -417,7 +417,7 @@ async def measure_memory(subject: Subject, run: Run) -> list[Row]:
             await asyncio.sleep(due_s - time.perf_counter())
 
     run.print_progress("renewing the leases until every node has taken a snapshot, while another client acquires")
-    async with in_background(probe.run(subject.acquire), *map(renew_repeatedly, range(RENEWERS))):
+    async with run_in_background(probe.run(subject.acquire), *map(renew_repeatedly, range(RENEWERS))):
         spans = await _record_snapshot_time_spans(subject.processes)
     more = {
         "bytes_per_lease": round((filled_mib - empty_mib) * 2**20 / len(leases)),
@@ -507,7 +507,7 @@ async def measure_backup_and_restore(subject: Subject, run: Run) -> list[Row]:
     probe = Probe()
     processes = subject.processes
     founder = min(subject.nodes)
-    async with in_background(probe.run(subject.acquire)):
+    async with run_in_background(probe.run(subject.acquire)):
         calm = await _wait_for_no_snapshots(processes)
         run.print_progress("asking each node for a snapshot, while another client acquires")
         with run.timed() as cost:

@@ -57,7 +57,7 @@ def cpu_time_s(pids: Iterable[int], *, since_s: float | None = None) -> float:
     return round(float(sum(each.user + each.system for each in times)) - (since_s or 0), 2)
 
 
-def with_descendants(pid: int) -> list[int]:
+def list_pid_and_descendants(pid: int) -> list[int]:
     return [pid, *proc.children(pid, recursive=True)]
 
 

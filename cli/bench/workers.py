@@ -21,7 +21,7 @@ import garbagetruck
 from garbagetruck.base.batching import batched
 from garbagetruck.base.hosts import ensure_host_id
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
-from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, fail_after, in_background, milliseconds
+from garbagetruck.cli.bench.load import BenchError, Row, Run, Samples, fail_after, milliseconds, run_in_background
 from garbagetruck.cli.bench.subject import (
     BATCH_ITEMS_MAX,
     NAMESPACE,
@@ -76,7 +76,7 @@ class Hosts:
         client = garbagetruck.connect(nodes[len(self.ids) % NODES].api, prefer_leader=False, token="", tls=False)
         truck = await self.stack.enter_async_context(client)
         work = truck.work(HANDLER, self._record_cleanup_start, root=root, name=name, on_ready=ready.set)
-        await self.stack.enter_async_context(in_background(work))
+        await self.stack.enter_async_context(run_in_background(work))
         async with fail_after(SETUP_TIMEOUT_S, lambda: f"the worker {name} to be accepted"):
             await ready.wait()
         self.ids.append(garbagetruck.host_id(root))

@@ -361,13 +361,13 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     try:
         with treat_termination_as_interrupt():
             for each in scenarios:
-                plan = _build_plan(each, chosen_seed, flags)
+                plan = _build_scenario_plan(each, chosen_seed, flags)
                 reports.append(
                     _run_one_scenario(
                         each,
                         plan,
                         _create_run_folder(folder, each.name),
-                        _command_to_repeat(each.name, chosen_seed, flags),
+                        _format_rerun_command(each.name, chosen_seed, flags),
                     )
                 )
                 if output is Shape.TABLE:
@@ -386,7 +386,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     raise typer.Exit(code)
 
 
-def _build_plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
+def _build_scenario_plan(scenario: "Scenario", seed: int, flags: Flags) -> "Plan":
     from garbagetruck.chaos.stage import Plan
 
     return Plan(
@@ -410,7 +410,7 @@ def _parse_duration_flag(flag: str, flags: Flags, default: float) -> float:
         raise typer.BadParameter(f"{flag}: {error}") from error
 
 
-def _command_to_repeat(name: str, seed: int, flags: Flags) -> str:
+def _format_rerun_command(name: str, seed: int, flags: Flags) -> str:
     given = "".join(f" {flag} {value}" for flag, value in flags.items() if value is not None)
     return f"garbagetruck chaos run {name} --seed {seed}{given}"
 

@@ -353,7 +353,7 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
     resource = invocation.resource
     if is_text:
         invocation = with_resource_context(invocation, resource, cleanups_blocked_by_keep(story))
-        for line in explanation_lines(resource, story):
+        for line in format_explanation_lines(resource, story):
             advice = next((each.advice for each in story.obstacles if each.description in line), ())
             print_data(printable(expand_commands(invocation, line, *advice)))
     else:
@@ -442,7 +442,7 @@ def _ended_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
     }
 
 
-def explanation_lines(name: str, story: Story) -> list[str]:
+def format_explanation_lines(name: str, story: Story) -> list[str]:
     """Return the text output of `resource explain`, line by line."""
     summary = story.summary
     trash_times = {each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None} - {0}

@@ -323,7 +323,7 @@ def _generate_import_expiry_warnings(trials: list[Trial]) -> Iterator[str]:
 def _write_import_file(invocation: Invocation, comparison: Comparison, file: str) -> None:
     try:
         with open_replacement_file(Path(file), shared_folder=True) as written:
-            written.writelines(islice(comparison.import_lines(), LINES_MAX))
+            written.writelines(islice(comparison.generate_import_lines(), LINES_MAX))
     except OSError as error:
         fail(f"{file} was not written: {error.strerror}; name another place")
     count = sum(1 for _ in comparison.inventory.unexplained_things())

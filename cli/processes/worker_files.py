@@ -162,7 +162,9 @@ def _print_trash_events(_logger: object, _level: str, event: EventDict) -> str:
 
 
 @asynccontextmanager
-async def file_cleaner(root: HostRoot, name: str, trash_ms: int = 0, floor: str = "") -> AsyncIterator[FileCleaner]:
+async def start_file_cleaner(
+    root: HostRoot, name: str, trash_ms: int = 0, floor: str = ""
+) -> AsyncIterator[FileCleaner]:
     """Start a `file` handler on the root, and yield a `FileCleaner` for it.
 
     Raise `HostError` if files cannot be deleted safely in this root.

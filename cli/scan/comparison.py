@@ -304,7 +304,7 @@ class Comparison:
         thing = self.inventory.things.get(key)
         return thing.name if thing else self._name_if_within_scan(key, self.inventory.unmatched[key])
 
-    def import_lines(self) -> Iterable[bytes]:
+    def generate_import_lines(self) -> Iterable[bytes]:
         return (
             each.import_line or self._format_import_line(Row(0, each.name))
             for _, each in self.inventory.unexplained_things()

@@ -166,7 +166,7 @@ def render_initial_grants_file(roots: Sequence[str], **proofs: str) -> str:
     )
 
 
-def kubernetes_grants(root: str, admin_proof: str, app_proof: str) -> str:
+def render_kubernetes_grants_file(root: str, admin_proof: str, app_proof: str) -> str:
     return _GRANTS.format(
         after_a_change="\n# After a change, run `garbagetruck init` for this folder, and then the commands that it prints.",
         cleanups=_format_toml([f"{root}/"]),

@@ -8,7 +8,7 @@ from fnmatch import fnmatchcase
 import pytest
 
 from garbagetruck import __version__
-from garbagetruck.cli.setup.choices import kubernetes_grants
+from garbagetruck.cli.setup.choices import render_kubernetes_grants_file
 from garbagetruck.cluster.config.loading import load_settings
 from tests.architecture.checkout import ROOT, committed_texts
 from tests.deploy.files import DEPLOY, session_program, unit
@@ -50,7 +50,7 @@ def test_node_configs_are_valid_and_safe(folder):
 
 
 def test_the_grants_for_kubernetes_allow_the_holder_of_the_guide():
-    patterns = tomllib.loads(kubernetes_grants("/srv/uploads", "", ""))["app"]["holders"]
+    patterns = tomllib.loads(render_kubernetes_grants_file("/srv/uploads", "", ""))["app"]["holders"]
     holders = re.findall(r'holder="(.*?)"', session_program())
     assert holders
     assert [holder for holder in holders if not any(fnmatchcase(holder, each) for each in patterns)] == []

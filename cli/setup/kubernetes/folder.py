@@ -92,7 +92,7 @@ class KubernetesFolder(OperatorFolder):
             VALUES, values.render_initial_values_yaml(self.cluster_id, image, claim, user, root)
         )
         self._append_to_source_file(
-            GRANTS, choices.kubernetes_grants(root, self._ensure_token("admin"), self._ensure_token("app"))
+            GRANTS, choices.render_kubernetes_grants_file(root, self._ensure_token("admin"), self._ensure_token("app"))
         )
 
     def require_roots(self, roots: Sequence[str]) -> None:

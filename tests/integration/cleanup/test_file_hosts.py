@@ -9,7 +9,7 @@ import pytest
 import structlog
 
 from garbagetruck.base.hosts import HOST_FILE, HostError
-from garbagetruck.cli.processes.worker_files import file_cleaner
+from garbagetruck.cli.processes.worker_files import start_file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.handlers.file import markers
@@ -32,7 +32,7 @@ def disk(tmp_path):
 @pytest.fixture
 async def files(disk, monkeypatch):
     monkeypatch.setattr(structlog, "configure", lambda **_: None)
-    async with file_cleaner(serving(disk), "scratch") as cleaner:
+    async with start_file_cleaner(serving(disk), "scratch") as cleaner:
         yield cleaner
 
 

@@ -16,7 +16,7 @@ import pytest
 import structlog
 
 from garbagetruck.base.platforms import O_PATH
-from garbagetruck.cli.processes.worker_files import file_cleaner
+from garbagetruck.cli.processes.worker_files import start_file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import handler as handler_module
@@ -494,7 +494,7 @@ async def test_a_worker_answers_trashed_kept_and_erased(root, monkeypatch):
     monkeypatch.setattr(structlog, "configure", lambda **_settings: None)
     (host := HostRoot(str(root), "scratch")).open()
     write(root, "42")
-    async with file_cleaner(host, "scratch", DAY_MS) as cleaner:
+    async with start_file_cleaner(host, "scratch", DAY_MS) as cleaner:
         assert (await answer(1)).trash_until_wall_ms == pytest.approx(time.time() * 1_000 + DAY_MS, abs=60_000)
         trash_command(root, "restore", "42")
         assert (await answer(1)).outcome == worker_pb2.TASK_OUTCOME_KEEP

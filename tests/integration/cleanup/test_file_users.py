@@ -11,7 +11,7 @@ import structlog
 from garbagetruck.base.hosts import HOST_FILE, HostError, ensure_host_id, host_id
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.roots import HANDLER_FILE
-from garbagetruck.cli.processes.worker_files import file_cleaner
+from garbagetruck.cli.processes.worker_files import start_file_cleaner
 from garbagetruck.cli.processes.worker_running import open_root
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.file import rehearsal, trash, walk
@@ -117,7 +117,7 @@ async def test_planted_lock_is_refused(root, outside, kind):
     lock.unlink()
     plant(lock, kind, outside)
     (root / "a").touch()
-    async with file_cleaner(serving(root), "host") as files:
+    async with start_file_cleaner(serving(root), "host") as files:
         assert lock.name in await clean(files, "a")
 
 
@@ -159,7 +159,7 @@ def test_users_can_neither_hold_up_nor_prevent_a_restart(root):
 
 
 async def test_trash_is_made_before_a_user_can_take_its_name(root):
-    async with file_cleaner(serving(root), "host", 60_000):
+    async with start_file_cleaner(serving(root), "host", 60_000):
         assert (root / trash.TRASH).is_dir()
 
 
@@ -167,7 +167,7 @@ async def test_link_in_place_of_the_trash_is_not_followed(root, tmp_path):
     (tmp_path / KEY[:2] / KEY).mkdir(parents=True)
     (root / trash.TRASH).symlink_to(tmp_path)
     (root / "a").touch()
-    async with file_cleaner(serving(root), "host") as files:
+    async with start_file_cleaner(serving(root), "host") as files:
         assert (await clean(files, "a"), (root / "a").exists()) == ("", False)
 
 
@@ -180,7 +180,7 @@ async def test_root_of_an_earlier_version_is_taken_over(root, owner):
         (root / name).chmod(mode)
     for each in (root, *root.iterdir()):
         os.chown(each, owner, owner)
-    async with file_cleaner(serving(root), "host") as files:
+    async with start_file_cleaner(serving(root), "host") as files:
         assert (await clean(files, "a"), host_id(root)) == ("", ID)
     marker = (root / HANDLER_FILE).stat()
     assert (marker.st_uid, stat.S_IMODE(marker.st_mode)) == (0, 0o644)
@@ -207,14 +207,14 @@ async def test_root_that_is_swapped_during_the_start_is_not_followed(root, outsi
     with pytest.raises(OSError, match="link"):
         Fence(opened.real, "c").prepare()
     with pytest.raises(HostError):
-        async with file_cleaner(opened, "host"):
+        async with start_file_cleaner(opened, "host"):
             pass
 
 
 async def test_link_to_a_folder_with_a_copied_id_is_not_followed(root, tmp_path):
     (tmp_path / "public").mkdir()
     (tmp_path / "public/a").touch()
-    async with file_cleaner(serving(root), "host") as files:
+    async with start_file_cleaner(serving(root), "host") as files:
         shutil.copy(root / HOST_FILE, tmp_path / "public")
         before = state_of(tmp_path / "public")
         swap(root, tmp_path / "public")
@@ -230,7 +230,7 @@ async def test_folder_that_leaves_the_root_is_emptied_no_further(root, tmp_path,
     (root / "a/target/b").mkdir(parents=True)
     for number in range(5):
         (root / f"a/target/b/{number}").touch()
-    async with file_cleaner(serving(root), "host") as files:
+    async with start_file_cleaner(serving(root), "host") as files:
         after_first(monkeypatch, os, "unlink", lambda _: next(root.glob(moved)).rename(tmp_path / "away"))
         await clean(files, "a/target")
     assert len(list((tmp_path / "away").rglob("[0-9]"))) == 4
@@ -264,7 +264,7 @@ async def trashed(root, outside):
     (root / "a/b").mkdir(parents=True)
     (root / "a/b/link").symlink_to(outside)
     os.chown(root / "a", ANN, ANN)
-    async with file_cleaner(serving(root), "host", 60_000) as files:
+    async with start_file_cleaner(serving(root), "host", 60_000) as files:
         await clean(files, "a/b")
     (root / "a").rmdir()
     with open_root_trash(str(root)) as opened:

@@ -5,7 +5,7 @@ import structlog
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.processes.worker_files import file_cleaner
+from garbagetruck.cli.processes.worker_files import start_file_cleaner
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from tests.support.trash import write
@@ -17,7 +17,7 @@ async def test_a_worker_tells_the_size(tmp_path, monkeypatch, trash_ms):
     (host := HostRoot(str(tmp_path), "scratch")).open()
     write(tmp_path, "42", "12345")
     task = Task(path="42", idempotency_key="0" * 32, clock=lambda: 30.0)
-    async with file_cleaner(host, "scratch", trash_ms) as cleaner:
+    async with start_file_cleaner(host, "scratch", trash_ms) as cleaner:
         task.identity = await cleaner.observe(task)
         await cleaner.clean(task)
     assert (task.identity.size_bytes, task.sizes) == (5, [5])

@@ -315,7 +315,7 @@ def test_import_file_is_whole_or_unchanged(site, monkeypatch):
     site.plant("a", "b")
     site.refer("a")
     Path("garbage").write_text("old")
-    monkeypatch.setattr(comparison.Comparison, "import_lines", lines)
+    monkeypatch.setattr(comparison.Comparison, "generate_import_lines", lines)
     assert "No space left" in site.scan(IMPORTING, exits=1).stderr
     assert [each.read_text() for each in Path().glob("garbage*")] == ["old"]
 

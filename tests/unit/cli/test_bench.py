@@ -13,10 +13,18 @@ from typer.testing import CliRunner
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.app import app
 from garbagetruck.cli.bench import lifecycle, load
-from garbagetruck.cli.bench.load import Cost, Probe, Run, Samples, call_at_fixed_rate, in_background, median_row
+from garbagetruck.cli.bench.load import (
+    Cost,
+    Probe,
+    Run,
+    Samples,
+    call_at_fixed_rate,
+    merge_rounds_by_median,
+    run_in_background,
+)
 from garbagetruck.cli.bench.rounds import select_scenarios
 from garbagetruck.cli.bench.scenarios import SCENARIOS
-from garbagetruck.cli.bench.subject import cpu_time_s, resident_mib, with_descendants
+from garbagetruck.cli.bench.subject import cpu_time_s, list_pid_and_descendants, resident_mib
 from garbagetruck.cli.commands.bench import format_table
 from garbagetruck.cli.exits import UsageError
 
@@ -165,7 +173,7 @@ async def test_load_and_background_bugs_propagate():
     with pytest.raises(LookupError):
         await run(10).measure(broken, 3)
     with pytest.raises(LookupError):
-        async with in_background(asyncio.Event().wait(), broken()):
+        async with run_in_background(asyncio.Event().wait(), broken()):
             await asyncio.sleep(0)
 
 
@@ -244,8 +252,8 @@ def test_process_tree_includes_grandchildren():
     with subprocess.Popen(["sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         grandchild = int(child.stdout.readline())
 
-        assert with_descendants(child.pid) == [child.pid, grandchild]
-        assert {os.getpid(), child.pid, grandchild} <= set(with_descendants(os.getpid()))
+        assert list_pid_and_descendants(child.pid) == [child.pid, grandchild]
+        assert {os.getpid(), child.pid, grandchild} <= set(list_pid_and_descendants(os.getpid()))
 
 
 def test_lateness_runs_from_deadline_to_deletion(tmp_path):
@@ -274,7 +282,7 @@ async def test_lifecycle_run_waits_for_unwatched_files(tmp_path, monkeypatch):
             await asyncio.sleep(2 * lifecycle.POLL_S)
             path.unlink()
 
-    async with in_background(reap()):
+    async with run_in_background(reap()):
         row = await lifecycle.run_workload(run(), paths.put, tmp_path, 3, math.inf)
 
     assert (row["operations"], row["errors"], list((tmp_path / "full").iterdir())) == (3, 0, [])
@@ -294,7 +302,7 @@ def test_rounds_merge_to_median_spread_and_errors():
         for rate, errors in ((9, 0), (1, 2), (4, 0))
     ]
 
-    assert median_row(rounds) == {
+    assert merge_rounds_by_median(rounds) == {
         "target": "self",
         "rate_per_s": 4,
         "p50_ms": None,

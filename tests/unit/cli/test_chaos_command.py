@@ -77,7 +77,9 @@ def test_violation_prints_repeat_command(verdicts: list[RunOutcome]) -> None:
 
 def test_repeat_command_keeps_given_flags() -> None:
     said = {"--duration": "5s", "--outage": None, "--times": 2, "--clients": None, "--nodes": None, "--size": None}
-    assert chaos._command_to_repeat("soak", 3, said) == "garbagetruck chaos run soak --seed 3 --duration 5s --times 2"
+    assert (
+        chaos._format_rerun_command("soak", 3, said) == "garbagetruck chaos run soak --seed 3 --duration 5s --times 2"
+    )
 
 
 def test_json_is_one_array_of_reports(verdicts: list[RunOutcome], capsys: pytest.CaptureFixture[str]) -> None:
@@ -95,11 +97,11 @@ def test_bad_arguments_are_usage_errors(verdicts: list[RunOutcome]) -> None:
 
 def test_flags_override_scenario_defaults() -> None:
     said = {"--duration": "5s", "--outage": None, "--times": 2, "--clients": None, "--nodes": None, "--size": None}
-    plan = chaos._build_plan(SCENARIOS["cut-node"], 3, said)
+    plan = chaos._build_scenario_plan(SCENARIOS["cut-node"], 3, said)
     assert (plan.duration_s, plan.outage_s, plan.times, plan.clients) == (5.0, 30.0, 2, chaos.CLIENTS)
     mass = SCENARIOS["mass-expiry-leader-dies"]
-    assert chaos._build_plan(mass, 3, said).size == 100_000
-    assert chaos._build_plan(mass, 3, {**said, "--size": 1_000_000}).size == 1_000_000
+    assert chaos._build_scenario_plan(mass, 3, said).size == 100_000
+    assert chaos._build_scenario_plan(mass, 3, {**said, "--size": 1_000_000}).size == 1_000_000
 
 
 def test_failed_cluster_start_is_undecided() -> None:
