@@ -52,7 +52,7 @@ async def record_cleanups(cluster: Cluster, history: History, now_ns: Callable[[
         await asyncio.sleep(WAKE_INTERVAL_S)
 
 
-async def record_standstills(history: History, now_ns: Callable[[], int]) -> None:
+async def record_process_stalls(history: History, now_ns: Callable[[], int]) -> None:
     """Record each period in which the machine was paused or this event loop was blocked, until cancelled."""
     while True:
         history.stall_check_due_ns = due_ns = now_ns() + round(WAKE_INTERVAL_S * NS_PER_S)

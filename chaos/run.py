@@ -14,10 +14,10 @@ from pathlib import Path
 
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.checkers.nodes import count_compared_indexes
-from garbagetruck.chaos.checkers.objects import LATENESS_MS_MAX, kept_keys
+from garbagetruck.chaos.checkers.objects import LATENESS_MS_MAX, find_kept_keys
 from garbagetruck.chaos.history import Attempt, Finding, History, Verb
 from garbagetruck.chaos.judge import decide_verdict, find_undecided_reasons, find_violations
-from garbagetruck.chaos.observing import record_standstills, sample_nodes
+from garbagetruck.chaos.observing import record_process_stalls, sample_nodes
 from garbagetruck.chaos.processes.cluster import Cluster, ClusterFailed
 from garbagetruck.chaos.processes.waiting import poll_until
 from garbagetruck.chaos.report import Report, compute_statistics, format_timeline
@@ -120,12 +120,12 @@ async def _run_observers(cluster: Cluster, history: History) -> AsyncIterator[Ob
     drafts.mkdir()
     object_folder = ObjectFolder(cluster.files, drafts, history, boottime_ns)
     for key in FOREIGN:
-        object_folder.put_foreign(key)
+        object_folder.create_unleased_object(key)
     async with asyncio.TaskGroup() as observers:
         tasks = [
             observers.create_task(object_folder.scan_periodically(), name="chaos-shelf"),
             observers.create_task(sample_nodes(cluster, history, boottime_ns), name="chaos-observer"),
-            observers.create_task(record_standstills(history, boottime_ns), name="chaos-standstills"),
+            observers.create_task(record_process_stalls(history, boottime_ns), name="chaos-standstills"),
         ]
         yield object_folder
         for task in tasks:
@@ -158,7 +158,7 @@ async def _finish_run_and_await_cleanups(
     await check_final_leases(context, seed)
     await asyncio.gather(*(client.release_long_leases() for client in clients))
     # The clients have stopped, so no more objects can be kept.
-    permanent_keys = context.history.foreign | kept_keys(context.history)
+    permanent_keys = context.history.foreign | find_kept_keys(context.history)
     cleanup_timeout_s = max(TTLS_MS) / 1_000 + (GRACE_MS + LATENESS_MS_MAX) / 1_000 + 1.0
     await poll_until(cleanup_timeout_s, lambda: permanent_keys.issuperset(object_folder.keys), poll_s=POLL_S)
     await poll_until(

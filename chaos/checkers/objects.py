@@ -100,7 +100,7 @@ def check_cleaned_objects_are_gone(history: History) -> Iterator[str]:
                 yield f"I13: {written.object_id} was there {after_ms:.0f} ms after it was called cleaned"
 
 
-def kept_keys(history: History) -> set[str]:
+def find_kept_keys(history: History) -> set[str]:
     """Return the keys of the resources that were kept, or may have been. The objects of these resources may remain."""
     possibly_applied = {Outcome.OK, Outcome.UNKNOWN}
     attempts = [*history.records_of(Attempt)]

@@ -65,7 +65,7 @@ def flip_middle_byte(path: Path) -> int:
     return offset
 
 
-def newest_segment(data_dir: Path) -> Sequence[Path]:
+def select_newest_journal_segment(data_dir: Path) -> Sequence[Path]:
     return sorted((data_dir / "raft/journal").glob("*.seg"))[-1:]
 
 

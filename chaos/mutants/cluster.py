@@ -5,7 +5,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from garbagetruck.chaos.mutants.mutant import cluster_catcher, mutant
+from garbagetruck.chaos.mutants.mutant import make_cluster_catcher, mutant
 from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.chaos.mutants.stale_proposals import plant_stale_proposal_bug
 from garbagetruck.chaos.simulator.store import ObjectStore
@@ -31,7 +31,7 @@ LEASES_PER_TOKEN = 3
 @mutant(
     guard="clock: each confirmation allows only one step of cluster time",
     breaks="I7",
-    catcher=cluster_catcher("stall_main", names="I7"),
+    catcher=make_cluster_catcher("stall_main", names="I7"),
 )
 def stall_counts_as_cluster_time(patch: Patch) -> None:
     """A stalled leader counts the whole stall as cluster time, although it could not accept renewals meanwhile."""
@@ -42,7 +42,7 @@ def stall_counts_as_cluster_time(patch: Patch) -> None:
     patch.setattr(ClusterClock, "_now_ns", now_ns)
 
 
-@mutant(guard="clock: the maximum drift is subtracted", breaks="I7", catcher=cluster_catcher(names="I7"))
+@mutant(guard="clock: the maximum drift is subtracted", breaks="I7", catcher=make_cluster_catcher(names="I7"))
 def the_drift_is_not_subtracted(patch: Patch) -> None:
     """Cluster time runs at the full rate of the leader's clock, with no allowance for that clock being fast."""
     original = ClusterClock.start_at
@@ -57,7 +57,7 @@ def the_drift_is_not_subtracted(patch: Patch) -> None:
 @mutant(
     guard="clock: a new leader continues from the time in the log",
     breaks="I7",
-    catcher=cluster_catcher("kill", names="I7"),
+    catcher=make_cluster_catcher("kill", names="I7"),
 )
 def election_adds_cluster_time(patch: Patch) -> None:
     """A new leader adds two seconds to cluster time for the election."""
@@ -68,7 +68,7 @@ def election_adds_cluster_time(patch: Patch) -> None:
 @mutant(
     guard="clock: the probe passes through the commit queue, like a renewal",
     breaks="I7",
-    catcher=cluster_catcher("slow_disks", names="I7"),
+    catcher=make_cluster_catcher("slow_disks", names="I7"),
 )
 def clock_probe_skips_commit_queue(patch: Patch) -> None:
     """Cluster time advances even while the commit queue is too blocked to accept renewals."""
@@ -78,7 +78,7 @@ def clock_probe_skips_commit_queue(patch: Patch) -> None:
     patch.setattr(CommitQueue, "probe", probe)
 
 
-@mutant(guard="timers: nothing ends before its deadline", breaks="I7", catcher=cluster_catcher(names="I7"))
+@mutant(guard="timers: nothing ends before its deadline", breaks="I7", catcher=make_cluster_catcher(names="I7"))
 def leases_end_before_their_deadline(patch: Patch) -> None:
     """Leases and sessions expire 40 ms too early."""
     deadline_of = State.deadline_of
@@ -102,7 +102,7 @@ def leases_end_before_their_deadline(patch: Patch) -> None:
 @mutant(
     guard="ticker: an idle leader logs the cluster time",
     breaks="I4",
-    catcher=cluster_catcher("timer", "slow", names="I4"),
+    catcher=make_cluster_catcher("timer", "slow", names="I4"),
 )
 def idle_leader_logs_no_time(patch: Patch) -> None:
     """An idle leader does not write the cluster time to the log, so nothing expires until a client writes."""
@@ -112,7 +112,7 @@ def idle_leader_logs_no_time(patch: Patch) -> None:
 @mutant(
     guard="hazard 15: a leader serves only after its first entry is applied",
     breaks="I3",
-    catcher=cluster_catcher("kill"),
+    catcher=make_cluster_catcher("kill"),
 )
 def leader_serves_before_catching_up(patch: Patch) -> None:
     """A newly elected leader serves requests before it has applied the entries of earlier leaders."""
@@ -131,7 +131,7 @@ def leader_serves_before_catching_up(patch: Patch) -> None:
 @mutant(
     guard="apply: a batch is valid only in the epoch in which it was proposed",
     breaks="I8",
-    catcher=cluster_catcher("stall", names="I7"),
+    catcher=make_cluster_catcher("stall", names="I7"),
 )
 def deposed_leader_batch_is_applied(patch: Patch) -> None:
     """A deposed leader's last batches are applied after its successor's entries."""
@@ -142,14 +142,14 @@ def deposed_leader_batch_is_applied(patch: Patch) -> None:
 @mutant(
     guard="commit queue: an unknown outcome is reported as unknown",
     breaks="I11",
-    catcher=cluster_catcher("slow_disks", names="I11"),
+    catcher=make_cluster_catcher("slow_disks", names="I11"),
 )
 def unknown_outcome_reported_as_failure(patch: Patch) -> None:
     """A batch that may still be applied is reported to its callers as not applied."""
     patch.setattr(commit_queue, "OutcomeUnknown", NotLeader)
 
 
-@mutant(guard="request table", breaks="I6", catcher=cluster_catcher("timer", "kill", names="I6"))
+@mutant(guard="request table", breaks="I6", catcher=make_cluster_catcher("timer", "kill", names="I6"))
 def retried_request_applies_twice(patch: Patch) -> None:
     """A retried request is applied again."""
     original = requests.store_result
@@ -162,7 +162,7 @@ def retried_request_applies_twice(patch: Patch) -> None:
     patch.setattr(requests, "store_result", store_result_once)
 
 
-@mutant(guard="fencing: one counter for all tokens", breaks="I5", catcher=cluster_catcher(names="I5"))
+@mutant(guard="fencing: one counter for all tokens", breaks="I5", catcher=make_cluster_catcher(names="I5"))
 def fencing_tokens_repeat(patch: Patch) -> None:
     """Clients get the same token for three consecutive leases."""
     original = leases.view_lease
@@ -177,7 +177,7 @@ def fencing_tokens_repeat(patch: Patch) -> None:
 @mutant(
     guard="targets: no target may contain another",
     breaks="I1",
-    catcher=cluster_catcher("photo", "folder", "slow", names="I1: |I15: "),
+    catcher=make_cluster_catcher("photo", "folder", "slow", names="I1: |I15: "),
 )
 def targets_may_overlap(patch: Patch) -> None:
     """The cleanup of a folder deletes a file that another resource uses."""
@@ -187,7 +187,7 @@ def targets_may_overlap(patch: Patch) -> None:
 @mutant(
     guard="resources: a claimed resource cannot be leased",
     breaks="I1",
-    catcher=cluster_catcher("rerun", "renew", "slow", names="I1|EntryNotApplied"),
+    catcher=make_cluster_catcher("rerun", "renew", "slow", names="I1|EntryNotApplied"),
 )
 def acquire_granted_during_cleanup(patch: Patch) -> None:
     """An acquire is granted on a resource whose cleanup is running, or may still take effect."""
@@ -197,7 +197,7 @@ def acquire_granted_during_cleanup(patch: Patch) -> None:
 @mutant(
     guard="claims: the resource must be unchanged since the leader chose it",
     breaks="I1",
-    catcher=cluster_catcher("rerun", "slow"),
+    catcher=make_cluster_catcher("rerun", "slow"),
 )
 def claim_ignores_resource_revision(patch: Patch) -> None:
     """A claim is granted even if the resource changed after the leader chose it."""
@@ -208,13 +208,13 @@ def claim_ignores_resource_revision(patch: Patch) -> None:
     patch.setattr(transitions, "TRANSITIONS", lenient)
 
 
-@mutant(guard="brake", breaks="I1", catcher=cluster_catcher("fleet", names="cut off with all others"))
+@mutant(guard="brake", breaks="I1", catcher=make_cluster_catcher("fleet", names="cut off with all others"))
 def the_brake_never_engages(patch: Patch) -> None:
     """A namespace's brake never engages, so if all its holders are cut off, all their resources are cleaned."""
     patch.setattr(brakes, "evaluate_namespace_brake", lambda state, namespace_name: None)
 
 
-@mutant(guard="fleet brake", breaks="I1", catcher=cluster_catcher("fleet", names="cut off with all others"))
+@mutant(guard="fleet brake", breaks="I1", catcher=make_cluster_catcher("fleet", names="cut off with all others"))
 def the_fleet_has_no_brake(patch: Patch) -> None:
     """The cluster-wide brake never engages, so after a network cut, many small namespaces lose all their resources."""
     patch.setattr(brakes, "evaluate_fleet_brake", lambda state, alarmed: None)
@@ -223,7 +223,7 @@ def the_fleet_has_no_brake(patch: Patch) -> None:
 @mutant(
     guard="brake: late holders get the brake's window to return",
     breaks="I1",
-    catcher=cluster_catcher("fleet", "clock_rate", names="cut off with all others"),
+    catcher=make_cluster_catcher("fleet", "clock_rate", names="cut off with all others"),
 )
 def brake_releases_before_late_holders(patch: Patch) -> None:
     """When the first holders return and the brake is released, holders that return later lose their resources."""
@@ -234,7 +234,7 @@ def brake_releases_before_late_holders(patch: Patch) -> None:
 @mutant(
     guard="cleanups: the steps run in order",
     breaks="I1",
-    catcher=cluster_catcher("lists", "slow", names="out of order"),
+    catcher=make_cluster_catcher("lists", "slow", names="out of order"),
 )
 def a_list_runs_out_of_order(patch: Patch) -> None:
     """After the first step of a multi-step cleanup, the remaining steps run in reverse order."""
@@ -255,7 +255,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
 @mutant(
     guard="a denied renewal is a sign of life",
     breaks="I12",
-    catcher=cluster_catcher("refuse", "renew", "scratch", names="I12"),
+    catcher=make_cluster_catcher("refuse", "renew", "scratch", names="I12"),
 )
 def a_denied_holder_counts_as_dead(patch: Patch) -> None:
     """A running holder's renewals are denied, and its resource is cleaned as soon as the lease expires."""
@@ -265,14 +265,16 @@ def a_denied_holder_counts_as_dead(patch: Patch) -> None:
 @mutant(
     guard="breaker: opens",
     breaks="I4",
-    catcher=cluster_catcher("store_outage", "clock_rate", "timer", names="I4: a store"),
+    catcher=make_cluster_catcher("store_outage", "clock_rate", "timer", names="I4: a store"),
 )
 def breaker_never_opens(patch: Patch) -> None:
     """The circuit breaker never opens, so all due cleanups keep calling a store that is down."""
     patch.setattr(FailureWatch, "get_reason_to_open", lambda self, handler: None)
 
 
-@mutant(guard="fencing at the object store", breaks="I5", catcher=cluster_catcher("rerun", "renew", "pause", "kill"))
+@mutant(
+    guard="fencing at the object store", breaks="I5", catcher=make_cluster_catcher("rerun", "renew", "pause", "kill")
+)
 def the_store_does_not_fence(patch: Patch) -> None:
     """The store ignores fencing tokens, and deletes an object whose token is higher than the claim's."""
 
@@ -288,7 +290,7 @@ def the_store_does_not_fence(patch: Patch) -> None:
 @mutant(
     guard="storage: only a cluster that was restored elsewhere pauses its cleanups",
     breaks="I4",
-    catcher=cluster_catcher("storage", names="I4"),
+    catcher=make_cluster_catcher("storage", names="I4"),
 )
 def storage_check_blocks_all_cleanups(patch: Patch) -> None:
     """A cluster that has a backup storage never runs any cleanup."""
@@ -298,7 +300,7 @@ def storage_check_blocks_all_cleanups(patch: Patch) -> None:
 @mutant(
     guard="peers: a node that reconnects is not a clone",
     breaks="I4",
-    catcher=cluster_catcher(names="CopyServed"),
+    catcher=make_cluster_catcher(names="CopyServed"),
 )
 def reconnect_is_mistaken_for_a_clone(patch: Patch) -> None:
     """Healthy nodes conclude that they are copies of other nodes, and exit."""

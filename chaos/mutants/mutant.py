@@ -96,7 +96,7 @@ def mutant(*, guard: str, breaks: str, catcher: Catcher) -> Callable[[Plant], Mu
     return decorate
 
 
-def cluster_catcher(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
+def make_cluster_catcher(*faults: str, names: str = ANY_INVARIANT, seeds: int = SEEDS_MAX) -> Catcher:
     return Catcher(CLUSTER, faults, names, seeds)
 
 

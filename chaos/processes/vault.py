@@ -85,7 +85,7 @@ class Vault:
                 log.write(json.dumps(asdict(Deletion(key, os.getpid(), token, decision))) + "\n")
             return decision
 
-    def token_of(self, key: str) -> int | None:
+    def read_object_token(self, key: str) -> int | None:
         """Return the object's token, or None if there is no object."""
         with self._hold_lock():
             return self._read_token(key)

@@ -6,8 +6,8 @@ from garbagetruck.chaos.faults.damage import (
     Damage,
     is_first_segment_deleted,
     list_snapshots,
-    newest_segment,
     newest_snapshot,
+    select_newest_journal_segment,
 )
 from garbagetruck.chaos.faults.operators import Replace
 from garbagetruck.chaos.scenarios.scenario import scenario
@@ -30,7 +30,7 @@ async def corrupt_journal(stage: Stage) -> None:
         await stage.run_workload(LOAD_S)
         node_id = await stage.pick_follower()
         await _check_damaged_node_exits_then_replace(
-            stage, node_id, Damage(node_id, "the journal", newest_segment, refuses=True)
+            stage, node_id, Damage(node_id, "the journal", select_newest_journal_segment, refuses=True)
         )
     await stage.run_workload(LOAD_S)
 

@@ -119,7 +119,7 @@ async def _check_clients_unaffected(
         stage.abort_as_undecided(f"the machine was too busy afterwards ({after.summary}), so the fault")
     stage.check_timing(
         f"I10: acquires took {before.summary}; during the fault {during.summary}; after it {after.summary}",
-        holds=during.within_noise_of(before, after),
+        holds=during.is_within_noise_of(before, after),
     )
     term_now = await stage.term()
     stage.check_timing(f"I10: the term was {term}, and is {term_now}", holds=term_now == term)

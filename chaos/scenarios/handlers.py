@@ -39,7 +39,7 @@ async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
     async with stage.with_fault(Stop(stage.cluster.find_node_by_pid(stale_pid))):
         vault.open_gate(Point.CLAIMED, key)
         await stage.require_condition_within(
-            f"another leader deletes {key}", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None
+            f"another leader deletes {key}", WAIT_TIMEOUT_S, lambda: vault.read_object_token(key) is None
         )
         new_lease = await _acquire_vault_lease(stage, key, LONG_MS)
         vault.put(key, new_lease.token)
@@ -54,10 +54,10 @@ async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
         f" the object was recreated with token {new_lease.token}",
         holds=all(each.decision is Decision.FENCED and each.token < new_lease.token for each in fenced),
     )
-    stage.check(f"I1: {key} is there, under its new lease", holds=vault.token_of(key) == new_lease.token)
+    stage.check(f"I1: {key} is there, under its new lease", holds=vault.read_object_token(key) == new_lease.token)
     await stage.caller.release(new_lease.lease_id)
     await stage.require_condition_within(
-        f"I4: {key} is deleted after its last lease", WAIT_TIMEOUT_S, lambda: vault.token_of(key) is None
+        f"I4: {key} is deleted after its last lease", WAIT_TIMEOUT_S, lambda: vault.read_object_token(key) is None
     )
 
 
@@ -77,7 +77,7 @@ async def _check_next_leader_finishes(stage: Stage, key: str, point: Point) -> N
     once = sum(each.decision is Decision.DELETED for each in deletions) == 1
     stage.check(
         f"I4: {key} was deleted exactly once: {_format_deletions(deletions)}",
-        holds=once and vault.token_of(key) is None,
+        holds=once and vault.read_object_token(key) is None,
     )
     tokens = [each.token for each in deletions]
     stage.check(f"I5: later claims of {key} have higher tokens", holds=tokens == sorted(set(tokens)))

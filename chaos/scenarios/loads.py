@@ -48,7 +48,7 @@ load_scenario = partial(scenario, duration_s=60.0, covers=(27,), settings=PRODUC
 @load_scenario("load-batches", size=60)
 async def load_batches(stage: Stage) -> None:
     """60 callers (--size) acquire in batches of 1,000: no session is lost, and the leader stays."""
-    async with with_sessions(stage) as test:
+    async with run_load_test_sessions(stage) as test:
         await test.run(Batches(stage.plan.size))
 
 
@@ -56,15 +56,15 @@ async def load_batches(stage: Stage) -> None:
 async def load_lists(stage: Stage) -> None:
     """20 callers list 500,000 resources (--size) with filters that match none: no session is lost, the leader stays."""
     await set_up_namespace(stage.cluster, NAMESPACE)
-    await run_until_effective(stage, Batches(2, total=stage.plan.size))
-    async with with_sessions(stage) as test:
+    await run_load_until_done_or_stuck(stage, Batches(2, total=stage.plan.size))
+    async with run_load_test_sessions(stage) as test:
         await test.run(EmptyLists(20))
 
 
 @load_scenario("load-watchers", size=1_000)
 async def load_watchers(stage: Stage) -> None:
     """1,000 watchers (--size) receive the events of 20,000 new leases: no session is lost, and the leader stays."""
-    async with with_sessions(stage) as test:
+    async with run_load_test_sessions(stage) as test:
         await test.watch(stage.plan.size, leases=20_000)
 
 
@@ -74,9 +74,9 @@ async def load_memory(stage: Stage) -> None:
     lost.
     """
     await restart_with_memory_limit(stage, stage.cluster.ids, stage.plan.size << 20)
-    async with with_sessions(stage) as test:
-        await test.fill_and_restart(MemoryFill(2), stage.cluster.ids)
-        await run_until_effective(stage, Batches(1, total=BATCH))
+    async with run_load_test_sessions(stage) as test:
+        await test.fill_memory_and_restart_nodes(MemoryFill(2), stage.cluster.ids)
+        await run_load_until_done_or_stuck(stage, Batches(1, total=BATCH))
 
 
 @load_scenario("load-connections", size=2_000)
@@ -85,7 +85,7 @@ async def load_connections(stage: Stage) -> None:
     for node in stage.cluster.nodes.values():
         node.prelude = "ulimit -Sn 1024"  # This is the default limit in most shells and in systemd.
     await stage.run_fault(Kill(stage.cluster.ids), 0)
-    async with with_sessions(stage) as test:
+    async with run_load_test_sessions(stage) as test:
         await test.run(SilentConnections(stage.plan.size, spread_s=OPENING_BATCHES * test.batch_ms / 1_000))
 
 
@@ -101,7 +101,7 @@ async def restart_with_memory_limit(stage: Stage, node_ids: Sequence[str], limit
     await stage.run_fault(Kill(node_ids), 0)
 
 
-async def run_until_effective(stage: Stage, load: Batches) -> None:
+async def run_load_until_done_or_stuck(stage: Stage, load: Batches) -> None:
     """Run the load until it has acquired all its leases, or until it has acquired none for `EFFECT_S_MAX`."""
     async with stage.with_fault(load, recovers=False):
         granted = -1
@@ -115,7 +115,7 @@ async def measure_batch_acquire_ms(stage: Stage) -> float:
     speed.
     """
     batches = Batches(1, total=TIMED_BATCHES * BATCH)
-    await run_until_effective(stage, batches)
+    await run_load_until_done_or_stuck(stage, batches)
     if not batches.calls_ms:
         stage.fail("a batch from a single caller gets a response")
     return statistics.median(batches.calls_ms)
@@ -174,9 +174,9 @@ class LoadTest:
         watchers = Watchers(count, bytes_min=leases * EVENT_BYTES_MIN)
         async with self.apply_load(watchers):
             await self.stage.poll_until(EFFECT_S_MAX, lambda: watchers.are_all_watchers_connected)
-            await run_until_effective(self.stage, Batches(1, total=leases))
+            await run_load_until_done_or_stuck(self.stage, Batches(1, total=leases))
 
-    async def fill_and_restart(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
+    async def fill_memory_and_restart_nodes(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
         """Fill nodes that have a memory limit, restart them one at a time, and check that the leases can be
         released.
         """
@@ -213,7 +213,7 @@ class LoadTest:
 
 
 @asynccontextmanager
-async def with_sessions(stage: Stage, count: int = sessions.SESSIONS) -> AsyncIterator[LoadTest]:
+async def run_load_test_sessions(stage: Stage, count: int = sessions.SESSIONS) -> AsyncIterator[LoadTest]:
     """Run `count` client sessions during the `with` block, and yield a `LoadTest` that checks that they survive.
 
     First create the namespaces, and time a batch acquire to choose a session TTL that suits the machine's speed.

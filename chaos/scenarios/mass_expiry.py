@@ -51,19 +51,19 @@ async def mass_expiry_leader_dies(stage: Stage) -> None:
     size = stage.plan.size
     await mass.acquire_all()
     end_s = await mass.renew_to_common_deadline()
-    leases = await mass.count_remaining()
+    leases = await mass.count_remaining_leases()
     if _now_s() < end_s:
         stage.check(f"I7: all leases still exist before their deadline; found {leases}", holds=leases == size)
     else:
         stage.mark_undecided("the check for early expiries came after the deadline, so it")
-    left = await mass.wait_for_count(lambda left: left < size)
+    left = await mass.wait_for_lease_count(lambda left: left < size)
     if left:
         stage.check(f"the leader dies while {left} leases are left", holds=True)
     else:
         stage.mark_undecided("all leases had already expired, so killing the leader")
     async with stage.with_fault(Kill([await stage.leader()]), recovery_s_max=RECOVERY_S_MAX + size / LEASES_PER_S_MIN):
         await stage.wait_for_progress()
-        await mass.wait_for_count(lambda left: left == 0)
+        await mass.wait_for_lease_count(lambda left: left == 0)
     await stage.run_workload(LOAD_S)
 
 
@@ -123,16 +123,16 @@ class _Mass:
         if answer.errors:
             self.stage.check(f"I7: lease {first + answer.errors[0].index} is renewed", holds=False)
 
-    async def count_remaining(self) -> int:
+    async def count_remaining_leases(self) -> int:
         """Return the number of leases that have not ended, from a linearizable read."""
         request = namespace_pb2.NamespaceServiceGetRequest(namespace=NAMESPACE)
         answer = await self._call_with_retries(lambda stubs: stubs.namespace.Get(request, timeout=CALL_S))
         return int(answer.namespace.usage.leases)
 
-    async def wait_for_count(self, holds: Callable[[int], bool]) -> int:
+    async def wait_for_lease_count(self, holds: Callable[[int], bool]) -> int:
         """Wait until the number of remaining leases satisfies `holds`, and return that number."""
         async with self.stage.time_limit("the leases expire", ENDED_S_MAX + self.stage.plan.size / LEASES_PER_S_MIN):
-            while not holds(left := await self.count_remaining()):  # noqa: ASYNC110 - the count is in another process
+            while not holds(left := await self.count_remaining_leases()):  # noqa: ASYNC110 - the count is in another process
                 await asyncio.sleep(POLL_S)
             return left
 

@@ -15,7 +15,7 @@ from functools import partial
 
 from garbagetruck.base.hosts import host_id
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.chaos.checkers.objects import kept_keys
+from garbagetruck.chaos.checkers.objects import find_kept_keys
 from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.faults.workers import HitWorkers, Victim
 from garbagetruck.chaos.history import Attempt, Cleaned, Outcome
@@ -223,7 +223,7 @@ async def _run_worker_folders(stage: Stage, program: str) -> AsyncIterator[list[
         async with run_clients(holders):
             yield sites
         await asyncio.gather(*(each.release_long_leases() for each in holders))
-        kept = kept_keys(context.history)
+        kept = find_kept_keys(context.history)
         await stage.poll_until(WAIT_TIMEOUT_S, lambda: all(kept.issuperset(site.objects.keys) for site in sites))
         await stage.poll_until(WAIT_TIMEOUT_S, lambda: not _find_half_deleted_files(sites))
         stage.check(

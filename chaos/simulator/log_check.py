@@ -137,7 +137,7 @@ class LogCheck:
                 self._workers.on_event(event, machine)
         for holders in machine._state.expired_holders.values():  # noqa: SLF001 - visible here even if no brake is on
             for holder in holders:
-                self._leases.check_counted_as_cut_off(holder)
+                self._leases.check_holder_may_count_for_brake(holder)
 
     def _state_digest_after_entry(self, index: int) -> int | None:
         """Return the digest of the nodes' state after the entry at `index`, or None if it is unknown."""

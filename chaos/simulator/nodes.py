@@ -288,7 +288,7 @@ def node_of(host: Host) -> SimulatedNode | None:
     return node
 
 
-def runs_leader(host: Host) -> bool:
+def is_running_leader(host: Host) -> bool:
     """Return True if the host runs a node that has started, is not paused, and considers itself the leader."""
     node = node_of(host)
     return node is not None and host.is_up and node.is_listening and node.leadership.leading

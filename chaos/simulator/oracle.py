@@ -80,7 +80,7 @@ class Oracle:
         self._first_sent_ns.setdefault(request_id, self.now_ns())
         self._attempts[request_id] += 1
 
-    def record_not_applied(self, request_id: str, error: str) -> None:
+    def record_acquire_not_applied(self, request_id: str, error: str) -> None:
         """Record that an acquire attempt failed with an error which guarantees that it is never applied (I11)."""
         self._attempts[request_id] -= 1
         if request_id in self._created and not self._attempts[request_id]:
@@ -160,7 +160,7 @@ class Oracle:
     def record_session_close(self, session_id: str) -> None:
         self.model.sessions[session_id].close(self.now_ns())
 
-    def check_reported_end(self, lease_id: str, what: str) -> None:
+    def check_reported_lease_end(self, lease_id: str, what: str) -> None:
         """Record that the cluster reported a lease as ended, and fail if its holder may still rely on it (I7).
 
         `what` describes the report, which is a refusal, an event or a linearizable read.
@@ -246,11 +246,11 @@ class Oracle:
 
     def check_lease_expired(self, lease_id: str, holder: str) -> None:
         """Check that a lease did not expire early. Unless it was a timer, note that its holder has stopped renewing."""
-        self.check_reported_end(lease_id, "by its event")
+        self.check_reported_lease_end(lease_id, "by its event")
         if lease_id not in self.timers:
             self._silent.add(holder)
 
-    def check_counted_as_cut_off(self, holder: str) -> None:
+    def check_holder_may_count_for_brake(self, holder: str) -> None:
         """Fail if a brake counts this holder as possibly cut off, although the only leases it let expire were timers.
 
         Timers are meant to expire, so they are no sign of a network failure.

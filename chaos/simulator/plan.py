@@ -57,7 +57,7 @@ class Plan:
     has_silence_wait: bool
 
 
-def draw_plan(world: World, kinds: Sequence[str]) -> Plan:
+def choose_random_plan(world: World, kinds: Sequence[str]) -> Plan:
     """Choose a random plan that is limited to `kinds`. Raise `ValueError` if a kind is unknown.
 
     If `kinds` names no fault, the run may have any fault. If it names no job, the run may have any job.

@@ -65,11 +65,11 @@ class Witness:
         error = error_from_rpc(failure)
         if not may_have_been_applied(failure):
             for request_id in _get_request_ids_of_acquires(request):
-                self._oracle.record_not_applied(request_id, error.reason)
+                self._oracle.record_acquire_not_applied(request_id, error.reason)
         if isinstance(request, lease_pb2.RenewRequest):
             self._on_renewal_failed(request.lease_id, error)
         elif isinstance(request, lease_pb2.GetLeaseRequest) and isinstance(error, ENDED):
-            self._oracle.check_reported_end(request.lease_id, "read as unknown")
+            self._oracle.check_reported_lease_end(request.lease_id, "read as unknown")
         elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, ENDED):
             self._oracle.check_reported_session_end(request.session_id, error.reason)
         elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, DENIED):
@@ -91,7 +91,7 @@ class Witness:
                 for each in response.errors:
                     self._on_renewal_failed(request.lease_ids[each.index], error_from_status(each.status))
             case lease_pb2.GetLeaseResponse() if response.lease.state != lease_pb2.LEASE_STATE_ACTIVE:
-                oracle.check_reported_end(request.lease_id, f"read as ended at {response.header.node_id}")
+                oracle.check_reported_lease_end(request.lease_id, f"read as ended at {response.header.node_id}")
             case session_pb2.OpenSessionResponse():
                 oracle.record_session_renewal(response.session.id, sent_ns, response.session.remaining_ms)
             case session_pb2.RenewSessionResponse():
@@ -103,7 +103,7 @@ class Witness:
         if result.HasField("lease"):
             self._on_lease_granted(request_id, result.lease, sent_ns)
         elif isinstance(error := error_from_status(result.error), errors.Refused):
-            self._oracle.record_not_applied(request_id, error.reason)
+            self._oracle.record_acquire_not_applied(request_id, error.reason)
 
     def _on_lease_granted(self, request_id: str, lease: lease_pb2.Lease, sent_ns: int) -> None:
         self._oracle.record_acquire(
@@ -118,7 +118,7 @@ class Witness:
 
     def _on_renewal_failed(self, lease_id: str, error: errors.GarbageTruckError) -> None:
         if isinstance(error, ENDED):
-            self._oracle.check_reported_end(lease_id, error.reason)
+            self._oracle.check_reported_lease_end(lease_id, error.reason)
         elif isinstance(error, DENIED):
             self._oracle.record_denial(lease_id)
 

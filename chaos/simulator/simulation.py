@@ -20,7 +20,7 @@ from garbagetruck.chaos.simulator.member_operator import MemberOperator
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode
 from garbagetruck.chaos.simulator.oracle import Oracle
-from garbagetruck.chaos.simulator.plan import CORRUPT, FLEET, MEMBERS, OUTAGE, STORAGE, WORKERS, draw_plan
+from garbagetruck.chaos.simulator.plan import CORRUPT, FLEET, MEMBERS, OUTAGE, STORAGE, WORKERS, choose_random_plan
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
 from garbagetruck.chaos.simulator.programs.episodes import RESTORE, Episodes
 from garbagetruck.chaos.simulator.programs.faults import CANCEL, ProgramFaults
@@ -79,7 +79,7 @@ class Simulation:
 
     def __init__(self, seed: int, kinds: Sequence[str], grants: Path) -> None:
         self._world = world = World(seed)
-        self._plan = plan = draw_plan(world, kinds)
+        self._plan = plan = choose_random_plan(world, kinds)
         self._chance = world.random("setup")
         self._network = Network(world)
         self._store = ObjectStore(world, self._on_object_removed)
@@ -129,7 +129,7 @@ class Simulation:
         """Install the simulated clock, transport and logging for the block, and close all processes afterwards."""
         world = self._world
         with (
-            use_simulated_time(world.running_clock_s, world.random("pysyncobj")),
+            use_simulated_time(world.current_process_clock_s, world.random("pysyncobj")),
             self._transport.installed(),
             _capture_client_logs(world),
         ):

@@ -166,7 +166,7 @@ class World:
         self._order = self.random("order")
         self._running: Process | None = None
 
-    def running_clock_s(self) -> float:
+    def current_process_clock_s(self) -> float:
         """Return the clock reading of the process that is running, or the simulated time if no process is running."""
         return self.now_ns / NS_PER_S if self._running is None else self._running.clock.monotonic_s()
 

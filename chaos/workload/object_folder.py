@@ -78,7 +78,7 @@ class ObjectFolder:
         self._history.add(Written(client=client, key=key, object_id=object_id, lease_id=lease_id, at_ns=self._now_ns()))
         return object_id
 
-    def put_foreign(self, key: str) -> None:
+    def create_unleased_object(self, key: str) -> None:
         """Create an object that is never leased, and so must never be deleted."""
         self._history.foreign.add(key)
         self.put(key, client="", lease_id="", token=0, until_ns=NEVER_NS)

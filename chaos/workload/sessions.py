@@ -15,7 +15,7 @@ from typing import Any
 
 from garbagetruck.base.children import python
 from garbagetruck.chaos.history import History
-from garbagetruck.chaos.observing import record_standstills
+from garbagetruck.chaos.observing import record_process_stalls
 from garbagetruck.client import Tls
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.registration import Registration
@@ -149,7 +149,7 @@ async def _run_sessions(count: int, ttl_s: float, endpoints: str, files: dict[st
         ]
         sessions = await asyncio.gather(*(open_session(trucks[each % len(trucks)], each) for each in range(count)))
         stalls = History()
-        stack.callback(asyncio.create_task(record_standstills(stalls, boottime_ns)).cancel)
+        stack.callback(asyncio.create_task(record_process_stalls(stalls, boottime_ns)).cancel)
         while line := await asyncio.to_thread(sys.stdin.readline):
             answer: object = asdict(_summarise_heartbeats(sessions, renewals.copy(), stalls))
             if line == "reset\n":

@@ -8,7 +8,7 @@ from garbagetruck.chaos.faults.processes import Kill
 from garbagetruck.chaos.history import Disturbance, Finding, History
 from garbagetruck.chaos.processes.cluster import Cluster
 from garbagetruck.chaos.processes.settings import PRODUCTION
-from garbagetruck.chaos.scenarios.loads import with_sessions
+from garbagetruck.chaos.scenarios.loads import run_load_test_sessions
 from garbagetruck.chaos.stage import Plan, Stage
 from garbagetruck.chaos.workload.caller import RunContext
 from garbagetruck.client.world import boottime_ns
@@ -33,7 +33,7 @@ async def loads(tmp_path_factory):
     async with Cluster(tmp_path_factory.mktemp("loads") / "any/../cluster", settings=SETTINGS) as cluster:
         context = RunContext(nodes=cluster.apis, history=History(), now_ns=boottime_ns)
         stage = Stage(cluster=cluster, context=context, object_folder=None, plan=PLAN, say=print)
-        async with with_sessions(stage, 20) as loads:
+        async with run_load_test_sessions(stage, 20) as loads:
             loads.timed = False
             yield loads
 
@@ -71,5 +71,5 @@ async def test_full_node_refuses_and_restarts_within_cap(loads):
     capped = [await loads.stage.pick_follower()]
     loads.stage.cluster.nodes[capped[0]].prelude = "export GARBAGETRUCK_MEMORY_LIMIT=176MiB"
     await loads.stage.run_fault(Kill(capped), 0)
-    await loads.fill_and_restart(MemoryFill(1, label_bytes=960), capped)
+    await loads.fill_memory_and_restart_nodes(MemoryFill(1, label_bytes=960), capped)
     assert_passed(loads)

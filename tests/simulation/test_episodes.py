@@ -110,7 +110,7 @@ def test_i15_a_stream_keeps_the_session_of_a_stopped_program(monkeypatch):
         for each in self._programs.values():
             self._call_later(1.0, each.process.pause)
             self._call_later(1.0 + 2 * program.TTL_S, each.process.resume)
-            each.note_cut(0 if each.resume else 1.0 + 2 * program.TTL_S, looks_like_exit=True)
+            each.record_disconnection(0 if each.resume else 1.0 + 2 * program.TTL_S, looks_like_exit=True)
 
     monkeypatch.setattr(program, "WORK_S", (16.0,))
     monkeypatch.setattr(simulation, "QUIT_S", 10)

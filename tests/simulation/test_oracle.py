@@ -78,7 +78,7 @@ def test_removal_of_older_generation_is_allowed(rig: Rig) -> None:
 def test_already_ended_lease_protects_nothing(rig: Rig) -> None:
     rig.oracle.check_removal("k", 1, 9)
     rig.lease(token=5, remaining_ms=0)
-    rig.oracle.check_reported_end("l1", "x")
+    rig.oracle.check_reported_lease_end("l1", "x")
     assert not rig.violations
 
 
@@ -138,7 +138,7 @@ def _timer_counts(rig: Rig) -> None:
     for holder, is_timer in (("renews", False), ("leaves a timer", True)):
         rig.oracle.check_lease_created("", holder, is_timer=is_timer)
         rig.oracle.check_lease_expired(holder, holder)
-        rig.oracle.check_counted_as_cut_off(holder)
+        rig.oracle.check_holder_may_count_for_brake(holder)
 
 
 def _session_too_early(rig: Rig) -> None:
@@ -153,7 +153,7 @@ def _one_token(rig: Rig) -> None:
 
 def _lease_too_early(rig: Rig) -> None:
     rig.lease()
-    rig.oracle.check_reported_end("l1", "x")
+    rig.oracle.check_reported_lease_end("l1", "x")
 
 
 def _other_digest(rig: Rig) -> None:
@@ -180,14 +180,14 @@ def _two_effects(rig: Rig) -> None:
 
 def _late_effect(rig: Rig) -> None:
     rig.oracle.record_attempt("r")
-    rig.oracle.record_not_applied("r", "NotSealed")
+    rig.oracle.record_acquire_not_applied("r", "NotSealed")
     rig.oracle.check_lease_created("r", "l1")
 
 
 def _early_effect(rig: Rig) -> None:
     rig.oracle.record_attempt("r")
     rig.oracle.check_lease_created("r", "l1")
-    rig.oracle.record_not_applied("r", "NotSealed")
+    rig.oracle.record_acquire_not_applied("r", "NotSealed")
 
 
 def _fast(rig: Rig) -> None:
@@ -237,7 +237,7 @@ def test_clock_may_stop_without_majority(rig: Rig) -> None:
 def test_i11_another_attempt_may_make_the_lease(rig: Rig) -> None:
     rig.oracle.record_attempt("r")
     rig.oracle.record_attempt("r")
-    rig.oracle.record_not_applied("r", "NotSealed")
+    rig.oracle.record_acquire_not_applied("r", "NotSealed")
     rig.oracle.check_lease_created("r", "l1")
     assert not rig.violations
 

@@ -174,5 +174,5 @@ def test_every_released_name_of_a_fault_is_taken():
         leases_quota sessions_quota other_store reload reconfigure second_name move restore workers scratch rerun reuse
         preview upload duplicate photo view folder erase retract record adopt cache temp use take_over"""
     for name in names.split():
-        drawn = plan.draw_plan(World(1), [name])
+        drawn = plan.choose_random_plan(World(1), [name])
         assert {*plan.ALIASES.get(name, [name])} <= {*drawn.faults, *drawn.jobs, *drawn.parts}

@@ -123,7 +123,7 @@ def test_i4_block_that_works_through_a_restore_ends_its_ticket(result_of, monkey
     async def job(running):
         await handed_over(running)
         with monkeypatch.context() as patch:
-            patch.setattr(temporary, "_use_temporary", restore_is_over)
+            patch.setattr(temporary, "_work_on_temporary_object", restore_is_over)
             if has_bug:
                 patch.setattr(Leasing, "end_ticket", lambda *_: asyncio.sleep(0))
             await temporary.take_over(running)

@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.chaos.simulator.nodes import node_of, runs_leader
+from garbagetruck.chaos.simulator.nodes import is_running_leader, node_of
 from garbagetruck.chaos.simulator.simulation import Simulation
 from garbagetruck.cluster.config.settings import ClockSection, RaftSection
 from garbagetruck.cluster.errors import OperatingError
@@ -32,7 +32,7 @@ class Distant(Simulation):
             for host in self._hosts:
                 host.start()
             self.wait(3_000)
-            self.leader = node_of(next(filter(runs_leader, self._hosts)))
+            self.leader = node_of(next(filter(is_running_leader, self._hosts)))
             self._network.conditions.delay_ms = (round_trip_ms * 0.49, round_trip_ms * 0.51)
             for host in self._hosts:
                 host.speed.delay_ms = (sync_ms * 0.8, sync_ms * 1.2)

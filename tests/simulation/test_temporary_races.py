@@ -70,7 +70,7 @@ def test_i15_use_leases_what_is_made_while_the_bucket_is_asked(outcome_of, monke
 def test_a_block_hands_over_after_its_ticket_is_forgotten(outcome_of, monkeypatch, is_confined):
     async def job(running):
         truck = running.truck
-        sender = running.as_operator()
+        sender = running.create_operator_client()
         async with sender, sender.temp_file(BUCKET) as made:
             ticket = await made.hand_over("1s")
         async with truck.take_over(ticket) as held:

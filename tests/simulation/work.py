@@ -31,7 +31,7 @@ import garbagetruck
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.addresses import member_settings
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode, runs_leader
+from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode, is_running_leader
 from garbagetruck.chaos.simulator.plan import THREE
 from garbagetruck.chaos.simulator.programs.channels import Transport
 from garbagetruck.chaos.simulator.programs.program import connect
@@ -220,7 +220,7 @@ class Stage:
             host.clock.set_drift(0)
             host.start()
         self.run(asyncio.sleep(0))
-        leader, follower, _ = sorted(self.hosts, key=runs_leader, reverse=True)
+        leader, follower, _ = sorted(self.hosts, key=is_running_leader, reverse=True)
         self.roles |= {leader.name: "leader", follower.name: "follower"}
         self.run(self._connect(str(member_settings(leader.name).api)))
 
@@ -309,11 +309,11 @@ def count_row(name):
     """Each row has a cluster of its own. `idle_second` is what is subtracted from the others."""
     stage = Stage()
     with (
-        use_simulated_time(stage.world.running_clock_s, stage.world.random("pysyncobj")),
+        use_simulated_time(stage.world.current_process_clock_s, stage.world.random("pysyncobj")),
         stage.transport.installed(),
         mock.patch("garbagetruck.chaos.simulator.nodes.TUNING", Tuning()),
         mock.patch("garbagetruck.chaos.simulator.remote_storage.DELAY_MS", DELAY_MS),
-        mock.patch.object(time, "monotonic", stage.world.running_clock_s),
+        mock.patch.object(time, "monotonic", stage.world.current_process_clock_s),
         ExitStack() as stack,
     ):
         stack.callback(stage.world.close_all)

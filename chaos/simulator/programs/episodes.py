@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from garbagetruck.base.units import MIB
-from garbagetruck.chaos.simulator.nodes import node_of, runs_leader
+from garbagetruck.chaos.simulator.nodes import is_running_leader, node_of
 from garbagetruck.chaos.simulator.programs.channels import Transport
 from garbagetruck.chaos.simulator.programs.faults import BETWEEN_S, LAST_S, RESET, ProgramFaults
 from garbagetruck.chaos.simulator.programs.operator import Operator, retry_until_answered
@@ -224,7 +224,7 @@ class Episodes:
 
     def _choose_host(self) -> Host:
         """Choose a random host, preferring the leader because only the leader runs cleanups."""
-        return self._chance.choice([*self._hosts, *filter(runs_leader, self._hosts * len(self._hosts))])
+        return self._chance.choice([*self._hosts, *filter(is_running_leader, self._hosts * len(self._hosts))])
 
     async def _wait_and_transfer_leader_if_advised(self) -> bool:
         """Wait while a fault lasts, and transfer the leadership whenever `status` advises it.
@@ -246,7 +246,7 @@ class Episodes:
         """Return True if a leader has recorded which store the handler deletes in. Only then can it detect a wrong
         store.
         """
-        leaders = (node_of(host) for host in self._hosts if runs_leader(host))
+        leaders = (node_of(host) for host in self._hosts if is_running_leader(host))
         records = (node.machine.stores().get(STORE) for node in leaders if node is not None)
         return any(each and each.stores for each in records)
 

@@ -77,7 +77,7 @@ class ProgramFaults:
         self.troubled.add(program.name)
         program.troubled_until_ns = program.now_ns + last_s * NS_PER_S
         if kind in CUTS:
-            program.note_cut(last_s, looks_like_exit=kind == RESET)
+            program.record_disconnection(last_s, looks_like_exit=kind == RESET)
         end_fault = getattr(self, kind)(program)
         self._call_later(last_s, end_fault)
         self._call_later(last_s, partial(self.troubled.remove, program.name))

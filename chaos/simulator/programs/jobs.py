@@ -234,7 +234,7 @@ async def lists(program: Program) -> None:
     if chance.happens(2 / 3):  # Otherwise the lease stays, and `cleanup now` must not delete the files.
         await program.truck.release(lease)
     await asyncio.sleep(wait_s + 0.01)
-    async with program.as_operator() as truck:
+    async with program.create_operator_client() as truck:
         await truck.cleanups.now(files[0], reason="erase it")
 
 
@@ -259,7 +259,7 @@ async def forget(program: Program) -> None:
     asked_ns = program.now_ns
     token = program.oracle.written.pop(file)
     try:
-        async with program.as_operator() as truck:
+        async with program.create_operator_client() as truck:
             await truck.resources.forget(file, reason="it is wanted", force=program.chance.happens(1 / 2))
     except Refused:
         program.oracle.written[file] = token

@@ -171,7 +171,7 @@ class Program:
         self.stopped_ns = self.now_ns
         self.oracle.blocks[:] = [each for each in self.oracle.blocks if each.program != self.name]
 
-    def note_cut(self, last_s: float, *, looks_like_exit: bool) -> None:
+    def record_disconnection(self, last_s: float, *, looks_like_exit: bool) -> None:
         """Record that this program is cut off for `last_s` from now, and work out whether its files in use must
         survive.
 
@@ -286,7 +286,7 @@ class Program:
         """Tell the lease oracle that no cleanup of the object may begin during the next `last_s`."""
         self.application.leases.forbid_cleanup(thing, why, self.now_ns + int(last_s * NS_PER_S))
 
-    def as_operator(self) -> Truck:
+    def create_operator_client(self) -> Truck:
         """Return a new client in this process that has the operator's permissions."""
         return connect(self.process, self.endpoints, grant=OPERATOR)
 

@@ -53,7 +53,7 @@ async def temp(program: Program) -> None:
         with _track_block(program, held, asked_ns) as block:
             for thing in block.things:
                 program.write(thing, held.lease)
-            await _use_temporary(program, held, block, is_maker=True)
+            await _work_on_temporary_object(program, held, block, is_maker=True)
 
 
 async def use(program: Program) -> None:
@@ -66,7 +66,7 @@ async def use(program: Program) -> None:
     with _report_object_gone_errors(program, thing):
         async with program.truck.use(url, ttl=TTL_S) as held:
             with _track_block(program, held, asked_ns) as block:
-                await _use_temporary(program, held, block)
+                await _work_on_temporary_object(program, held, block)
 
 
 async def take_over(program: Program) -> None:
@@ -98,7 +98,7 @@ async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
         with _report_object_gone_errors(program, ticket.thing, ticket):
             async with open_ticket(ticket.text, ttl=TTL_S) as held:
                 with _track_block(program, held, asked_ns) as block:
-                    await _use_temporary(program, held, block)
+                    await _work_on_temporary_object(program, held, block)
                     if is_explicit and program.chance.happens(RETRIES_LATER):
                         return
                     ticket.may_have_ended = True
@@ -164,7 +164,9 @@ def _track_block(program: Program, held: AsyncTemporary, asked_ns: int) -> Itera
         yield block
 
 
-async def _use_temporary(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool = False) -> None:
+async def _work_on_temporary_object(
+    program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool = False
+) -> None:
     """Keep or hand over the object up to twice, at random, and then simulate the job's work."""
     for _ in range(program.chance.randrange(3)):
         await asyncio.sleep(program.chance.choice(STEP_S))

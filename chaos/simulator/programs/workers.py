@@ -12,7 +12,7 @@ from typing_extensions import override
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
-from garbagetruck.chaos.simulator.nodes import runs_leader
+from garbagetruck.chaos.simulator.nodes import is_running_leader
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
 from garbagetruck.chaos.simulator.programs.program import Application, connect
 from garbagetruck.chaos.simulator.programs.stores import DATABASE, ROOTS, BucketRegistry
@@ -127,7 +127,7 @@ class Workers:
         self._call_later(last_s, partial(self._troubled.remove, name))
         self._call_later(self.chance.uniform(*BETWEEN_S), self._choose_fault_step)
         if self.chance.happens(KILLS_LEADER):
-            for host in [each for each in self._hosts if runs_leader(each)]:
+            for host in [each for each in self._hosts if is_running_leader(each)]:
                 self.application.bitten["leader_killed_too"] += 1
                 host.kill()
                 self._call_later(LEADER_DOWN_S, host.start)

@@ -119,7 +119,7 @@ class RaftSimulation:
 
     def run(self) -> Result:
         """Run the simulation to its end, and return the result."""
-        with use_simulated_time(self._world.running_clock_s, self._world.random("pysyncobj")):
+        with use_simulated_time(self._world.current_process_clock_s, self._world.random("pysyncobj")):
             try:
                 return self._run()
             finally:

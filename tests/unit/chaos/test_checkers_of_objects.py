@@ -7,7 +7,7 @@ from garbagetruck.chaos.checkers.objects import (
     check_cleaned_objects_are_gone,
     check_nothing_in_use_is_deleted,
     check_orphans_are_deleted_in_time,
-    kept_keys,
+    find_kept_keys,
     lateness_ms,
 )
 from garbagetruck.chaos.history import Outcome, Verb
@@ -215,7 +215,7 @@ def test_i4_kept_resource_is_no_orphan(story: Story, outcome: Outcome) -> None:
     story.kept("M", 100, 110, Outcome.NOT_APPLIED)
     story.left("a", 100_000)
     assert orphans(story) == []
-    assert kept_keys(story.history) == {"a"}
+    assert find_kept_keys(story.history) == {"a"}
 
 
 @pytest.mark.parametrize(("present_ms", "claim_token", "violations"), [(90, 2, 0), (110, 2, 1), (110, 1, 0)])

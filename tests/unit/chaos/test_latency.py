@@ -31,8 +31,8 @@ def test_large_slowdown_exceeds_noise() -> None:
     story = Story()
     acquires(story, 0, 5)
     acquires(story, 1_000, 505)
-    assert not span(story, 1_000, 2_000).within_noise_of(span(story, 0, 900))
-    assert span(story, 0, 900).within_noise_of(span(story, 0, 900))
+    assert not span(story, 1_000, 2_000).is_within_noise_of(span(story, 0, 900))
+    assert span(story, 0, 900).is_within_noise_of(span(story, 0, 900))
 
 
 def test_p99_detects_few_slow_acquires() -> None:
@@ -40,7 +40,7 @@ def test_p99_detects_few_slow_acquires() -> None:
     acquires(story, 0, 5)
     acquires(story, 1_000, 5, 95)
     acquires(story, 1_000, 5 + 2 * round(NOISE_MS[99]), 5)
-    assert not span(story, 1_000, 2_000).within_noise_of(span(story, 0, 900))
+    assert not span(story, 1_000, 2_000).is_within_noise_of(span(story, 0, 900))
 
 
 def test_failed_acquire_counts_with_its_latency() -> None:
@@ -51,7 +51,7 @@ def test_failed_acquire_counts_with_its_latency() -> None:
         story.attempt(Verb.ACQUIRE, 1_000 + number, 3_000 + number, Outcome.UNKNOWN)
     found = span(story, 1_000, 4_000)
     assert found.failed == 10
-    assert not found.within_noise_of(span(story, 0, 900))
+    assert not found.is_within_noise_of(span(story, 0, 900))
 
 
 def test_slow_failing_or_sparse_span_is_not_calm() -> None:
@@ -69,5 +69,5 @@ def test_too_few_samples_are_never_within_noise() -> None:
     story = Story()
     acquires(story, 0, 5, SAMPLES_MIN - 1)
     acquires(story, 1_000, 5)
-    assert not span(story, 1_000, 2_000).within_noise_of(span(story, 0, 900))
-    assert not span(story, 3_000, 4_000).within_noise_of(span(story, 1_000, 2_000))
+    assert not span(story, 1_000, 2_000).is_within_noise_of(span(story, 0, 900))
+    assert not span(story, 3_000, 4_000).is_within_noise_of(span(story, 1_000, 2_000))

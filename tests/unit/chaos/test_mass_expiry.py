@@ -34,10 +34,10 @@ class Mass:
     async def renew_to_common_deadline(self) -> float:
         return asyncio.get_running_loop().time() + self.ends_in_s
 
-    async def count_remaining(self) -> int:
+    async def count_remaining_leases(self) -> int:
         return SIZE
 
-    async def wait_for_count(self, holds: Callable[[int], bool]) -> int:
+    async def wait_for_lease_count(self, holds: Callable[[int], bool]) -> int:
         assert holds(self.left_then)
         return self.left_then
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.chaos.mutants import trial
-from garbagetruck.chaos.mutants.mutant import CLUSTER, Catcher, Mutant, cluster_catcher, mutant
+from garbagetruck.chaos.mutants.mutant import CLUSTER, Catcher, Mutant, make_cluster_catcher, mutant
 from garbagetruck.chaos.mutants.patch import Patch, patching
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, run_control, run_simulated_trial
@@ -83,23 +83,23 @@ def violated_when(monkeypatch: pytest.MonkeyPatch, found: dict[tuple[int, str], 
 class TestASimulatedTrial:
     def test_mutant_only_violation_counts_as_caught(self, monkeypatch: pytest.MonkeyPatch) -> None:
         violated_when(monkeypatch, {(3, "off"): "I1: gone"})
-        catcher = cluster_catcher(names="I1", seeds=5)
+        catcher = make_cluster_catcher(names="I1", seeds=5)
         shown = run_simulated_trial(off(catcher))
         assert (shown.fate, shown.said) == (TrialOutcome.CAUGHT, "seed 3: I1: gone")
         assert Guarded.guard == "on"
 
     def test_mutant_without_violation_survives(self, monkeypatch: pytest.MonkeyPatch) -> None:
         violated_when(monkeypatch, {(6, "off"): "I1: gone"})
-        catcher = cluster_catcher(seeds=5)
+        catcher = make_cluster_catcher(seeds=5)
         assert run_simulated_trial(off(catcher)).fate is TrialOutcome.SURVIVED
 
     def test_unexpected_violation_is_undecided(self, monkeypatch: pytest.MonkeyPatch) -> None:
         violated_when(monkeypatch, {(1, "off"): "I4: forgotten"})
-        catcher = cluster_catcher(names="I1")
+        catcher = make_cluster_catcher(names="I1")
         assert run_simulated_trial(off(catcher)).fate is TrialOutcome.UNDECIDED
 
     def test_violation_without_mutant_is_undecided(self, monkeypatch: pytest.MonkeyPatch) -> None:
         violated_when(monkeypatch, {(1, "off"): "I1: gone", (1, "on"): "I1: gone"})
-        catcher = cluster_catcher()
+        catcher = make_cluster_catcher()
         assert run_simulated_trial(off(catcher)).fate is TrialOutcome.UNDECIDED
         assert run_control([catcher]) == "cluster simulator, seed 1, all faults: I1: gone"

@@ -72,7 +72,7 @@ def test_put_past_deadline_is_undone(object_folder: ObjectFolder, history: Histo
 
 
 def test_scan_ignores_hidden_and_unknown_files(object_folder: ObjectFolder, history: History, tmp_path: Path) -> None:
-    object_folder.put_foreign("b")
+    object_folder.create_unleased_object("b")
     (tmp_path / "files/.garbagetruck-x").touch()
     (tmp_path / "files/nobody").touch()
     object_folder.scan()

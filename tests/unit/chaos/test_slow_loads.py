@@ -23,7 +23,7 @@ async def test_wait_ends_with_the_last_batch_or_without_progress(monkeypatch, co
     for number in range(1, coming + 1):
         loop.call_later(0.9 * loads.EFFECT_S_MAX * number, setattr, load, "granted", number * BATCH)
 
-    await loads.run_until_effective(stage, load)
+    await loads.run_load_until_done_or_stuck(stage, load)
 
     assert load.granted == coming * BATCH
     assert bool(load.describe_effect()) == (coming == 3)

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.chaos.history import History, Standstill
 from garbagetruck.chaos.judge import find_undecided_reasons, find_violations
-from garbagetruck.chaos.observing import STANDSTILL_MS_MIN, WAKE_INTERVAL_S, record_standstills
+from garbagetruck.chaos.observing import STANDSTILL_MS_MIN, WAKE_INTERVAL_S, record_process_stalls
 from garbagetruck.chaos.stage import Plan, Stage
 from garbagetruck.chaos.workload.caller import RunContext
 from tests.unit.replication.rig import turns
@@ -25,7 +25,7 @@ def stage_of(history, now_ns=STALL.ended_ns):
 async def test_loop_stall_is_recorded_with_duration() -> None:
     history, loop = History(), asyncio.get_running_loop()
     began_s = loop.time()
-    noticing = asyncio.create_task(record_standstills(history, lambda: round((loop.time() - began_s) * 1e9)))
+    noticing = asyncio.create_task(record_process_stalls(history, lambda: round((loop.time() - began_s) * 1e9)))
     await turns()
     loop.advance(BLOCKED_S)
     await turns()

@@ -43,7 +43,7 @@ def test_i5_delete_needs_higher_token(vault: Vault) -> None:
     vault.put("a", 7)
     assert vault.delete("a", 6) is Decision.FENCED
     assert vault.delete("a", 7) is Decision.FENCED
-    assert vault.token_of("a") == 7
+    assert vault.read_object_token("a") == 7
     assert vault.delete("a", 8) is Decision.DELETED
     assert vault.delete("a", 9) is Decision.ABSENT
     told = [(each.pid, each.token, each.decision.value) for each in vault.deletions("a")]
@@ -58,7 +58,7 @@ def test_i5_delete_needs_higher_token(vault: Vault) -> None:
 def test_i5_an_object_is_not_replaced_under_a_lower_token(vault: Vault) -> None:
     assert vault.put("a", 7)
     assert not vault.put("a", 6)
-    assert vault.token_of("a") == 7
+    assert vault.read_object_token("a") == 7
 
 
 async def test_gated_cleanup_with_stale_token_is_fenced(vault: Vault) -> None:
@@ -67,11 +67,11 @@ async def test_gated_cleanup_with_stale_token_is_fenced(vault: Vault) -> None:
     vault.close_gate(Point.CLAIMED, "a")
     cleaning = asyncio.create_task(handler.clean(call("a", 2)))
     await eventually(lambda: vault.pid_at_gate(Point.CLAIMED, "a") is not None, 10)
-    assert vault.token_of("a") == 1
+    assert vault.read_object_token("a") == 1
     assert vault.put("a", 3), "it was made anew meanwhile"
     vault.open_gate(Point.CLAIMED, "a")
     assert (await cleaning).verdict is Verdict.FAILED
-    assert vault.token_of("a") == 3
+    assert vault.read_object_token("a") == 3
 
 
 async def test_handler_reports_done_then_already_gone(vault: Vault) -> None:
