@@ -39,7 +39,7 @@ class _ClockFault(Fault, ABC):
         for node in nodes:
             node.clocks.write_order(self._order)
         for node in nodes:
-            if not await poll_until(FOLLOWED_S_MAX, node.clocks.effects):
+            if not await poll_until(FOLLOWED_S_MAX, node.clocks.read_effects):
                 raise ClusterFailed(f"{node.id} did not apply the clock fault within {FOLLOWED_S_MAX:g} s")
 
     @override

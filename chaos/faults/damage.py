@@ -79,5 +79,5 @@ def is_first_segment_deleted(data_dir: Path) -> bool:
     return not any((data_dir / "raft/journal").glob("0000000001-*.seg"))
 
 
-def newest_snapshot(data_dir: Path) -> Sequence[Path]:
+def select_newest_snapshot(data_dir: Path) -> Sequence[Path]:
     return list_snapshots(data_dir)[-1:]

@@ -75,7 +75,7 @@ class DatabaseKilled(DatabaseFault):
 
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
-        if self._killed and not database.processes():
+        if self._killed and not database.list_server_pids():
             self.proof = f"{len(self._killed)} processes ended by SIGKILL"
         await database.start()
 
@@ -180,7 +180,7 @@ class DatabaseFull(DatabaseFault):
         owner.take_ownership(location)
         await database.execute_sql(f"CREATE TABLESPACE {SPACE} LOCATION '{location}'", *_build_move_tables_sql(SPACE))
         self._before = _count_log_lines(database, "No space left on device")
-        await asyncio.to_thread(disk.fill)
+        await asyncio.to_thread(disk.fill_free_space)
 
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:

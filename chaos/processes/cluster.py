@@ -228,7 +228,7 @@ class Cluster:
         self.folder.mkdir(parents=True, exist_ok=True)
         planned = layout.plan_cluster(options, new_cluster_id=CLUSTER_ID)
         layout.write_node_configs(planned, options)
-        vault_handler.install(self.plug_ins)
+        vault_handler.install_vault_plug_in(self.plug_ins)
         Vault(self.vault).create_folder()
         await self.network.open(
             {(node.id, kind): getattr(node, kind.value) for node in planned.nodes for kind in ConnectionKind}

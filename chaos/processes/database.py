@@ -190,7 +190,7 @@ class Database:
             raise DatabaseFailed(f"PostgreSQL moved from {self.dsn} to {server_info['dsn']}, so no node can reach it")
         self._server_info = server_info
 
-    def processes(self) -> list[int]:
+    def list_server_pids(self) -> list[int]:
         """Return the pids of the server's main process and its children, or an empty list if it is not running."""
         try:
             lines = (self.folder / "server" / "data" / "postmaster.pid").read_text(encoding="utf-8").splitlines()
@@ -201,7 +201,7 @@ class Database:
 
     async def kill(self) -> list[int]:
         """Send SIGKILL to all server processes, and return the pids of those that have exited."""
-        pids = self.processes()
+        pids = self.list_server_pids()
         for pid in pids:
             proc.send_signal(pid, signal.SIGKILL)
         await poll_until(ENDED_TIMEOUT_S, lambda: not any(map(is_alive, pids)))
@@ -211,7 +211,7 @@ class Database:
         """Suspend all server processes with SIGSTOP, and return their pids once they are suspended."""
         stopped: list[int] = []
         # The main process is suspended first, so that it cannot start more children.
-        while fresh := [pid for pid in self.processes() if pid not in stopped]:
+        while fresh := [pid for pid in self.list_server_pids() if pid not in stopped]:
             to_stop = fresh if stopped else fresh[:1]
             for pid in to_stop:
                 proc.send_signal(pid, signal.SIGSTOP)
@@ -223,7 +223,7 @@ class Database:
 
     def resume_processes(self) -> None:
         """Resume the server's processes after `stop`."""
-        resume_server_processes(next(iter(self.processes()), None))
+        resume_server_processes(next(iter(self.list_server_pids()), None))
 
 
 def is_alive(pid: int) -> bool:

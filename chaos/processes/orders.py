@@ -48,9 +48,9 @@ class Orders:
     def remove_order(self) -> list[str]:
         """End the fault by deleting the file that requests it, and return the effects that the process logged."""
         self._path.unlink(missing_ok=True)
-        return self.effects()
+        return self.read_effects()
 
-    def effects(self) -> list[str]:
+    def read_effects(self) -> list[str]:
         """Return the lines that the process has logged so far about the effects of the latest requested fault."""
         return self._effects_path.read_text(encoding="utf-8").splitlines() if self._effects_path.exists() else []
 

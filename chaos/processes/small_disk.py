@@ -46,7 +46,7 @@ class SmallDisk:
                 "mount", "-t", "tmpfs", "-o", f"size={SIZE_BYTES},mode=0711", "garbagetruck-chaos", str(self.path)
             )
 
-    def fill(self) -> None:
+    def fill_free_space(self) -> None:
         """Use up all free space."""
         with (self.path / BALLAST).open("ab", buffering=0) as ballast:
             for block_bytes in (BLOCK_BYTES, 1):
@@ -57,7 +57,7 @@ class SmallDisk:
                     continue
 
     def free_space(self) -> None:
-        """Free the space that `fill` used up."""
+        """Free the space that `fill_free_space` used up."""
         (self.path / BALLAST).unlink(missing_ok=True)
 
     def unmount(self) -> None:

@@ -90,7 +90,7 @@ class Vault:
         with self._hold_lock():
             return self._read_token(key)
 
-    def deletions(self, key: str) -> list[Deletion]:
+    def list_delete_requests(self, key: str) -> list[Deletion]:
         """Return the logged delete requests for one key, oldest first."""
         with self._hold_lock():
             path = self._folder / "log"

@@ -61,7 +61,7 @@ def create_handler(options: Mapping[str, object], name: str) -> VaultHandler:
     return VaultHandler(Vault(Path(str(options["folder"]))))
 
 
-def install(folder: Path) -> None:
+def install_vault_plug_in(folder: Path) -> None:
     """Install this handler in `folder`, for processes that have the folder on their import path."""
     distribution = folder / DISTRIBUTION
     distribution.mkdir(parents=True)

@@ -58,9 +58,9 @@ class WorkerProcess:
         command = (*python(), "-c", program, str(self._orders_path), handler, str(root))
         self.process = await start_process_with_log_file(command, self._log, environment)
         await poll_until(
-            READY_TIMEOUT_S, lambda: READY in self.orders.effects() or self.exit_code is not None, poll_s=POLL_S
+            READY_TIMEOUT_S, lambda: READY in self.orders.read_effects() or self.exit_code is not None, poll_s=POLL_S
         )
-        if READY not in self.orders.effects():
+        if READY not in self.orders.read_effects():
             raise ClusterFailed(f"the worker {self.name} was not accepted: {self.log_tail}")
 
     @property

@@ -6,8 +6,8 @@ from garbagetruck.chaos.faults.damage import (
     Damage,
     is_first_segment_deleted,
     list_snapshots,
-    newest_snapshot,
     select_newest_journal_segment,
+    select_newest_snapshot,
 )
 from garbagetruck.chaos.faults.operators import Replace
 from garbagetruck.chaos.scenarios.scenario import scenario
@@ -42,7 +42,7 @@ async def corrupt_snapshot(stage: Stage) -> None:
         node_id = await stage.pick_follower()
         data_dir = stage.cluster.nodes[node_id].data_dir
         await _wait_for_snapshots(stage, data_dir)
-        await stage.run_fault(Damage(node_id, "the newest snapshot", newest_snapshot, refuses=False), 0.0)
+        await stage.run_fault(Damage(node_id, "the newest snapshot", select_newest_snapshot, refuses=False), 0.0)
         await stage.run_workload(LOAD_S)
         await _check_damaged_node_exits_then_replace(
             stage, node_id, Damage(node_id, "every snapshot", list_snapshots, refuses=True)

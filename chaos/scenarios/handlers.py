@@ -48,7 +48,7 @@ async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
         WAIT_TIMEOUT_S,
         lambda: stale_pid in _pids_that_tried_deleting(vault, key),
     )
-    fenced = [each for each in vault.deletions(key) if each.pid == stale_pid]
+    fenced = [each for each in vault.list_delete_requests(key) if each.pid == stale_pid]
     stage.check(
         f"I5: the stale handler's deletions of {key} were refused: {_format_deletions(fenced)};"
         f" the object was recreated with token {new_lease.token}",
@@ -73,7 +73,7 @@ async def _check_next_leader_finishes(stage: Stage, key: str, point: Point) -> N
             WAIT_TIMEOUT_S,
             lambda: bool(_pids_that_tried_deleting(vault, key) - {killed_pid}),
         )
-    deletions = vault.deletions(key)
+    deletions = vault.list_delete_requests(key)
     once = sum(each.decision is Decision.DELETED for each in deletions) == 1
     stage.check(
         f"I4: {key} was deleted exactly once: {_format_deletions(deletions)}",
@@ -107,7 +107,7 @@ async def _acquire_vault_lease(stage: Stage, key: str, ttl_ms: int) -> Attempt:
 
 
 def _pids_that_tried_deleting(vault: Vault, key: str) -> set[int]:
-    return {each.pid for each in vault.deletions(key)}
+    return {each.pid for each in vault.list_delete_requests(key)}
 
 
 def _format_deletions(deletions: list[Deletion]) -> str:

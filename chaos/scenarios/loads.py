@@ -65,7 +65,7 @@ async def load_lists(stage: Stage) -> None:
 async def load_watchers(stage: Stage) -> None:
     """1,000 watchers (--size) receive the events of 20,000 new leases: no session is lost, and the leader stays."""
     async with run_load_test_sessions(stage) as test:
-        await test.watch(stage.plan.size, leases=20_000)
+        await test.run_watchers_under_load(stage.plan.size, leases=20_000)
 
 
 @load_scenario("load-memory", size=300)
@@ -169,7 +169,7 @@ class LoadTest:
                 f"the leader stays; new terms: {changes}", holds=not changes, stalled_ms=seen.sessions_stalled_ms
             )
 
-    async def watch(self, count: int, *, leases: int) -> None:
+    async def run_watchers_under_load(self, count: int, *, leases: int) -> None:
         """Run `count` watchers while one caller acquires `leases` leases as fast as it can."""
         watchers = Watchers(count, bytes_min=leases * EVENT_BYTES_MIN)
         async with self.apply_load(watchers):

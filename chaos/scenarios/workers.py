@@ -53,13 +53,13 @@ HOSTS = {**CALM, "handlers": {SCRATCH: {"kind": "worker", "attempt_timeout": f"{
 @scenario("worker-functions", covers=(31,), times=2, settings=FUNCTIONS, heavy=True)
 async def worker_functions(stage: Stage) -> None:
     """Workers that cannot fence are killed, frozen and cut off at each step. Every other pass also kills the leader."""
-    await play(stage, FUNCTION, tuple(Step))
+    await run_worker_fault_rounds(stage, FUNCTION, tuple(Step))
 
 
 @scenario("worker-hosts", covers=(31,), times=2, settings=HOSTS, heavy=True)
 async def worker_hosts(stage: Stage) -> None:
     """Like worker-functions, but with `worker --root` on three hosts, where names are leased again without embargo."""
-    await play(stage, ON_HOST, tuple(Step))
+    await run_worker_fault_rounds(stage, ON_HOST, tuple(Step))
 
 
 class Site:
@@ -137,7 +137,7 @@ class Probe:
             await asyncio.sleep(RETRY_S)
 
 
-async def play(stage: Stage, program: str, steps: Sequence[Step]) -> None:
+async def run_worker_fault_rounds(stage: Stage, program: str, steps: Sequence[Step]) -> None:
     """For each cleanup step, hit the workers with faults at that step. Repeat all this `plan.times` times.
 
     Then check that the name of every test file could be leased again.

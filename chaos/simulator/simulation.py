@@ -149,7 +149,7 @@ class Simulation:
             world.after(self._chance.randrange(300) * NS_PER_MS, host.start)
         self._operator.configure_namespaces(self._fleet, has_brakes=plan.has_brakes, then=self._start_workload)
         if {*plan.faults} & {*CLUSTER_FAULT_NAMES}:
-            self._faults.schedule(quit_ms)
+            self._faults.schedule_faults(quit_ms)
         if MEMBERS in plan.parts or RESTORE in plan.faults:
             self._members.schedule_membership_changes(quit_ms if MEMBERS in plan.parts else 0)
         if OUTAGE in plan.parts and not self._application.by_workers:

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 
 async def report_of(scenario, program, steps, folder, seed):
     plan = Plan(seed=seed, duration_s=1.0, outage_s=1.0, times=1, nodes=3, clients=1, size=0)
-    short = replace(scenario, play=partial(workers.play, program=program, steps=steps))
+    short = replace(scenario, play=partial(workers.run_worker_fault_rounds, program=program, steps=steps))
     report = await run_scenario(short, plan, folder=folder, repeat="again", say=print)
     print(*report.format_lines(), sep="\n")
     assert not processes_of(folder)

@@ -52,7 +52,7 @@ async def test_sessions_survive_callers_of_full_batches(loads):
 
 
 async def test_sessions_survive_unfiltered_watches(loads):
-    await loads.watch(50, leases=1_000)
+    await loads.run_watchers_under_load(50, leases=1_000)
     assert_passed(loads)
 
 

@@ -30,7 +30,7 @@ def test_violation_prints_seed_and_repeat_command(
 
 @pytest.mark.long
 def test_run_without_effective_fault_is_undecided(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Faults, "schedule", lambda self, until_ms: None)
+    monkeypatch.setattr(Faults, "schedule_faults", lambda self, until_ms: None)
     assert main(["--world", "raft", "--seeds", "1", "--faults", "kill"]) == EXIT_UNDECIDED
 
 

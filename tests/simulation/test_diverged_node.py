@@ -74,7 +74,7 @@ def spreading(planted: Planted, monkeypatch: pytest.MonkeyPatch) -> Planted:
 
     class TwoFallBehind(ClusterFaults):
         @override
-        def schedule(self, until_ms: int) -> None:
+        def schedule_faults(self, until_ms: int) -> None:
             self._world.after(3 * NS_PER_S, self.cut_off_two)
 
         def cut_off_two(self) -> None:

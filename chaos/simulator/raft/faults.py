@@ -65,7 +65,7 @@ class Faults:
         self.bitten: Counter[str] = Counter()
         """The number of injected faults of each kind."""
 
-    def schedule(self, until_ms: int) -> None:
+    def schedule_faults(self, until_ms: int) -> None:
         """Schedule faults at random times before `until_ms`, and the healing of all faults at `until_ms`."""
         self._world.after(until_ms * NS_PER_MS, self._heal)
         if not self._kinds:

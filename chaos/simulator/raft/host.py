@@ -72,8 +72,8 @@ class Host:
         self.disk = self._make_empty_disk()
         self.is_low_on_memory = False
         self.speed = DiskSpeed(world.random(f"speed-{self.disk_id.removeprefix('disk-')}"))
-        self.station = cluster.wires.station(name)
-        self.peer_station = cluster.peer_wires.station(name)
+        self.station = cluster.wires.create_network_interface(name)
+        self.peer_station = cluster.peer_wires.create_network_interface(name)
         self.clock = self._make_boot_clock()
         self.wall_ahead_ms = 0
         """The error of this machine's wall clock. It is negative if the clock is behind."""

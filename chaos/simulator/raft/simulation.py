@@ -137,7 +137,7 @@ class RaftSimulation:
             self._refounding.schedule_disk_loss()
         world.after(NS_PER_S, self._propose_at_leaders)
         world.after(NS_PER_S, self._request_confirmation)
-        self._faults.schedule(FAULTS_MS)
+        self._faults.schedule_faults(FAULTS_MS)
         if self._members_change:
             self._operator.schedule_membership_changes(FAULTS_MS)
         world.after(RECOVERED_MS * NS_PER_MS, self._on_recovered)

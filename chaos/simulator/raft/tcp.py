@@ -59,7 +59,7 @@ class SimulatedTcp:
         self._network = network
         self._chances: dict[tuple[str, str], RandomStream] = {}
 
-    def station(self, name: str) -> NetworkInterface:
+    def create_network_interface(self, name: str) -> NetworkInterface:
         """Create the network interface of a new machine, replacing any earlier interface with that name."""
         self.stations[name] = NetworkInterface(name)
         return self.stations[name]

@@ -29,7 +29,7 @@ async def hold():
         if not disk.unavailable_reason():
             disk.mount()
         await database.stop()
-        print(database.folder, *database.processes(), flush=True)
+        print(database.folder, *database.list_server_pids(), flush=True)
         await asyncio.sleep(600)
 
 asyncio.run(hold())
@@ -45,15 +45,15 @@ def _installed():
 async def test_server_keeps_address_across_faults(tmp_path: Path) -> None:
     async with Database(tmp_path, "tests") as database:
         folder, address, dsn = database.folder, database.wire.address, database.dsn
-        before = database.processes()
+        before = database.list_server_pids()
         assert before[0] in await database.kill()
         assert not any(is_alive(pid) for pid in before)
-        assert database.processes() == []
+        assert database.list_server_pids() == []
         with pytest.raises(StorageFailed):
             await database.execute_sql("SELECT 1")
         await database.start()
         assert (database.dsn, database.wire.address) == (dsn, address)
-        assert not set(before) & set(database.processes())
+        assert not set(before) & set(database.list_server_pids())
         stopped = await database.stop()
         assert {proc.state_of(pid) for pid in stopped if is_alive(pid)} == {proc.STOPPED}
         database.resume_processes()
@@ -85,7 +85,7 @@ async def test_small_disk_fills_frees_and_unmounts(tmp_path: Path) -> None:
         if unavailable_reason := disk.unavailable_reason():
             pytest.skip(unavailable_reason)
         disk.mount()
-        await asyncio.to_thread(disk.fill)
+        await asyncio.to_thread(disk.fill_free_space)
         assert shutil.disk_usage(disk.path).free == 0
         disk.free_space()
         assert shutil.disk_usage(disk.path).free > 1 << 20

@@ -399,7 +399,7 @@ async def test_a_small_disk_fills_without_a_floor_and_recovers_with_one(small):
         (leader,) = await start_nodes(stack, small.path, 1, "")
         with pytest.raises(OSError, match="No space left"):
             await upload(leader, small.path, 150)
-        small.fill()
+        small.fill_free_space()
         await start_nodes(stack, small.path, 1, "25%")
         await eventually(lambda: shutil.disk_usage(small.path).free >= SIZE_BYTES / 4)
     assert len(in_trash(small.path)) >= 30

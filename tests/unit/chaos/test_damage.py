@@ -8,8 +8,8 @@ from garbagetruck.chaos.faults.damage import (
     flip_middle_byte,
     is_first_segment_deleted,
     list_snapshots,
-    newest_snapshot,
     select_newest_journal_segment,
+    select_newest_snapshot,
 )
 
 
@@ -35,7 +35,7 @@ def test_finds_newest_files_and_compacted_log(data_dir: Path) -> None:
     (shots / f"{21:020}.snap.tmp").touch()
     assert select_newest_journal_segment(data_dir) == [journal / f"{2:010}-{14:020}.seg"]
     assert list_snapshots(data_dir) == [shots / f"{7:020}.snap", shots / f"{14:020}.snap"]
-    assert newest_snapshot(data_dir) == [shots / f"{14:020}.snap"]
+    assert select_newest_snapshot(data_dir) == [shots / f"{14:020}.snap"]
     assert not is_first_segment_deleted(data_dir)
     (journal / f"{1:010}-{7:020}.seg").unlink()
     assert is_first_segment_deleted(data_dir)

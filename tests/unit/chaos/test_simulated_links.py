@@ -10,6 +10,6 @@ def test_slow_link_delays_one_direction():
     world = World(1)
     network = Network(world)
     wires = SimulatedTcp(world, network)
-    one, other = wires.station("n1"), wires.station("n2")
+    one, other = wires.create_network_interface("n1"), wires.create_network_interface("n2")
     network.conditions.late_ms["n1", "n2"] = 150
     assert wires.delay_ns(other, one) < 150 * NS_PER_MS <= wires.delay_ns(one, other)

@@ -58,7 +58,7 @@ def test_clocks_match_system_without_fault(clocks: Clocks, machine: Machine, ord
     for _ in range(5):
         assert all_of(clocks) == all_of(machine.clocks)
         machine.later(500)
-    assert orders.effects() == []
+    assert orders.read_effects() == []
 
 
 def test_wall_jump_leaves_other_clocks_unchanged(clocks: Clocks, machine: Machine, orders: Orders) -> None:

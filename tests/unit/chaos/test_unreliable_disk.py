@@ -32,7 +32,7 @@ def file(disk: UnreliableDisk, tmp_path: Path) -> DiskFile:
 
 
 def bites(orders: Path) -> list[str]:
-    return Orders(orders).effects()
+    return Orders(orders).read_effects()
 
 
 def test_disk_works_normally_without_fault(disk: UnreliableDisk, file: DiskFile, orders: Path) -> None:

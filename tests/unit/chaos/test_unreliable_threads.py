@@ -45,10 +45,10 @@ class Reader:
 
 def until_told(orders: Orders, lines: int) -> list[str]:
     until_s = time.monotonic() + PATIENCE_S
-    while len(orders.effects()) < lines:
+    while len(orders.read_effects()) < lines:
         assert time.monotonic() < until_s
         time.sleep(0.001)
-    return orders.effects()
+    return orders.read_effects()
 
 
 def test_only_chosen_thread_stalls(orders: Orders, clocks: Clocks) -> None:
@@ -79,4 +79,4 @@ def test_no_thread_stalls_without_fault(orders: Orders, clocks: Clocks) -> None:
     until_ns = time.monotonic_ns() + 3 * ORDER_POLL_NS
     while clocks.monotonic_ns() < until_ns:
         pass
-    assert orders.effects() == []
+    assert orders.read_effects() == []

@@ -46,7 +46,7 @@ def test_i5_delete_needs_higher_token(vault: Vault) -> None:
     assert vault.read_object_token("a") == 7
     assert vault.delete("a", 8) is Decision.DELETED
     assert vault.delete("a", 9) is Decision.ABSENT
-    told = [(each.pid, each.token, each.decision.value) for each in vault.deletions("a")]
+    told = [(each.pid, each.token, each.decision.value) for each in vault.list_delete_requests("a")]
     assert told == [
         (os.getpid(), 6, "fenced"),
         (os.getpid(), 7, "fenced"),
@@ -91,7 +91,7 @@ def test_a_key_is_a_plain_name(vault: Vault) -> None:
 
 def test_plug_in_is_found_only_on_sys_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert load_installed_handler_factory(vault_handler.KIND) is None, "no node has it by itself"
-    vault_handler.install(tmp_path / "plug-ins")
+    vault_handler.install_vault_plug_in(tmp_path / "plug-ins")
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path / "plug-ins")])
     factory = load_installed_handler_factory(vault_handler.KIND)
     assert factory is vault_handler.create_handler
