@@ -50,7 +50,8 @@ def bench(
     target: Annotated[
         str,
         typer.Option(
-            help="What to compare GarbageTruck with, in alternating runs: self (nothing), etcd (from the PATH), postgres (a"
+            help="What to compare GarbageTruck with, in alternating runs: self (nothing), etcd (from the PATH),"
+            " postgres (a"
             " table and a reaper, for the lifecycle scenario), closed"
             " (TLS and enforced grants), or the path of another version: its Python, or a checkout with a .venv."
         ),

@@ -392,7 +392,8 @@ def resume(
     elif release_brake:
         whose = "the whole fleet" if all_namespaces else invocation.namespace
         invocation.confirm_or_warn(
-            f"Everything that the brake of {whose} holds back will be deleted, {IN_USE_RISK}. Any pause there ends, too."
+            f"Everything that the brake of {whose} holds back will be deleted, {IN_USE_RISK}."
+            " Any pause there ends, too."
         )
     elif all_namespaces:
         invocation.confirm("Everything that is due in any namespace will be deleted.")
@@ -651,7 +652,8 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
             for each in (await truck.resources.explain(resource)).obstacles:
                 if each.kind not in ROUTINE:
                     print_note(
-                        f"Warning: it is not cleaned yet: {expand_commands(with_resource, each.description, *each.advice)}"
+                        "Warning: it is not cleaned yet:"
+                        f" {expand_commands(with_resource, each.description, *each.advice)}"
                     )
 
     run_with_client(with_resource, end_grace)
@@ -722,7 +724,8 @@ async def _warn_about_remaining_data(truck: Truck, invocation: Filtered) -> None
         return
     async for each in truck.resources.list(states=[ResourceState.LIVE], name_prefix=invocation.prefix, page_size=1):
         print_note(
-            f"Warning: {each.name} is still leased, and stays; {_format_resource_list_command(invocation)} shows all that is left"
+            f"Warning: {each.name} is still leased, and stays;"
+            f" {_format_resource_list_command(invocation)} shows all that is left"
         )
         with suppress(GarbageTruckError):
             for obstacle in (await truck.resources.explain(each.name)).obstacles:

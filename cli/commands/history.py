@@ -155,11 +155,17 @@ def _describe_history_coverage(invocation: Invocation, found: History) -> Iterat
     """Yield lines that state which period the history covers, and where it is incomplete."""
     if not found.history_since_wall_ms:
         yield "The history has recorded nothing yet, so it cannot show what was deleted."
-        yield f"If it stays empty, storage.history_retention is 0, or {inline_command(invocation, 'status')} names the cause."
+        yield (
+            "If it stays empty, storage.history_retention is 0,"
+            f" or {inline_command(invocation, 'status')} names the cause."
+        )
         return
     yield words.describe_coverage(found.history_since_wall_ms, found.history_until_wall_ms, shapes.format_local)
     for gap in found.gaps:
-        yield f"Warning: the history {words.describe_gap(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_local)}"
+        yield (
+            "Warning: the history"
+            f" {words.describe_gap(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_local)}"
+        )
     if found.limited_by_grant:
         yield words.LIMITED_BY_GRANT
 

@@ -200,7 +200,8 @@ def hold(
     for each in story.obstacles if story else ():
         if each.kind == Wait.STRAGGLER:
             print_note(
-                f"Warning: {each.description} ({inline_command(invocation, 'resource explain', resource)} shows until when)"
+                f"Warning: {each.description} ({inline_command(invocation, 'resource explain', resource)} shows"
+                " until when)"
             )
     fields: shapes.Fields = {"resource": resource, "hold_id": placed_id, "reason": reason}
     until = ""

@@ -300,7 +300,10 @@ def _generate_lost_keep_warnings(invocation: Invocation, trials: list[Trial], ke
     commands that keep them again are yielded too.
     """
     if number := sum(each.in_doubt for each in trials):
-        yield f"Warning: the references name {counted(number, 'thing')} in doubt after a restore, which --end-wait would delete"
+        yield (
+            f"Warning: the references name {counted(number, 'thing')} in doubt after a restore,"
+            " which --end-wait would delete"
+        )
     if not invocation.output.is_structured:
         yield from (f"To keep the referenced things, run `{each}`" for each in keeps)
 

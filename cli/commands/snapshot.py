@@ -498,9 +498,11 @@ OldClusterIsDead = Annotated[
     CONFIRMATION,
     common=LOCAL,
     examples=[
-        "garbagetruck snapshot restore --from /var/lib/garbagetruck --config n1.toml --data-dir /var/lib/garbagetruck-2",
+        "garbagetruck snapshot restore --from /var/lib/garbagetruck --config n1.toml --data-dir"
+        " /var/lib/garbagetruck-2",
         "garbagetruck snapshot restore --from postgresql://truck@db/trucks --config n1.toml --yes -o json",
-        "garbagetruck snapshot restore --from postgresql://truck@db/trucks --at 2026-03-01T12:30:00+00:00 --config n1.toml",
+        "garbagetruck snapshot restore --from postgresql://truck@db/trucks --at 2026-03-01T12:30:00+00:00"
+        " --config n1.toml",
         "garbagetruck snapshot restore --from /mnt/n3 --config n1.toml --incarnation 4 --yes -o json",
     ],
 )
@@ -537,7 +539,8 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
             "If this cluster was restored since that copy was made, pass an --incarnation above all earlier ones."
         )
     invocation.confirm(
-        f"Cluster {settings.cluster.id} will be restored from {format_without_password(source)}. Writes that this source"
+        f"Cluster {settings.cluster.id} will be restored from {format_without_password(source)}."
+        " Writes that this source"
         " lacks will be lost, and the old nodes can never rejoin."
     )
     with _exit_on_error():

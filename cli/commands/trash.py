@@ -179,7 +179,8 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     if until and until.last_ms > until.first_ms + 999:
         selection = replace(selection, until_ms=until.first_ms)
         print_note(
-            "What was trashed on the day of --until stays, or in its week if you gave one. To purge that, too, give the last"
+            "What was trashed on the day of --until stays, or in its week if you gave one. To purge that, too,"
+            " give the last"
             " day with the time 23:59:59."
         )
     with _open_trash(root) as trash:

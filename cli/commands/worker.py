@@ -44,7 +44,8 @@ Concurrency = Annotated[
         min=1,
         max=CONCURRENCY_MAX,
         metavar="N",
-        help=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT}, and {FILE_CONCURRENCY_DEFAULT} without COMMAND.",
+        help=f"How many cleanups run at once. Default: {CONCURRENCY_DEFAULT},"
+        f" and {FILE_CONCURRENCY_DEFAULT} without COMMAND.",
     ),
 ]
 

@@ -161,7 +161,8 @@ class Folder(Store):
         part = f"{Path(self.real).relative_to(mark.parent)}/"
         return (
             f"if the references are relative to the root, write --folder {shell_quote(str(mark.parent))} --prefix "
-            f"{shell_quote(part + self.prefix)}; if they are relative to this folder, write path={part}{{path}} in --cleanup"
+            f"{shell_quote(part + self.prefix)}; if they are relative to this folder,"
+            f" write path={part}{{path}} in --cleanup"
         )
 
     @override

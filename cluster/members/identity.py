@@ -211,7 +211,8 @@ class DataFolder:
         mark = self.path / _OPEN_API
         if loopback_only and mark.exists():
             raise IdentityError(
-                "the API would listen on loopback only, but other machines could reach it before. Their leases would run"
+                "the API would listen on loopback only, but other machines could reach it before."
+                " Their leases would run"
                 " out, and their resources would be deleted. Set api_tls.listen or node.api as before; after a `helm"
                 f" rollback`, go to a later revision. If no holder needs this node from outside, delete {mark}"
             )
@@ -299,11 +300,13 @@ class DataFolder:
         found = self._read_identity()
         if found.cluster_id != cluster_id:
             raise IdentityError(
-                f"{self.path} belongs to cluster {found.cluster_id}, and cluster.id is {cluster_id}; name the right folder in node.data_dir"
+                f"{self.path} belongs to cluster {found.cluster_id}, and cluster.id is {cluster_id};"
+                " name the right folder in node.data_dir"
             )
         if found.node_id != node_id:
             raise IdentityError(
-                f"{self.path} belongs to node {found.node_id}, and node.id is {node_id}; name the right folder in node.data_dir"
+                f"{self.path} belongs to node {found.node_id}, and node.id is {node_id};"
+                " name the right folder in node.data_dir"
             )
         if found.removed:
             raise NodeRemovedError(

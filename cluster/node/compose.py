@@ -131,6 +131,13 @@ class Core:
             book=world.address_book,
             run_blocking=world.threads.run_blocking,
         )
+        self._build_log(settings, identity, world)
+        self.enrolment = Enrolment(
+            settings=settings, identity=identity, machine=self.machine, version=garbagetruck.__version__
+        )
+        self._build_leadership(settings, identity, world, tuning)
+
+    def _build_log(self, settings: NodeSettings, identity: NodeIdentity, world: World) -> None:
         own = RaftMember(identity.node_id, str(settings.raft_listen))
 
         def to_raft_members(places: Sequence[MemberAddresses]) -> list[RaftMember]:
@@ -158,10 +165,6 @@ class Core:
         self.cursor = self.log.cursor
         self.snapshots_folder = Folder(folder.raft, world.read_only_disk).snapshots_folder
         self.directory.add_listener(lambda places: self.log.set_members(to_raft_members(places)))
-        self.enrolment = Enrolment(
-            settings=settings, identity=identity, machine=self.machine, version=garbagetruck.__version__
-        )
-        self._build_leadership(settings, identity, world, tuning)
 
     def _build_leadership(self, settings: NodeSettings, identity: NodeIdentity, world: World, tuning: Tuning) -> None:
         self.clock = world.make_clock(

@@ -52,7 +52,7 @@ class MachineSnapshots(StateMachine):
         executor: Executor,
         call_after_pause: Callable[[Callable[[], None]], None],
     ) -> None:
-        """Create the adapter. `executor` encodes the captured rows.
+        """`executor` encodes the captured rows.
 
         `call_after_pause` runs a callback after a pause in which the event loop can accept new calls (see
         `TurnBudget`).
