@@ -498,11 +498,9 @@ OldClusterIsDead = Annotated[
     CONFIRMATION,
     common=LOCAL,
     examples=[
-        "garbagetruck snapshot restore --from /var/lib/garbagetruck --config n1.toml --data-dir"
-        " /var/lib/garbagetruck-2",
+        "garbagetruck snapshot restore --from /var/lib/garbagetruck --config n1.toml --data-dir /var/lib/garbagetruck-2",
         "garbagetruck snapshot restore --from postgresql://truck@db/trucks --config n1.toml --yes -o json",
-        "garbagetruck snapshot restore --from postgresql://truck@db/trucks --at 2026-03-01T12:30:00+00:00"
-        " --config n1.toml",
+        "garbagetruck snapshot restore --from postgresql://truck@db/trucks --at 2026-03-01T12:30:00+00:00 --config n1.toml",
         "garbagetruck snapshot restore --from /mnt/n3 --config n1.toml --incarnation 4 --yes -o json",
     ],
 )

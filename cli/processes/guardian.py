@@ -41,7 +41,7 @@ MESSAGE = struct.Struct("!Bq")
 """The format of a message on the socket: an `Order` or a `GuardianReport`, and an integer argument."""
 IS_LINUX = sys.platform == "linux"
 CLOCK_BOOTTIME = 7
-"""Linux's id for this clock, as in `base/platforms.py`. Some builds of Python lack `time.CLOCK_BOOTTIME`."""
+"""Linux's id for this clock, as in `base/platforms.py`. Some builds of Python lack this constant."""
 CLOCK = CLOCK_BOOTTIME if IS_LINUX else time.CLOCK_MONOTONIC
 """The clock for deadlines. All processes share it, and it keeps running while the machine is suspended."""
 CLOCK_CHECK_S_MAX = 1.0

@@ -46,8 +46,7 @@ _LISTS = {
     "resources": (r".*[^*]", 'a name, or a prefix that ends in "/"; leave the key out for all'),
     "cleanups": (
         r"\*|[a-z0-9+.-]+:/(?!/)[^*]*|(?:s3://[^*/]+|file://(?=/)|(?=/))(?:/(?!\.\.?(?:/|$))[^*/]+)*/?",
-        'a path such as "/srv/uploads/" or a URL such as "s3://media/tmp/", without `*`, `..` and `//`; a target;'
-        ' or "*"',
+        'a path such as "/srv/uploads/" or a URL such as "s3://media/tmp/", without `*`, `..` and `//`; a target; or "*"',
     ),
     "handlers": (r"[^*]+", "a handler's name; leave the key out for all"),
     "holders": (r"\*|[^*]+\*?", 'a name, which may end in "*"'),

@@ -250,10 +250,8 @@ def _describe_reload_error(error: Exception) -> str:
     if isinstance(error, SettingsError | HandlerSettingsError):
         return "; ".join(str(error).splitlines())
     if isinstance(error, OperatingError):
-        return (
-            "no leader is available to check whether resources still use the changed handlers; "
-            "the node retries automatically"
-        )
+        # The `send` of version 0.6 looks for the first three words.
+        return "no leader confirms which resources still use the changed handlers; the node will try again"
     return f"it cannot be read: {type(error).__name__}"
 
 

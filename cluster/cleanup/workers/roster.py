@@ -361,7 +361,9 @@ class Roster:
             )
             raise WorkerRefused("HOST_IN_USE", "host", problem)
         if len(self._workers) >= WORKERS_MAX:
-            raise Overloaded(f"the leader has {WORKERS_MAX} workers already; stop some, and raise their concurrency")
+            raise Overloaded(
+                f"the leader has {WORKERS_MAX} workers already; stop some, and raise the others' concurrency"
+            )
         worker = Worker((grant.name, request.worker_id), request, grant)
         worker.contested_until_s = others[0].contested_until_s if others else 0.0
         if request.held and (registered := self._registry.find(request.handler)) is not None:

@@ -126,7 +126,7 @@ def test_hard_link_that_is_removed_after_opening_is_refused(root, outside, monke
     plant(root / HANDLER_FILE, "hard empty", outside)
     fstat = os.fstat
     monkeypatch.setattr(os, "fstat", lambda file: (root / HANDLER_FILE).unlink(missing_ok=True) or fstat(file))
-    with pytest.raises(HostError, match="second name"):
+    with pytest.raises(HostError, match="another hard link"):
         opened.bind_to_handler()
 
 

@@ -277,7 +277,7 @@ async def test_each_refusal_is_explained_without_a_password(server, tmp_path, cl
     for source, error, told in (
         (f"postgresql://truck:opensesame@127.0.0.1:{closed_port}/x", SourceAway, "password|connect|reach"),
         ("postgresql://truck:opensesame@[::1/x", SourceAway, "not a valid PostgreSQL address"),
-        (str(tmp_path / "empty"), NothingToRestore, "nothing of cluster tests"),
+        (str(tmp_path / "empty"), NothingToRestore, "no backup of cluster tests"),
     ):
         wanted = RestoreRequest(source, Point())
         with pytest.raises(error, match=told) as caught:

@@ -21,7 +21,7 @@ def test_crashed_holder_releases_nothing(cluster, truck):
 async def test_crashed_holder_keeps_nothing(cluster):
     async with garbagetruck.connect() as truck, truck.session(resume=True) as session:
         held = await session.acquire("a", cleanup="blobs:path=a")
-        with pytest.raises(garbagetruck.LeaseLost, match="crashed"):
+        with pytest.raises(garbagetruck.LeaseLost, match="simulated a crash"):
             async with session.lease("b", cleanup="blobs:path=b", keep_resource=True):
                 cluster.crash()
         with pytest.raises(garbagetruck.SessionLost):

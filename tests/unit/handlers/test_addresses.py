@@ -179,7 +179,7 @@ async def test_every_resolved_address_is_checked() -> None:
         "2606:4700::1",
     )
     with pytest.raises(
-        AddressRefusedError, match=r"index\.internal leads to 10\.0\.0\.3, and 10\.0\.0\.3 is a private"
+        AddressRefusedError, match=r"index\.internal resolves to 10\.0\.0\.3, and 10\.0\.0\.3 is a private"
     ):
         await allowed().resolve("index.internal", 443, names("8.8.8.8", "10.0.0.3"))
 
