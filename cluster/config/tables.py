@@ -144,7 +144,8 @@ def parse_handler(name: str, table: object) -> HandlerSettings:
     """Parse one handler's table from the configuration. Raise `InvalidValueError` if it is invalid."""
     with prefix_error_location(f".{name}"):
         if not isinstance(table, Mapping):
-            raise InvalidValueError(f"{table!r} is not a table", _HANDLER_REMEDY)
+            # The value is not quoted, because it may contain a password.
+            raise InvalidValueError("its value is not a table", _HANDLER_REMEDY)
         NAME.parse(name)
         given = _parse_known_table_values(table, {"kind": NAME, **LIMITS})
         if "burst" in given:

@@ -260,6 +260,21 @@ def test_inline_or_missing_secret_is_refused(tmp_path: Path, option: str, key: s
     assert list(found) == [key]
 
 
+@pytest.mark.parametrize(
+    "text",
+    [
+        '[[handlers.index]]\npassword = "swordfish"',
+        '[[handlers]]\npassword = "swordfish"',
+        '[handlers]\norders = "postgresql://ann:swordfish@db/orders"',
+        '[[storage]]\ndsn = "postgresql://ann:swordfish@db/truck"',
+    ],
+)
+def test_misshapen_table_is_not_quoted(tmp_path, text):
+    found = problems(tmp_path, f"{MINIMAL}{text}\n")
+    assert found
+    assert "swordfish" not in str(found)
+
+
 def test_shown_settings_list_every_key_as_toml(tmp_path: Path) -> None:
     shown = {key: value for key, value, _ in load(tmp_path, MINIMAL).format_values()}
     assert list(shown) == [leaf.key for leaf in list_settings()]
