@@ -466,8 +466,12 @@ async def _iter_intact_payloads(
             return
         try:
             async for entry in storage.archive.read(incarnation, first_index, last_index):
+                first_index = entry.index + 1
                 yield entry.payload
         except ArchiveDamaged as error:
+            # A backend that reads in pages may have dropped the intact entries just before the damaged one.
+            async for payload in _iter_intact_payloads(storage, incarnation, first_index, error.index - 1):
+                yield payload
             first_index = error.index + 1
         except EntriesMissing:
             return

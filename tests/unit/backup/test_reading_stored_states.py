@@ -27,6 +27,7 @@ from garbagetruck.cluster.machine.operations import AcquireLease, Batch
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces, parse_snapshot_header
+from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.errors import StillWriting
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.protocol import Storage, watch_for_writes
@@ -214,6 +215,24 @@ async def test_i1_i9_restore_covers_ttl_after_damaged_entry() -> None:
     found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
     source = await read_stored_source(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
     assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
+
+
+async def test_i1_i9_restore_covers_ttl_just_before_damaged_entry(tmp_path):
+    """A folder is read in pages, and gives up the whole page of a damaged entry."""
+    with ThreadPoolExecutor(1) as executor:
+        storage = DirectoryStorage(tmp_path, "c", executor)
+        await storage.incarnations.reserve(FIRST, by="a test")
+        await store(storage, "s", 1)
+        writer = Writer(FIRST, 1)
+        await storage.archive.begin_span(writer, 1)
+        lease = AcquireLease(0, "default", "", "l" * 26, "file", "holder", 3_600_000)
+        payloads = b"", b"", encode_batch(Batch(1, 1, 0, "n1", 1, (lease,))), b"intact"
+        await storage.archive.append(writer, [ArchivedEntry(n, 1, each, 7) for n, each in enumerate(payloads, start=1)])
+        (segment,) = [each for each in tmp_path.rglob("*") if each.is_file() and b"intact" in each.read_bytes()]
+        segment.write_bytes(segment.read_bytes().replace(b"intact", b"broken"))
+        found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
+        source = await read_stored_source(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
+        assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
 
 
 async def test_i9_live_cluster_is_detected_during_long_read(
