@@ -70,7 +70,7 @@ PLAIN_TEXT_OPTIONS: dict[str, Any] = {
     "rich_markup_mode": None,
 }
 SHARED_FLAGS = {"-n", "-o", *(f"--{each}".replace("_", "-") for each in COMMON)}
-"""The flags that all commands share and that take a value. Users may also write them before the command's name."""
+"""The flags that most commands share and that take a value. Users may also write them before the command's name."""
 SHARED_SWITCHES = {"-A", "--all-namespaces", "-y", "--yes"}
 """The flags that several commands share and that take no value, such as `--yes`."""
 YOUNG_OBJECTS_MAX = 50_000

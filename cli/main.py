@@ -12,7 +12,7 @@ import sys
 from garbagetruck import __version__
 from garbagetruck.cli.root_help import ROOT_HELP
 
-# These two exit codes are copied from `exits.Exit`, so that this module does not have to import it.
+# These are copies of `Exit.REFUSED` and `Exit.INTERRUPTED`, so that this module does not have to import `exits`.
 FAILED = 1
 INTERRUPTED = 130
 STDOUT_ERRNOS = frozenset({errno.ENOSPC, errno.EIO, errno.EBADF, errno.EDQUOT})

@@ -519,7 +519,7 @@ def _describe_pause_scope(invocation: Invocation, everywhere: bool, *, paused: b
 BATCH_ITEMS_MAX = 250
 """The maximum number of cleanups in one request. It is small, so that a batch does not delay other calls for long."""
 CHOSEN_MAX = 100_000
-"""The maximum number of cleanups that one bulk command acts on. Users repeat the command for more."""
+"""The maximum number of cleanups that one bulk command acts on, except with --host. Users repeat it for more."""
 CHOSEN_DEFAULT = 10_000
 REFUSALS_SHOWN_MAX = 100
 """The maximum number of refusals that a bulk command lists individually. Any further refusals are only counted."""
@@ -714,9 +714,7 @@ def _format_resource_list_command(invocation: Filtered) -> str:
 
 
 async def _warn_about_remaining_data(truck: Truck, invocation: Filtered) -> None:
-    """Warn about data that a bulk `cleanup now` will not erase: files in a trash, and resources that are still
-    leased.
-    """
+    """Warn about data that a bulk `cleanup now` will not erase: trashed files and, with --prefix, leased resources."""
     with suppress(GarbageTruckError):
         if (await truck.status()).cleanup.trashed:
             print_note(f"Warning: what was cleaned earlier may still be in a trash. {TO_PURGE}")
@@ -993,7 +991,7 @@ async def _find_matching_cleanups(
 
     Cleanups in `states[0]` are listed first. So when `cleanup now` is repeated, it finds the orphans that it has not
     handled yet before the ones that it has already made due. If `moved` is true, only cleanups whose target has moved
-    are returned.
+    are returned. For `cleanup now`, resources that are in doubt after a restore are left out.
     """
     found: dict[str, PendingCleanup] = {}
     in_doubt = 0

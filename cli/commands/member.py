@@ -121,8 +121,8 @@ def remove(
 def _connect_to_other_members(invocation: Invocation, others: Iterable[str]) -> Truck | None:
     """Return a client that also connects to the other members, because the given endpoint may be the removed node.
 
-    Return None if credentials or TLS are in use. Credentials may only be sent to members that the original client has
-    discovered and verified.
+    Return None if the addresses are unusable, or if credentials or TLS are in use. Credentials may only be sent to
+    members that the original client has discovered and verified.
     """
     if not (invocation.has_credentials or invocation.tls_authority):
         with suppress(ValueError):  # `connect` rejects invalid addresses, and too many of them

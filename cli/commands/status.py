@@ -33,7 +33,7 @@ from garbagetruck.cli.output.render import (
 from garbagetruck.client import ClusterStatus, Event, Truck
 
 NOTICES_SHOWN_MAX = 20
-"""The most warnings or other notices of one kind that `status` prints as text. The JSON output includes all."""
+"""The most notices of one kind that `status` prints as text. The JSON output includes all."""
 CRITICAL = "[critical] "
 UNFINISHED = (("goes_on", "partly deleted"), ("accepted", "accepted"), ("not_yet", "postponed"))
 REMOVED = ("deleted_bytes", "trashed_bytes", "unknown_sizes")
@@ -137,8 +137,8 @@ def _expand_notice_commands(notice: shapes.Fields, invocation: Invocation) -> No
 def _list_blocked_cleanup_reasons(cleanup: shapes.Fields) -> list[str]:
     """Return the distinct reasons, such as a pause or a brake, why cleanups are blocked until an operator acts.
 
-    The reasons come from the `notices` list in the status. Older nodes do not send that list, so other fields are used
-    as a fallback.
+    The reasons come from the `held_back` list in the status. Older nodes do not send that list, so other fields are
+    used as a fallback.
     """
     without_notices = {
         Wait.PAUSED: cleanup["paused"] or cleanup["paused_namespaces"],
@@ -265,7 +265,7 @@ def _format_overdue_cleanups(rows: list[shapes.Fields]) -> Iterator[str]:
 def _format_pauses_for_older_nodes(cleanup: shapes.Fields) -> Iterator[str]:
     """Yield a line for each pause, brake and open circuit breaker.
 
-    This is the fallback for older nodes, whose status has no `notices` list that describes them.
+    This is the fallback for older nodes, whose status has no `held_back` list that describes them.
     """
     if cleanup["paused"]:
         yield f"cleanups are paused in the whole cluster: {cleanup['pause_reason'] or 'no reason given'}"

@@ -6,8 +6,8 @@
 - terminates all of the command's processes on request, or when the deadline passes without being extended;
 - kills them as soon as the socket to the parent closes, unless the parent has sent `LINGER`.
 
-Invariant: unless the parent sends `DISMISS` or the socket closes, the guardian exits only after the command's last
-process.
+Invariant: unless the parent sends `DISMISS` or `ABORT`, or the socket closes, the guardian exits only after the
+command's last process.
 
 It must import only the standard library, because it runs as a script in a bare interpreter, which starts quickly.
 
@@ -77,7 +77,7 @@ class Order(IntEnum):
     DISMISS = auto()
     """Exit without killing anything. The command has exited normally, and its background processes may keep running."""
     ABORT = auto()
-    """Kill all of the command's processes, and exit. Closing the socket has the same effect."""
+    """Kill all of the command's processes, and exit. Without `LINGER`, closing the socket has the same effect."""
     SIGNAL_OTHERS = auto()
     """Send the given signal to the processes that the command left behind, except those that `SIGNAL` reaches.
 

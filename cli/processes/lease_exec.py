@@ -1,9 +1,10 @@
 """Runs the command of `garbagetruck lease exec` while holding its lease.
 
-- After a stop signal or the loss of the lease, all of the command's processes are terminated, and the lease is renewed
-  until they have exited (I15). The guardian process also terminates them if this process is suspended or killed.
-- The lease is always released. If that fails, the reason is printed.
-- With --resume, the command starts only after the cluster has granted or refused a second lease (`second_lease.py`).
+- If the lease is lost, or the command exits after a stop signal, all of its processes are terminated. The lease is
+  renewed until they have exited (I15). The guardian process also terminates them if this process is killed, or is
+  suspended past the deadline.
+- The lease is released at the end. If that fails, or a signal interrupts the acquire, the reason is printed.
+- With --resume, the command starts only after the cluster has been asked for a second lease (`second_lease.py`).
 """
 
 import asyncio
@@ -112,8 +113,9 @@ class LeasedCommand(ExecCommand[Lease]):
         return await self._run_command(lease, self._deadline_ms(), PATIENCE_MS)
 
     async def _release(self, *, keep: bool) -> int | None:
-        """Release the command's main lease, and then the extra lease of --resume. Return an exit code if that fails.
+        """Release the command's main lease, and then the extra lease of --resume.
 
+        Return an exit code if the resource could not be kept, or if the main lease turns out to have been lost.
         The order matters. After a network outage, the extra lease is the resource's only protection until the main
         lease has been acquired again.
         """

@@ -143,8 +143,8 @@ class Holding:
     async def _reacquire_and_release(self, end: LeaseEnded | LeaseNotFound) -> int | None:
         """Handle a release that found the lease already ended: acquire the resource again, and release the new lease.
 
-        A successful acquire is the only proof that nothing was deleted while the command ran. If it fails, return an
-        exit code.
+        A successful acquire is the only proof that nothing was deleted while the command ran. If it fails, or `resume`
+        is off, return an exit code.
         """
         with suppress(GarbageTruckError):
             await self._reacquire(end)

@@ -1,7 +1,7 @@
 """Runs the command of `garbagetruck run` with a leased temporary folder as its TMPDIR.
 
 - The lease is held until the command's last process has exited (I15). The processes are killed only if the lease is
-  lost, so their guardian process has no deadline.
+  lost or `run` itself is killed, so their guardian process has no deadline.
 - A forked child holds the lease from outside the shell's job, so that Ctrl-Z and SIGSTOP do not stop the heartbeats.
   The parent forwards signals to the child, and the child dies if the parent is killed.
 - If there is a terminal, the command runs as part of the shell's job, even if its standard input is redirected.

@@ -2,7 +2,8 @@
 
 - The command starts only after the block has been entered. The ticket itself stays valid.
 - The block's lease is lost only when the cluster reports that, so the guardian process has no deadline (I15).
-- The command's processes inherit a separate file lock, which lasts until the last of them exits (I18).
+- If the leased path can be locked, the command's processes inherit a separate file lock, which lasts until the last of
+  them exits (I18).
 """
 
 import asyncio
@@ -84,7 +85,7 @@ class TicketCommand(ExecCommand[Lease | None]):
     async def _keep(self) -> int:
         """Make the file or folder permanent, and return the exit code.
 
-        During an outage, wait until a stop signal arrives.
+        During an outage, wait until the cluster answers or a stop signal arrives.
         """
         loop = asyncio.get_running_loop()
         stop_requests = self._stop_requests

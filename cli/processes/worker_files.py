@@ -90,7 +90,7 @@ class FileCleaner:
 
 
 def postpone_if_in_use(root: HostRoot, task: Task) -> str:
-    """Postpone the cleanup task if its path seems to be in use.
+    """Postpone the cleanup task if its path seems to be in use. A task without `quiet_ms` is not checked.
 
     A worker that deletes by running a command calls this to inspect the path first. Other errors are ignored, because
     the command may be able to delete what the `file` handler would refuse.

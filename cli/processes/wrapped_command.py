@@ -1,7 +1,7 @@
 """The base class for `lease exec` and `run`, which run a command under a guardian process while holding a lease.
 
 - The command starts only after the lease is granted. It inherits the ignored and blocked signals of our caller.
-- From the first acquire onwards, every signal either reaches the command once or prevents its start.
+- From the first acquire onwards, a stop signal either reaches the command or prevents its start.
 - If the lease is lost, all of the command's processes are terminated.
 
 In the foreground of a terminal, the command stays in our process group. Otherwise it gets its own group, and signals
@@ -144,7 +144,8 @@ class WrappedCommand(ABC, Generic[LeaseT]):
     def _base_environment(self) -> dict[str, str]:
         """Return the environment for the guardian and the command.
 
-        Credentials are included only with `pass_credentials`, because programs often log their environment.
+        Credentials are included only with `pass_credentials`, because programs often log their environment. The path of
+        the TLS authority is no secret, and is included either way.
         """
         files = {f"{ENV_PREFIX}_{name.upper()}": getattr(self.invocation, name) for name in CREDENTIALS}
         variables = without_credentials(self.variables)
@@ -230,7 +231,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
     def _on_lease_lost(self, reason: str) -> None:
         """Record why the lease was lost, and terminate all of the running command's processes.
 
-        Later calls do nothing.
+        This does nothing if no command is running, or if a loss is already recorded.
         """
         if self._command is not None and not self._loss:
             self._loss = reason

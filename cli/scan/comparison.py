@@ -218,8 +218,8 @@ class Comparison:
     def finish_matching(self) -> None:
         """Finish matching the references to the scanned things.
 
-        References to folders and links are applied to their contents, the store is checked again, and the unmatched
-        references are counted.
+        References to folders and links are applied to their contents, the store is checked again unless it is a
+        `ListedStore`, and the unmatched references are counted.
         """
         inventory = self.inventory
         store = self.store

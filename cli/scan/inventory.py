@@ -124,7 +124,7 @@ class Inventory:
         self.missing = Tally()
         self.outside = 0
         self.mentions: list[dict[str, str]] = []
-        """The first few files whose names the text search found in a list of references.
+        """The first `MENTIONS_MAX` otherwise unexplained files that the text search found in a list of references.
 
         Each entry has the file's `name`, and the `place` in the list where it was found.
         """

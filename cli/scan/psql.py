@@ -3,7 +3,7 @@
 With `row_security=off`, PostgreSQL rejects any query that a policy would filter. The scan sets this in `PGOPTIONS`, but
 a connection pooler may reject or drop it, and `options` in a connection string overrides it. So this wrapper checks
 whether the setting reached the server, and otherwise uses `SET LOCAL`. A plain `SET` would remain on a pooled
-connection, and break the application's queries.
+connection, and break the application's queries. If the wrapper cannot connect or cannot set it, it only warns.
 
 This file runs as a script in the environment of the user's command, so it imports only the standard library.
 """
@@ -95,7 +95,7 @@ def _wrap_queries_in_transaction(flags: _Flags) -> _Flags:
 
 
 def _add_set_local_to_flags(flags: _Flags, connection: _Connection) -> _Flags:
-    """Put `SET LOCAL` into the same transaction as the user's queries."""
+    """Put `SET LOCAL` into the same transaction as the user's queries, or print a warning where that is impossible."""
     if not any(flag in _INPUT_FLAGS for flag, _ in flags):
         flags = [*flags, ("-f", "-")]
     if connection.allows_transactions:

@@ -14,7 +14,7 @@ CLASSES = {each: each.name.lower() for each in ThingClass}
 PREFIXES_MAX = 10_000
 """The most prefixes that are counted separately. Further prefixes are combined under "(others)"."""
 PREFIXES_SHOWN_MAX = 20
-"""The most prefixes that the report's table shows. Those with the most bytes in unused files come first."""
+"""The most prefixes that the report's table shows. Those with the most bytes in unexplained files come first."""
 SAMPLES_SHOWN_MAX = 3
 OTHERS = "(others)"
 LIST_COLUMNS = (

@@ -43,7 +43,7 @@ class Store:
     """The host id of the worker's root that contains the store, or "" if the store is not in such a root."""
 
     def rows(self) -> Iterator[Row | Skipped]:
-        """Yield all files or objects in the store, except GarbageTruck's own."""
+        """Yield the files or objects under `prefix`, except GarbageTruck's own."""
         raise NotImplementedError
 
     def can_verify_target(self, target: str) -> bool:
@@ -64,7 +64,7 @@ class Store:
         return ""
 
     def describe_uncertainty(self, base: str) -> str:
-        """Return why the cleanups might delete other files than the scanned ones, or "" if they certainly match.
+        """Return why the cleanups might delete other files than the scanned ones, or "" if no reason is known.
 
         `base` is the common prefix of the cleanups' targets. It is empty if the store cannot verify this kind of
         target.

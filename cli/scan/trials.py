@@ -3,7 +3,7 @@
 There are two cases:
 
 - The resource is on *trial*: `resource import` took a timer lease on it, and it is deleted when that lease expires.
-  A reader's lease does not prevent that. So a resource is left out only if all its leases are heartbeat leases.
+  A reader's lease does not prevent that. So a resource is left out only if it is kept, or has only heartbeat leases.
 - The resource is *in doubt*: a restore from backup may have lost the record that it was kept. It is reported whatever
   its leases are, because its holders may believe that it is permanent.
 """
@@ -70,10 +70,9 @@ async def find_pending_deletions_in_use(
 
 
 async def _find_trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
-    """Map each of these resources to the id of the lease that an import took on it.
+    """Map each of these resources to the id of a timer lease on it, such as an import takes, or else of a ticket.
 
-    The id is empty if that lease has ended, and the resource is waiting for its cleanup. Resources that have only
-    heartbeat leases are left out.
+    The id is empty if the resource has no active lease. Resources that have only heartbeat leases are left out.
     """
     found = dict.fromkeys(names, "")
     with_heartbeat: set[str] = set()
@@ -89,7 +88,7 @@ async def _find_trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
 
 
 async def _find_referenced_resources(truck: Truck, handler: str, is_used: IsUsed) -> AsyncIterator[Resource]:
-    """Yield the resources whose targets the references name.
+    """Yield the resources whose targets the references name, except the kept ones.
 
     The node is asked to compute each target again, so that it is spelled in the same way as the scan's targets.
     """
@@ -133,7 +132,7 @@ def _describe_resource_in_doubt(invocation: Invocation, resource: Resource) -> T
 def keep_commands(invocation: Invocation, trials: Sequence[Trial]) -> Iterator[str]:
     """Yield shell commands that keep the resources whose earlier keep may have been lost in a restore.
 
-    Each command covers many resources.
+    One command covers many resources, but a resource whose cleanup was already attempted gets its own.
     """
     names: dict[str, list[str]] = {}
     for each in trials:
