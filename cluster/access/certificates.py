@@ -190,7 +190,7 @@ def require_overlap_with_saved_authorities(authorities: bytes, copy: Path) -> No
     """Raise `OSError` unless the new client CAs include at least one of the CAs that are saved in the file `copy`.
 
     The node never sees a client whose TLS handshake fails. A wrong CA file would therefore make all clients look dead,
-    and their resources would be deleted (I12).
+    and their resources would be deleted (I12). The check passes if `copy` is missing or unreadable.
     """
     try:
         has_common_authority = bool(parse_authorities(copy.read_bytes()).keys() & parse_authorities(authorities).keys())

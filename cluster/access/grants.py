@@ -85,9 +85,10 @@ class Grant:
     handlers: tuple[str, ...] = ()
     requests_per_second: int = REQUESTS_PER_SECOND
     longer: tuple["Grant", ...] = field(default=(), repr=False)
-    """The other grants whose names begin with this grant's name. For the grant `web`, this could be `web-api`.
+    """The grants that may lease, and whose names begin with this grant's name and a dash, as `web-api` does for `web`.
 
-    By default, `web` may not use the default holder names of `web-api`. This field does not affect the digest.
+    `web` may not use the default holder names of `web-api`. This field is empty if the grant lists its own `holders`,
+    and does not affect the digest.
     """
     spelled: tuple[str, ...] = field(default=(), repr=False, compare=False)
     """The canonical targets that the paths and URLs in `cleanups` resolve to on this node. See `spellings.py`."""

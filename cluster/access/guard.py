@@ -387,7 +387,9 @@ class Access:
         return caller
 
     def current_and_former_grants(self, credentials: Credentials) -> list[Grant]:
-        """Return the current and recent grants of these credentials, reduced to their namespaces and holder names."""
+        """Return these credentials' current and recent grants that may lease, reduced to their namespaces and holder
+        names.
+        """
         token = credentials.token_proof
         return self.history.find_grants_for_proofs(
             (token,) if token else self._parse_client_certificate(credentials).proofs

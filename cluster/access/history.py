@@ -103,7 +103,9 @@ class History:
         self._by_proof = by_proof
 
     def find_grants_for_proofs(self, proofs: Iterable[str]) -> list[Grant]:
-        """Return the current and earlier grants of these credentials, reduced to their namespaces and holder names."""
+        """Return these credentials' current and earlier grants that may lease, reduced to their namespaces and holder
+        names.
+        """
         return [grant for proof in proofs for grant in self._by_proof.get(_fingerprint(proof), ())]
 
     def record_authorities(self, current: frozenset[str]) -> None:

@@ -1,4 +1,4 @@
 """The public gRPC API.
 
-Its methods only translate between protobuf messages and the cluster's operations and queries.
+Its methods validate and authorize requests, and translate them to the cluster's operations and queries.
 """

@@ -289,7 +289,7 @@ def resolve_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSp
 async def find_positions_of_other_holders(call: Call, ids: Sequence[str]) -> list[int]:
     """Return the positions in `ids` of the leases or sessions whose holder name the caller may not use.
 
-    Unknown ids are not included: the state machine refuses them later.
+    Unknown ids are not included, because they are refused later. The result is empty if access control is off.
     """
     if not call.rights.checked:
         return []
@@ -343,7 +343,8 @@ def refuse_unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused
 
     Call `find_positions_of_other_holders` first, which catches up with the leader. An unknown id must not be sent to
     the state machine, because this node could not check who holds the lease. Lease ids can be computed in advance, so
-    another holder could acquire that lease just before the release is applied.
+    another holder could acquire that lease just before the release is applied. The result is empty unless access is
+    enforced.
     """
     if not call.rights.enforced:
         return {}

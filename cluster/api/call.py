@@ -223,7 +223,7 @@ class Call:
         """Return the operation with the expiry time of the caller's client certificate added, if the caller has one.
 
         Once the certificate has expired, the caller cannot even connect, and looks like a program that has died. The
-        state machine needs the expiry time to tell the two cases apart.
+        state machine needs the expiry time to tell the two cases apart. Below feature level 7, nothing is added.
         """
         caller = self.rights.caller
         if not caller.certificate_expires_ms or not self.node.machine.features.callers:
@@ -326,7 +326,7 @@ class Call:
         return items
 
     def fill_header(self, header: header_pb2.ResponseHeader, node: Header) -> None:
-        """Fill in the response header. After a read, its index and time are those of the view that was read.
+        """Fill in the response header. If the call only read, its index and time are those of the last view.
 
         If the view's age is unknown, the whole elapsed cluster time is reported as its age.
         """

@@ -526,7 +526,7 @@ def _cleanups_to_search(record: Resource | Tombstone) -> Sequence[CleanupSpec]:
 def _with_new_target(operation: SettleCleanup, target: str) -> SettleCleanup:
     """Return the operation with its new target set, if `target` is given.
 
-    Raise `CallError` if the operator's decision (the verdict) is not one that accepts a new target.
+    A new target is accepted only for a retry that names the resource's generation. Otherwise raise `CallError`.
     """
     if not target:
         return operation

@@ -5,7 +5,8 @@ these and the error's details into `google.rpc` messages. A test compares the ta
 list of errors is generated from both.
 
 Invariants:
-- A refused operation has changed nothing, and its error gives the reason.
+- The error for a refused operation gives the reason. The operation has changed nothing, except that a keep is recorded
+  despite `places.root_conflict_refusal`.
 - An unknown outcome is reported as unknown. Its code is UNAVAILABLE, which clients retry, only if a retry is safe.
 - Every UNAVAILABLE error includes a retry delay.
 - The details stay well below gRPC's limit for metadata (8 KiB), however long the names are.

@@ -1,7 +1,7 @@
 """The event feed that all `Watch` calls on one node share, so that many watches cost little more than one.
 
 Invariants:
-- Each event is serialized once. Watches with the same filter and position also share the work of filtering.
+- Serialized events are cached. Watches with the same filter and position also share the work of filtering.
 - An event wakes only the watches for its namespace and resource. Other watches skip it, however late they next run.
 """
 

@@ -1,6 +1,6 @@
 """Station 1 of a write: LeaseService and SessionService turn requests into operations.
 
-`acquire` shows the steps that every method takes: build the operation, check it, submit it (`replication/submit.py`),
+`acquire` shows the steps that a write takes: build the operation, check it, submit it (`replication/submit.py`),
 and convert the outcome to a response. `errors.py` converts refusals and errors to a gRPC status.
 
 A "foreign" lease or session is one whose holder name the caller's grant does not allow it to use.
@@ -319,7 +319,7 @@ def _derive_lease_id(session_id: str, request_id: str) -> str:
 
 
 async def _release_holder_leases(call: Call, request: lease_pb2.BatchReleaseRequest) -> LeasesReleased:
-    """Release a holder's leases, up to the limit of items for one request."""
+    """Release a limited number of a holder's leases. The outcome says how many remain."""
     if request.lease_ids or request.acquire_request_ids:
         field = "lease_ids" if request.lease_ids else "acquire_request_ids"
         raise errors.invalid(field, "is given together with holder; give one of the two")
@@ -347,7 +347,8 @@ def _require_operator(call: Call, action: str) -> None:
 
 
 def _is_revocation(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
-    """Return True if someone other than the holder is ending the lease.
+    """Return True if someone other than the holder is ending the lease, and the cluster's feature level can record
+    that.
 
     The cleanup must then wait for the lease's deadline, because the holder may still be using the resource.
     """

@@ -1,8 +1,8 @@
 """Parses requests, and validates the lengths of their lists and the contents of their strings.
 
 The lists of a request are checked first, and then its strings. Both checks are generated from the protobuf descriptor,
-so no method can forget them. They also cover reads and filters, which never become operations. An error names the path
-of the invalid field.
+so no method can forget them. They also cover reads and filters, which never become operations. They cover a request's
+top-level fields, and the methods check nested messages. An error names the path of the invalid field.
 """
 
 import re

@@ -2,7 +2,9 @@
 
 Invariants:
 - A keep that was in the backup is not applied again, because somebody may have undone it since.
-- Any other repeated keep results in a keep or a hold (I12). A ticket that the cluster does not know grants no access.
+- Any other repeated keep results in a keep, unless it is refused. Soon after a restore, a refused one results in a hold
+  if the caller has or had a grant for the namespace, and the resource is not already deleted (I12).
+- A ticket that the cluster does not know grants no access.
 """
 
 from collections.abc import Sequence
@@ -49,6 +51,8 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
 def _was_deleted_after_restore(call: Call, record: Tombstone, token: int) -> bool:
     """Return True if the resource was deleted after a restore that followed `token`, and the caller may see the
     resource.
+
+    The result is False for a resource that had several cleanups.
 
     `token` is the fencing token of the earlier keep. A token's high bits hold a number that each restore raises.
     """

@@ -1,7 +1,8 @@
 """Checks what the caller of one call may do and see. The method table in `server.py` gives each method its `Right`.
 
 Invariants:
-- Access to the names in a request is checked before any lookup, so a refusal does not reveal what exists.
+- Access to the names in a request is checked before any lookup, so a refusal does not reveal what exists. If a request
+  has a ticket or a place, the method itself checks access to the resource.
 - `observe` mode runs the same checks as `enforce` mode. It counts refusals, but raises no error and hides nothing.
 """
 
@@ -69,7 +70,10 @@ class Right(NamedTuple):
 
 
 class Rights:
-    """The access checks for one call. A failed check raises `CallError` only if access is enforced."""
+    """The access checks for one call.
+
+    A failed check raises `CallError` only if access is enforced, except that a reserved holder name is always refused.
+    """
 
     __slots__ = (
         "_access",
@@ -123,7 +127,8 @@ class Rights:
     def former_grants(self, namespace: str, holder: str) -> list[Grant]:
         """Return the caller's earlier grants that allowed it to use this holder name in the namespace.
 
-        Return [] if the caller's current grant still allows that. An empty `holder` matches any holder name.
+        Return [] if the caller's credentials are valid, and its current grant still allows that. An empty `holder`
+        matches any holder name.
         """
         grant = self.grant
         is_still_allowed = (
@@ -145,6 +150,7 @@ class Rights:
         """Refuse the request unless the caller is authenticated, and its grant allows this method.
 
         The grant needs one of the method's permissions (verbs), and must cover enough of the cluster (the `Scope`).
+        A credential that expired recently is still accepted for renewals, and for releases with `keep_resource`.
         """
         if not self.checked:
             return

@@ -2,8 +2,9 @@
 
 Invariants:
 - Any exception in a method reaches the client as a documented error, with details.
-- Only the methods in the table are served. Every call except a health check is authorized by the method's `Right`.
-- The health status follows the node's readiness. A drained server serves only health checks.
+- Only the methods in the table, health checks and reflection are served. Every call except a health check is authorized
+  by the method's `Right`.
+- The health status follows the node's readiness. A drained server refuses all new calls except health checks.
 """
 
 import asyncio
@@ -201,7 +202,7 @@ class ApiServer:
         self._renewals: set[Call] = set()
         self._renewal_streams: set[Call] = set()
         self._waiting: set[asyncio.Timeout] = set()
-        """A timeout for each stream or long poll that is waiting for its next response. `drain` expires them all."""
+        """A timeout for each waiting long poll or stream, except session streams. `drain` expires them all."""
         self._poller = Poller()
         self._draining = False
         self._idle = asyncio.Event()
@@ -256,7 +257,9 @@ class ApiServer:
             await asyncio.sleep(READINESS_INTERVAL_S)
 
     async def drain(self) -> None:
-        """Set health to NOT_SERVING, end streams, and refuse new calls."""
+        """Set health to NOT_SERVING, end streams, and refuse new calls. A session stream ends only after its next
+        response.
+        """
         await self._node.stream_closes.stop()
         await self._health.enter_graceful_shutdown()
         self._draining = True

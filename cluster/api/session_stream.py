@@ -1,7 +1,7 @@
 """Serves `AttachSession`: while a session's stream is open, this node renews the session if its heartbeats are overdue.
 
 `machine/overdue.py` decides what such a renewal does, and `stream_closes.py` decides what it means when the stream
-closes. An idle stream adds nothing to the Raft log.
+closes. While the heartbeats are on time, an open stream adds nothing to the Raft log.
 """
 
 import asyncio

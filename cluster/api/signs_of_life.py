@@ -69,8 +69,9 @@ class SignsOfLife:
     def add(self, sign: NoteRefusal, owns: Owns | None = None) -> asyncio.Event:
         """Queue a record that a refused holder is alive, and return an event that is set once the record is committed.
 
-        Raise `Overloaded` if the queue is full. Pass `owns` if the call's access check was not finished. The ids that
-        the caller owns are then dropped from the record, because those would not have been refused.
+        The event is also set if the record turns out to change nothing. Raise `Overloaded` if the queue rejects the
+        record (see `WAITING_IDS_MAX`). Pass `owns` if the call's access check was not finished. The ids that the caller
+        owns are then dropped from the record, because those would not have been refused.
         """
         if sign.proven and not self._machine.features.wide_lockouts:
             sign = replace(sign, proven=False)

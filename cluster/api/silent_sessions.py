@@ -19,7 +19,7 @@ ASK_S_MAX = 2.0
 
 
 async def require_holder_disconnected(call: Call, session_id: str) -> int:
-    """Return the time of the session's last heartbeat.
+    """Return the time of the session's last heartbeat, or 0 if the session is unknown or has ended.
 
     Raise `CallError` if its holder has, or may have, an open stream.
     """

@@ -1,7 +1,7 @@
 """Converts between the API's protobuf messages and the state machine's records, and writes the summary for `Explain`.
 
-All functions are pure. Messages that occur in long lists are filled field by field, and empty fields are skipped. This
-is faster, because protobuf takes as long to set an empty value, and takes longer for a keyword argument.
+No function changes the state. Messages in long lists are filled field by field, and empty fields are skipped. This is
+faster, because protobuf takes as long to set an empty value, and takes longer for a keyword argument.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

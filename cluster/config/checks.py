@@ -61,7 +61,7 @@ class SettingsError(Exception):
 
 
 def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
-    """Yield a problem for every conflict between settings."""
+    """Yield the conflicts between settings. Some conflicts hide others until they are fixed."""
     ids = [member.id for member in settings.cluster.members]
     if settings.node.id not in ids:
         yield Problem(
@@ -279,7 +279,7 @@ def _check_duplicate_listeners(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def check_storage(storage: StorageSection) -> Iterator[Problem]:
-    """Yield a problem for every conflict within the `storage` section."""
+    """Yield the conflicts within the `storage` section. Some conflicts hide others until they are fixed."""
     least_ms = max(PAUSE_AFTER_MS_MIN, PAUSE_AFTER_INTERVALS * storage.archive_interval_ms)
     if storage.cleanups_pause_after_ms and not storage.is_used:
         yield Problem("storage.cleanups_pause_after", "no storage is configured", "configure one, or use 0s")

@@ -8,7 +8,7 @@ from garbagetruck.cluster.machine.model import LONG_CLAIM_MS_MAX, Bounds
 BATCH_MAX = 256
 """The most cleanups in one proposal. The commit queue would split a larger proposal into several batches."""
 CALLED_WITHIN_MS = 1_000
-"""How long the cluster counts as busy after a call from an application. While it is busy, calls take priority over
+"""How long the cluster counts as busy after an application's write. While it is busy, calls take priority over
 cleanups.
 """
 MARGIN_MS = 1_000
@@ -41,11 +41,11 @@ class ExecutorSettings:
     """
 
     slots_max: int = 64
-    """The maximum number of concurrent attempts, over all handlers."""
+    """The maximum number of concurrent attempts, over all handlers. `file_attempts_max` can allow more."""
     file_attempts_max: int = 0
     """The most concurrent attempts for a `file` or `s3` handler whose deletions are fast, regardless of `slots_max`.
 
-    It applies only to handlers that do not set their own `slots`.
+    It applies only to handlers that do not set their own `slots`. With 0, they get no extra attempts.
     """
     attempt_timeout_ms: int = 30_000
     """The timeout of an attempt, counted from when its claim is proposed. A handler can override it."""

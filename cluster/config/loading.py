@@ -7,7 +7,7 @@ Invariants:
 
 - Loading either returns complete settings, or raises `SettingsError` with every problem that it found.
 - An unknown key in the file or among the flags is an error. The message suggests the most similar key.
-- A secret is read from a file or from the environment, and never appears in a message.
+- A handler's secret is read from a file or from the environment, and never appears in a message.
 """
 
 import difflib

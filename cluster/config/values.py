@@ -274,7 +274,7 @@ def _parse_hosts(raw: object) -> tuple[str, ...]:
 
 
 def decode_json(raw: object, remedy: str) -> object:
-    """Decode a list or table that was given as JSON in a variable or a flag. A value from a file is only validated."""
+    """Decode `raw` as JSON if it is a string, as in a variable or a flag. Check the size and depth of the result."""
     try:
         value = json.loads(raw) if isinstance(raw, str) else raw
         check_parsed_value_limits(value)

@@ -11,10 +11,11 @@ manage processes.
       postgres/       the server of `--postgres embedded`
       tls/            the certificates of `--tls`
       storage/        the backups of `--storage folder`
-      files/          the root in which the `file` handler may delete; `up` itself never touches its content
+      files/          the root in which the `file` handler may delete; `up` itself deletes nothing there
       n1.toml  n1.log  n1/    configuration, log and data folder of each node
 
-Invariants: files are replaced atomically, and nothing that `up` did not write is ever removed.
+Invariants: files are replaced atomically. `--fresh` removes only the two `cluster` files, and the configuration, log
+and data folder of each node `nN`, even if `up` did not create that node.
 """
 
 import fcntl
@@ -76,7 +77,7 @@ class UpError(Exception):
 
 
 class UpUsageError(UpError):
-    """The options of `up` are invalid. Nothing was changed."""
+    """The options of `up` are invalid. No node was started or changed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

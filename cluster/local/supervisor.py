@@ -1,15 +1,15 @@
 """Implements `up`, which runs a cluster on this machine with one process for each node.
 
 The supervisor starts the nodes and, if requested, PostgreSQL. It reports when all nodes are ready and when one exits,
-and stops them cleanly. It observes the nodes only through their processes, exit codes and `/readyz`.
+and stops them cleanly. It observes the nodes through their processes, `/readyz`, logs and `node.json`.
 
 Invariants:
 
 - The supervisor signals only nodes that it started, and only until it has seen them exit.
 - A node that exited stays down unless `restart` is set, because it may have been killed on purpose. `serve --config`
   starts it again.
-- Nodes and the embedded PostgreSQL stop when the terminal closes. They outlive the supervisor only if it gets SIGKILL.
-  The next `up` then lists the nodes that are still running, and adopts the PostgreSQL server.
+- Nodes and the embedded PostgreSQL stop when the terminal closes, except under `nohup`. They outlive the supervisor
+  only if it is killed. The next `up` then lists the nodes that are still running, and adopts the PostgreSQL server.
 - `cluster.json` exists only after every node has become ready, and is removed when the next `up` starts.
 - A database password is written only to a separate file, which only this user can read.
 """

@@ -285,7 +285,8 @@ These polls detect another process that runs on a copy of this node's data folde
 class MemberFinder:
     """Polls the connected peers for the members' addresses while no leader is known. It runs on the node's main loop.
 
-    This is needed because a node that was down during a membership change has an outdated address book.
+    This is needed because a node that was down during a membership change has an outdated address book. While a leader
+    is known, the peers are polled less often, and only to detect a copy of this node's data folder.
     """
 
     status: Callable[[], LogStatus]

@@ -7,7 +7,7 @@ Invariants:
 - An identity is created only on explicit request, and only in a folder that has none. Otherwise a node with a wiped
   disk could vote twice in one term, and a majority of such nodes would start a new history under the old cluster id.
 - After any crash or power loss, `node.json` is either complete or absent.
-- Only one process uses the folder at a time. The lock is held until `unlock` is called or the process ends.
+- Only one node runs on the folder at a time. The lock is held until `unlock` is called or the process ends.
 
 This module does not deal with the contents of the Raft journal.
 """
@@ -41,7 +41,7 @@ LOST_AND_FOUND = "lost+found"
 
 
 class IdentityError(Exception):
-    """This node cannot use the data folder. The message explains why, and what to do. Nothing was changed."""
+    """This node cannot use the data folder. The message explains why, and what to do."""
 
 
 class FolderServedError(IdentityError):

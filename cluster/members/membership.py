@@ -367,9 +367,9 @@ class Enrolment(ApplyListener):
                 await asyncio.sleep(RETRY_S)
 
     async def keep_record_current(self, gateway: NodeGateway) -> None:
-        """Register this node's record again whenever it is out of date, for as long as the node runs.
+        """Register this node's record again whenever it is out of date. Return only if the cluster refuses the record.
 
-        That happens when someone else has changed the record, or when the feature level first allows the peer address.
+        The record is out of date when someone else has changed it, or the feature level first allows the peer address.
         Raise `CopyServed` if a process with a copy of this data folder keeps changing the record.
         """
         while True:
@@ -401,8 +401,9 @@ class Enrolment(ApplyListener):
             _log.info("waiting_for_the_cluster", reason=reason)
 
     def _check_identity(self) -> None:
-        """Raise `IdentityError` if the applied state belongs to another cluster, or has another disk id for this
-        node.
+        """Raise `IdentityError` if the applied state belongs to another cluster, or has another disk id for this node.
+
+        The disk id is not checked for a node that joined.
         """
         machine = self._machine
         identity = self._identity

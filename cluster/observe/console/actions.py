@@ -4,7 +4,8 @@ Each action first builds a `Plan`, which describes what will happen. The plan ru
 
 Invariant: on confirmation the plan is built again, and runs only if `Plan.seen` still matches what the operator saw.
 Decisions on selected cleanups, such as a retry, are checked against the cleanups' revisions instead. Pauses and holds
-only protect data, so they need no such check.
+only protect data, so they need no such check. Snapshots have none either, and the API itself checks that a session is
+still silent before closing it.
 """
 
 import re

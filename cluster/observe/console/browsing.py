@@ -97,7 +97,8 @@ async def _look_up_exact_name(
 ) -> tuple[list[tuple[str, Any]], list[tuple[str, Any]]]:
     """Look up a resource name in each namespace, and return (resources, keeps) as lists of (namespace, message).
 
-    The resources include cleaned ones. A keep is represented by the `Explain` response for the name.
+    The resources include cleaned ones. A keep is represented by the `Explain` response for the name. Only the first
+    `EXACT_LOOKUP_NAMESPACES_MAX` namespaces are searched.
     """
     exact = []
     kept = []

@@ -3,7 +3,7 @@
 Invariants:
 - Only a confirmed POST from one of the console's pages can change the cluster.
 - A request with an unknown DNS name in its `Host` header is refused, because another website could point its DNS name
-  at this node (DNS rebinding).
+  at this node (DNS rebinding). Static files are exempt.
 - A token is accepted only over TLS or a loopback connection. The token stays in this node's memory, and the browser
   receives only a random key in a cookie.
 - A visitor without a grant can run actions only from the machine on which the node runs.
