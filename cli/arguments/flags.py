@@ -1,6 +1,6 @@
 """Declares and parses the flags that several commands share, and passes them to a command as an `Invocation`.
 
-The shared flags are declared on every command, so that users can write them after the command's name.
+The shared flags are declared on each command that takes them, so that users can write them after the command's name.
 
 Each flag has an environment variable, which the flag overrides. typer derives the variable's name from the command and
 the flag (`GARBAGETRUCK_LEASE_LIST_LIMIT`). The flags in `COMMON` have one variable for all commands

@@ -35,7 +35,10 @@ class Hosting:
             raise UsageError(str(error), flag="--root") from error
 
     async def fetch_handlers(self, truck: Truck) -> Self:
-        """Fetch the cluster's handlers, and return a copy with `per_host` filled in."""
+        """Fetch the cluster's handlers, and return a copy with `per_host` filled in.
+
+        Return `self` if there is no host id, or if the call is denied.
+        """
         if not self.host:
             return self
         try:

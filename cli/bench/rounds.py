@@ -1,6 +1,6 @@
 """Selects the benchmark scenarios that a target can run, and measures each of them in one or more rounds.
 
-Each scenario gets a fresh cluster, so that earlier scenarios do not affect its results.
+Without --endpoints, each scenario gets a fresh cluster, so that earlier scenarios do not affect its results.
 """
 
 import shutil

@@ -531,7 +531,7 @@ async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> Asyn
 
 @contextlib.asynccontextmanager
 async def start_second_cluster(first: Subject) -> AsyncIterator[Subject]:
-    """Start a second temporary cluster with the settings of the first, for a scenario that compares two clusters."""
+    """Start a second temporary cluster with the settings of the first, but without TLS and access control."""
     processes = replace(first.processes, closed=False)
     try:
         # This blocks on purpose: with PR_SET_PDEATHSIG, the nodes would die when a helper thread ended.

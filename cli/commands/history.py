@@ -1,6 +1,6 @@
 """`garbagetruck cleanup history`: searches the history of finished cleanups, which is kept in the cluster's storage.
 
-The output always states which period the history covers, so that "nothing found" is not mistaken for "not deleted".
+The output states which period the history covers, so that "nothing found" is not mistaken for "not deleted".
 """
 
 import asyncio

@@ -2,7 +2,8 @@
 
 A *trial lease* is the timer lease that an import takes on each resource. Nothing is cleaned before it expires.
 
-- All lines are validated first, locally and then by a node. If one is bad, nothing is sent without --skip-bad.
+- All lines are validated first, locally and then by a node. If one is bad, nothing is sent. With --skip-bad, only the
+  local check runs first, and the valid lines are sent.
 - A resource that already has its trial lease is skipped, so an import can be repeated. Every other resource gets one,
   even an orphan or a resource that others hold. Otherwise it could be cleaned right after a successful import.
 - The request id is derived from the lines, so a call that is repeated within a minute takes effect only once. A

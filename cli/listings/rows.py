@@ -9,11 +9,15 @@ class Row(NamedTuple):
     """One entry of a listing, such as a file or an object."""
 
     line: int
-    """The line number, counted from 1 and increasing. Each JSON entry or NUL-terminated name counts as one line."""
+    """The line number, counted from 1 and increasing. Each JSON entry or NUL-terminated name counts as one line.
+
+    It is 0 in a row that `scan` makes itself, such as for a file in a folder.
+    """
     name: str
     """The listed name, such as a path or a key, which is never empty.
 
-    It can contain surrogates (as from `os.fsdecode`) only if it comes from a NUL-separated list or a JSON escape.
+    It can contain surrogates (as from `os.fsdecode`) if it comes from a NUL-separated list, a JSON escape, an S3
+    Inventory or a scanned folder.
     """
     size: int | None = None
     modified_s: float | None = None

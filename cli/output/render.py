@@ -1,7 +1,7 @@
 """Prints tables for people, and JSON, YAML or names for scripts. Data goes to stdout, and messages go to stderr.
 
-Table cells are never truncated. Control characters in the cluster's data are escaped before they reach a terminal. If
-stdout is a broken pipe, the process exits without a message.
+Table cells are never truncated. Control characters are escaped in tables and messages, and in names that go to a
+terminal. If stdout is a broken pipe, the process exits without a message.
 """
 
 import datetime as dt
