@@ -39,7 +39,7 @@ class Outcome(StrEnum):
 
     OK = "ok"
     REFUSED = "refused"
-    """The cluster rejected the request and changed nothing. `Attempt.reason` gives the reason."""
+    """The cluster rejected the request, or a read found that its lease had ended. `Attempt.reason` says why."""
     NOT_APPLIED = "not_applied"
     """The call was not applied, and never will be."""
     UNKNOWN = "unknown"
@@ -155,7 +155,7 @@ class UsageSample:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Disturbance:
-    """A record of one fault, from just before its injection until the cluster had recovered from it."""
+    """A record of one fault, from just before its injection until it was healed and any wait for recovery had ended."""
 
     fault: str
     began_ns: int
@@ -184,7 +184,7 @@ class Standstill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """The result of a check that is specific to one scenario, unlike the general checks that follow every run."""
+    """The result of a check that was made during the run, unlike those that the checkers make on its history."""
 
     what: str
     holds: bool

@@ -53,7 +53,7 @@ async def record_cleanups(cluster: Cluster, history: History, now_ns: Callable[[
 
 
 async def record_process_stalls(history: History, now_ns: Callable[[], int]) -> None:
-    """Record each period in which the machine was paused or this event loop was blocked, until cancelled."""
+    """Record each stall of the machine or this event loop that lasts at least `STANDSTILL_MS_MIN`, until cancelled."""
     while True:
         history.stall_check_due_ns = due_ns = now_ns() + round(WAKE_INTERVAL_S * NS_PER_S)
         await asyncio.sleep(WAKE_INTERVAL_S)

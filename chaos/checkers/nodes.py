@@ -71,7 +71,7 @@ def check_cluster_time_is_not_fast(history: History) -> Iterator[str]:
 
 
 def check_isolated_nodes_serve_nothing(history: History) -> Iterator[str]:
-    """Report each write or linearizable read that a node served although it could reach no majority (I8)."""
+    """Report each call that a node served at least `STEP_DOWN_MS_MAX` after it was cut off from a majority (I8)."""
     for fault in history.records_of(Disturbance):
         if not fault.cut_off:
             continue
@@ -86,7 +86,10 @@ def check_isolated_nodes_serve_nothing(history: History) -> Iterator[str]:
 
 
 def check_usage_is_bounded(history: History) -> Iterator[str]:
-    """Report steady growth of a process's memory, descriptors or threads, or of a node's data folder."""
+    """Report steady growth of a process's memory, descriptors or threads, or of a node's data folder.
+
+    If `history.grows` is set, only the threads are checked.
+    """
     samples: dict[tuple[str, str], list[int]] = defaultdict(list)
     for usage in history.records_of(UsageSample):
         for name in GROWTH_MAX:

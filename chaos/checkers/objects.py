@@ -3,8 +3,8 @@
 No object in use is deleted (I1), orphans are deleted in time (I4), and an object that was announced as cleaned is gone
 (I13).
 
-The observer only knows that an object disappeared between two scans. A deletion counts as a violation only if it would
-be a violation at the times of both scans.
+The observer only knows that an object disappeared between two scans. A deletion counts as too early only if it would
+be too early at the times of both scans. Lateness is measured at the second scan.
 """
 
 from collections import defaultdict

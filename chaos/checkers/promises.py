@@ -41,7 +41,7 @@ class Promises(LeaseModel):
     """When the release of each lease, or the closing of each session, was first acknowledged."""
 
     def latest_possible_lease_end(self, promise: Promise) -> End:
-        """Return the latest time at which a lease can have ended.
+        """Return when a lease's last call returned, and the latest time at which the lease can have ended.
 
         A release may never reach the cluster, so only an acknowledged release or the expiry ends a lease for certain.
         """

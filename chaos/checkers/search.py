@@ -68,7 +68,7 @@ class SearchOutcome(Enum):
 class SearchResult:
     """The result of a search.
 
-    `stuck` describes a call that no order could explain, or is empty if an order was found.
+    `stuck` describes the call at which the longest attempted order stopped, or is empty if a valid order was found.
     """
 
     verdict: SearchOutcome
@@ -83,7 +83,7 @@ class _State:
     live: frozenset[str] = frozenset()
     over: frozenset[str] = frozenset()
     started: int = 0
-    """How many acquires have taken effect."""
+    """How many granted acquires have taken effect."""
 
 
 @dataclass(frozen=True, slots=True)

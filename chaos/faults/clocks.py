@@ -88,7 +88,7 @@ class ClockRate(_ClockFault):
 
 
 async def _fetch_http_date(http: aiohttp.ClientSession, node: Node) -> str:
-    """Return the `Date` header of an HTTP response from the node. No other response shows a node's wall clock."""
+    """Return the `Date` header of an HTTP response from the node, which shows the node's wall clock."""
     try:
         async with http.get(f"http://{node.places.http}/livez") as answer:
             return answer.headers.get("Date", "(missing)")

@@ -25,7 +25,7 @@ class Fault(ABC):
     async def inject(self, cluster: Cluster) -> None: ...
 
     async def heal(self, cluster: Cluster) -> None:
-        """Undo the fault. The default implementation does nothing, so the effect is permanent."""
+        """Undo the fault. The default implementation does nothing."""
         del cluster
 
     @property

@@ -1,6 +1,6 @@
 """Operator actions that are run as faults: adding, removing and upgrading members, and transferring leadership.
 
-These changes are permanent. `heal` does not undo them, but finishes any change that is only half done.
+These changes are permanent. Only `Upgrade` has a `heal`, which restarts the drained node.
 """
 
 from typing_extensions import override

@@ -1,4 +1,4 @@
-"""Process faults: kill, stop, starve, drain, wipe. `heal` restarts killed nodes and resumes stopped ones."""
+"""Process faults: kill, stop, starve, drain, wipe. Except after a wipe, `heal` restarts or resumes the nodes."""
 
 import asyncio
 import signal

@@ -21,7 +21,7 @@ def main(arguments: list[str]) -> None:
 
 
 def _run_control_trial(names: list[str]) -> Trial:
-    """Run the named mutants' simulations on unmodified code, to confirm that they pass without a planted bug.
+    """Run seed 1 of the named mutants' simulations, to confirm that they pass without a planted bug.
 
     The outcome is SURVIVED if they all pass, and UNDECIDED otherwise.
     """

@@ -1,4 +1,4 @@
-"""Mutants of the nodes' code. Each breaks a guarantee about leases, cluster time or the log."""
+"""Mutants of the nodes and the simulated store. They break guarantees about leases, cleanups, time and the log."""
 
 from types import SimpleNamespace
 from typing import Any

@@ -27,9 +27,9 @@ SEEDS_MAX = 150
 class Catcher:
     """The simulation that must detect a mutant.
 
-    Within `seeds` seeds, the simulator named by `world` must report a violation that matches the regular expression
-    `names`. `faults` lists the kinds of faults to inject, and an empty tuple means all kinds. Choose the faults so that
-    most seeds trigger the bug.
+    Within `seeds` seeds, the simulator named by `world` must report a first violation that matches the regular
+    expression `names`. `faults` lists the kinds of faults and jobs, as `--faults` does, and an empty tuple sets no
+    limit. Choose them so that most seeds trigger the bug.
     """
 
     world: str

@@ -1,7 +1,7 @@
 """Mutants that the Raft simulator must catch. The hazards are numbered in cluster/raft/README.md.
 
-Two guards have no mutant, because no seed triggers them: the guard against acknowledgements from an earlier term
-(hazard 8), and the guard against a vote from the wrong disk. They are tested in tests/unit/raft instead.
+Not every guard has a mutant. Two cannot have one, because no seed triggers them: the guard against acknowledgements
+from an earlier term (hazard 8), and the guard against a vote from the wrong disk. They are tested in tests/unit/raft.
 """
 
 from operator import itemgetter

@@ -36,7 +36,7 @@ class ProcessPool:
         self._jobs = jobs
 
     async def run_control(self, mutants: Sequence[Mutant]) -> str | None:
-        """Run the mutants' simulations without any mutant. Return the first failure, or None if all pass."""
+        """Run seed 1 of the mutants' simulations without any mutant. Return the first failure, or None if all pass."""
         names = [each.name for each in mutants]
         shares = [names[at :: self._jobs] for at in range(self._jobs)]
         async with asyncio.TaskGroup() as group:

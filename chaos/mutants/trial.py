@@ -28,8 +28,8 @@ class Trial:
 def run_simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
     """Simulate one seed after another with the mutant's bug planted, until a seed shows the expected violation.
 
-    The mutant counts as caught only if the same seed passes without the bug. That second run is skipped for the seeds
-    in `passing`, which the caller already tests on unmodified code under all kinds of faults.
+    The mutant counts as caught only if the same seed passes without the bug. If the mutant's catcher does not limit the
+    faults, that second run is skipped for the seeds in `passing`, which the caller already tests on unmodified code.
     """
     catcher = mutant.catcher
     world = WORLDS[catcher.world]

@@ -1,1 +1,1 @@
-"""Runs a cluster as child processes on one machine, with proxies between the nodes. This needs no root access."""
+"""Runs a cluster as child processes on one machine, with proxies between the nodes. Only a few faults need root."""

@@ -1,8 +1,8 @@
 """Runs a cluster as child processes behind proxies, and manages their folders, configuration, signals and status.
 
 Signals are sent only to processes that this module started, and only until they have exited. No process is left after
-`close`, or after this process is killed. The nodes reach each other only through the proxies. Everything runs on the
-event loop that opened the cluster.
+`close`, or, on Linux, after this process is killed. The nodes reach each other through the proxies, unless their
+settings remove those routes. Everything runs on the event loop that opened the cluster.
 """
 
 import asyncio

@@ -35,12 +35,12 @@ class Copies:
 
     @property
     def last_index(self) -> int:
-        """The highest archived log index, which is how far a restore would get."""
+        """The highest archived log index, or 0 if the archive is empty."""
         return max((last for _, last in self.spans), default=0)
 
     @property
     def is_contiguous(self) -> bool:
-        """True if the archive has no gap from the oldest snapshot onwards. Earlier entries may have been trimmed."""
+        """True if the archive is a single range that continues from the oldest snapshot, or begins before it."""
         return len(self.spans) == 1 and self.spans[0][0] <= self.oldest_index + 1
 
 

@@ -1,8 +1,8 @@
 """Starts, stops, kills and queries the PostgreSQL server of a chaos run.
 
-The nodes reach the server only through a proxy, and only the nodes write to the storage. This module connects directly,
-as the owner of the schema. The server belongs to a helper process, the keeper (`database_process`), which removes it
-when the run ends. Everything runs on the event loop that opened the database.
+The cluster's nodes reach the server through a proxy. This module connects directly, as the owner of the schema. The
+server belongs to a helper process, the keeper (`database_process`), which removes it when the run ends. Everything runs
+on the event loop that opened the database.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Ensures that the processes of a temporary cluster do not outlive the chaos run or benchmark that started them."""
+"""On Linux, keeps the processes of a temporary cluster from outliving the chaos run or benchmark that started them."""
 
 import ctypes
 import os

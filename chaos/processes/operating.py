@@ -1,4 +1,4 @@
-"""Sends an operator's requests to the cluster. Each request is retried at other members until it succeeds."""
+"""Sends an operator's requests to the cluster. After a temporary error, a request is retried at other members."""
 
 import asyncio
 import secrets

@@ -32,7 +32,7 @@ class UnreliableThreads:
         self._order_read_ns = {MAIN_LOOP: 0, RAFT_THREAD: 0}
 
     def clocks(self, clocks: Clocks) -> Clocks:
-        """Wrap the node's clocks, so that reading them can stall the thread."""
+        """Wrap the node's clocks, so that reading the monotonic clock can stall the thread."""
 
         def monotonic_ns() -> int:
             now_ns = clocks.monotonic_ns()

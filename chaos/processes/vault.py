@@ -101,7 +101,7 @@ class Vault:
     # -- gates --------------------------------------------------------------------------------------------------
 
     def close_gate(self, point: Point, key: str) -> None:
-        """Make any handler wait when it reaches `point` in the cleanup of `key`, until `open_gate` is called."""
+        """Make any handler wait at `point` in the cleanup of `key`, until `open_gate` or for at most `GATE_S_MAX`."""
         self._gate_path(point, key).touch()
 
     def open_gate(self, point: Point, key: str) -> None:

@@ -42,7 +42,7 @@ async def check_backup_catches_up(stage: Stage) -> None:
 
 
 async def check_password_not_leaked(stage: Stage) -> None:
-    """Check that the nodes' PostgreSQL password appears in no file, HTTP page, log or process list."""
+    """Check that the PostgreSQL password appears in none of the nodes' files, HTTP pages, logs or process details."""
     database = stage.cluster.database
     assert database is not None, "the scenario must set postgres=True"
     password = database.password_file.read_text(encoding="utf-8").strip()

@@ -14,7 +14,7 @@ Play = Callable[[Stage], Awaitable[None]]
 class Outline:
     """The name and parameters of a scenario. Used as the decorator `@scenario(...)`, it turns a function into one.
 
-    The numeric parameters are defaults, which command-line flags override.
+    The parameters from `duration_s` to `size` are defaults, which command-line flags override.
     """
 
     name: str

@@ -1,6 +1,6 @@
 """Scenarios in which workers are killed, frozen and cut off at each step of a cleanup attempt.
 
-Each of these three faults has a separate site: a folder with its own holders, and one worker at a time. In each round,
+Each of these three faults has a separate site: a folder with its own holders and its own workers. In each round,
 the fault hits the worker during the cleanup of one file, and a replacement worker starts. The file's name is leased
 again as soon as the cluster allows it, and then the first worker comes back.
 """
@@ -34,7 +34,7 @@ from garbagetruck.v1 import cleanup_spec_pb2
 
 ATTEMPT_S = 4
 EMBARGO_S = 20
-"""The embargo of the worker handlers. No worker is frozen for longer than this."""
+"""The embargo of the handlers in `FUNCTIONS`. No worker is frozen for longer than this."""
 WAIT_TIMEOUT_S = 60.0
 LOAD_S = 1.0
 RETRY_S = 0.2

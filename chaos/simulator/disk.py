@@ -1,4 +1,4 @@
-"""An in-memory `Disk` that can fail or lose power at every operation.
+"""An in-memory `Disk` that can fail or lose power at every operation that changes or syncs something.
 
 Synced data survives a power loss. A random subset of a file's unsynced sectors and size changes survives too, and so
 does a random subset of a folder's unsynced creates, renames and removals. Killing the process (`kill`) loses nothing,
@@ -19,7 +19,7 @@ from garbagetruck.cluster.raft.disk import DiskFile
 
 
 class PowerLoss(BaseException):
-    """Raised by the operation during which power is lost, and by every later one until power is back."""
+    """Raised by the operation during which power is lost, and by later changes and syncs until power is back."""
 
 
 class _Inode:
@@ -86,7 +86,7 @@ def _apply_folder_change(names: dict[str, _Inode], step: dict[str, _Inode | None
 Fault = Callable[[str, Path], OSError | None]
 """A hook that takes (operation, path), and returns the error to inject or None.
 
-An operation is the name of a method of `Disk` or `DiskFile`.
+An operation is the name of a method of `Disk` or `DiskFile`, except that `list_names` is called "names".
 """
 
 

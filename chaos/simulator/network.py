@@ -1,6 +1,6 @@
 """The network between simulated processes, with delays, packet loss, and cuts in one direction or both.
 
-Messages from one process to another keep their order, as on one TCP connection.
+Messages from one process to another keep their order, except those that `send_with_retry` repeats during a cut.
 """
 
 from collections.abc import Callable

@@ -1,8 +1,8 @@
 """Checks that a restored cluster deletes nothing without an operator's decision (I9).
 
 The check starts a cluster's state machine from a restored state, using the product's code, and runs it for the longest
-TTL. Every lease must have its full TTL again. Nothing may be cleaned, even after an operator has resumed cleanups and
-the longest TTL has passed once more. Every keep must still be remembered (I14).
+TTL. Every lease without a session must have its full TTL again. Nothing may be cleaned, even after an operator has
+resumed cleanups and the longest TTL has passed once more. Every keep must still be remembered (I14).
 """
 
 from collections.abc import Callable, Iterator

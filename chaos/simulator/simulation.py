@@ -51,7 +51,7 @@ from garbagetruck.storage.memory import MemoryStorage, Vault
 PROGRAMS = ("p1", "p2", "p3", "p4")
 """The names of the simulated programs. Every second one uses `resume`, to take its leases again after they expire."""
 QUIT_S = 22
-"""The simulated time at which faults end and programs stop starting new jobs."""
+"""The simulated time at which the nodes' faults are healed, and programs stop starting new jobs."""
 BEHIND_BALANCER = 0.3
 """The probability that a program connects through the load balancer instead of to the nodes directly."""
 GRACE_S = 0.5
@@ -174,7 +174,10 @@ class Simulation:
             self._fleet.start()
 
     def _finish_run(self) -> None:
-        """Wait for the run to finish, and check the final state and the cluster time during outages."""
+        """Wait for the run to finish, and check the final state.
+
+        In a run without membership changes or a restore, also check the cluster time during outages.
+        """
         self._ending.finish_run(lambda: self._episodes.is_over, self._programs.values())
         if not self._world.failures and MEMBERS not in self._plan.parts and self._cluster.incarnation == 1:
             clock = self._settings.clock

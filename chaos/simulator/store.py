@@ -61,7 +61,7 @@ class ObjectStore:
         self.requests_in_flight = 0
         """The number of requests from handlers that have not reached the store yet."""
         self.on_request: Callable[[], None] = lambda: None
-        """The callback for each request that a cleanup sends to the store, whether or not the request arrives."""
+        """The callback for each request that the `STORE` handler sends for a cleanup, whether or not it arrives."""
         self.fenced = 0
         """The number of deletes and writes that were refused because their fencing token was too low."""
 

@@ -1,7 +1,7 @@
 """Simulated services that run randomly chosen usage patterns against a real cluster until they are stopped.
 
 The choices depend on the run's seed. A client writes an object only while it holds a valid lease on it. If the outcome
-of a request is unknown, the client retries it with the same request id.
+of an acquire, or of opening a session, is unknown, the client retries it with the same request id.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ def file_cleanup(key: str) -> cleanup_spec_pb2.CleanupSpec:
 
 
 class Client:
-    """A holder that runs random usage patterns. Call `run` once. After `stop`, it finishes the current pattern."""
+    """A holder that runs random usage patterns. Call `run` once. After `stop`, it cuts the current pattern short."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""A client that acquires leases continuously, so that a fault always finds a call in flight and leases at risk.
+"""A client that acquires leases continuously, so that a fault finds new leases, and often a call in flight.
 
 However long the run is, the client releases all but its newest `HELD_MAX` leases. Its resources have no cleanup.
 """

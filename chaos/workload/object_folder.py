@@ -31,8 +31,8 @@ class _Object:
 class ObjectFolder:
     """Writes the clients' files, and records in the history when each file appears and disappears.
 
-    `folder` is the root of the file handler. `drafts` is a scratch folder on the same file system. The methods block
-    only for single system calls.
+    `folder` is the root of the file handler. `drafts` is a scratch folder on the same file system. The methods make
+    blocking system calls.
     """
 
     def __init__(self, folder: Path, drafts: Path, history: History, now_ns: Callable[[], int]) -> None:

@@ -54,7 +54,7 @@ SECOND_NAME = "second"
 class Episodes:
     """Runs random episodes (multi-step faults) in the operator's process.
 
-    Each of `kinds` names a method of this class.
+    Only the episodes in `kinds` are run. Each is the method of this class with that name.
     """
 
     _truck: Truck

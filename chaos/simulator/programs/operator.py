@@ -203,8 +203,8 @@ class Operator:
     async def _expedite_remaining_cleanups(self, truck: Truck) -> None:
         """Go through the resources that are left at the end of a run, and let their cleanups start where possible.
 
-        This removes the holds that protect holders whose renewals were denied, and cuts long graces short. It also
-        records which resources stay blocked, in `named` and `is_settled`.
+        This removes all holds if `status` reports a holder whose renewals were denied, and cuts long graces short. It
+        also records which resources stay blocked, in `named` and `is_settled`.
         """
         kinds = {notice.kind for notice in (await truck.status()).cleanup.held_back}
         left = [each async for each in truck.cleanups.preview(within="1h", with_timers=False)]
@@ -225,7 +225,7 @@ class Operator:
     def run(self, command: Callable[[Truck], Awaitable[object]]) -> None:
         """Start a task that runs `command` with a new client.
 
-        If the command fails, the error is only noted in the history.
+        A `GarbageTruckError` is only noted in the history. Any other exception fails the run.
         """
 
         async def connect_and_run() -> None:

@@ -101,7 +101,7 @@ class ApplicationOracle:
     ends_waits: bool = False
     """True if the operator ends the waiting period that a restore imposes on cleanups.
 
-    If False, the final check requires only the deletion of temporary objects that were written after the restore.
+    If False, the final check after a restore requires only the deletion of temporary objects that were written since.
     """
     blocks: list[Block] = field(default_factory=list)
     confirmations: list[Intent] = field(default_factory=list)

@@ -68,7 +68,7 @@ class JobFailed(Exception):
 class Application:
     """The state and settings that all programs of a run share.
 
-    `bitten` counts the faults that had an effect, by kind.
+    `bitten` counts the injected faults by kind. An episode counts only if it had an effect.
     """
 
     world: World

@@ -188,7 +188,7 @@ class Worker:
             await asyncio.sleep(MOMENT_S)
 
     async def _delete(self, task: Task) -> bool:
-        """Delete a task's object without fencing. The request may be delayed, but reaches the store within the embargo.
+        """Delete a task's object without fencing. The request may arrive up to `EMBARGO_S` after the task's deadline.
 
         The run fails if the request finds an object that was written after the cleanup was claimed, because the request
         would then delete an object in use.

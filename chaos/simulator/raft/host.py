@@ -162,7 +162,7 @@ class Host:
         self._stop_node(lambda: self._interrupt_writes(kill_only=True))
 
     def cut_power(self) -> None:
-        """Cut the power now. A random part of the unsynced writes is lost."""
+        """Cut the power now, if a node is running. A random part of the unsynced writes is lost."""
         self._stop_node(lambda: self._interrupt_writes(kill_only=False))
 
     def power_off_permanently(self) -> None:
@@ -293,8 +293,9 @@ class Host:
         self._cluster.world.note(f"{self.name} has {place} damaged")
 
     def heal(self) -> None:
-        """End all of this host's faults and start its node. If an earlier fault still makes the node exit, it is
-        restarted.
+        """End this host's disk faults, pause and stall, and start its node.
+
+        If an earlier fault still makes the node exit, it is restarted, unless it has refused to run.
         """
         self._is_healed = True
         self.disk.fault = lambda _operation, _path: None

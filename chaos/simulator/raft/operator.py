@@ -47,7 +47,7 @@ class Operator:
         """Create the operator. If `corrupts` is set, the operator also corrupts disks from time to time."""
         self._corrupts = corrupts
         self._suspects: list[Host] = []
-        """Hosts with damaged disks, which may have to be replaced."""
+        """Hosts that may have to be replaced, because their disk is damaged or they were bootstrapped again."""
         self.corrupted = 0
         self._lost_founder: Host | None = None
         self._cluster = cluster
