@@ -17,7 +17,8 @@ Invariants:
 - Entries are durable before the head lists them, and the head is replaced atomically. Bytes beyond what the head lists
   were never acknowledged, and the next append overwrites them.
 
-Threads: callers are on the event loop. All file operations run on the executor (`ClusterFolder.run`).
+Threads: callers are on the event loop. File operations run on the executor (`ClusterFolder.run`), except those of the
+history, which has its own threads.
 """
 
 import asyncio
@@ -117,8 +118,8 @@ class ClusterFolder:
     async def run(self, action: str, job: Callable[[], R], *, lock: bool = False) -> R:
         """Run a blocking job on the executor, under the folder's lock if `lock` is set.
 
-        Raises StorageFailed, whose message starts with `action`. If the call is cancelled, the job may still take
-        effect.
+        Raises StorageFailed. If an OSError caused it, its message starts with `action`. If the call is cancelled, the
+        job may still take effect.
         """
 
         def run_job() -> R:
@@ -510,7 +511,7 @@ def _read_segments(
                 payload = file.read(length) if length <= ENTRY_BYTES_MAX else b""
                 if found != expected:
                     raise ArchiveDamaged(incarnation, max(index, expected))
-                if expected >= index:  # earlier entries are not verified, because a snapshot covers them
+                if expected >= index:  # earlier entries were not requested, so their checksums are not verified
                     yield rules.verify_entry(incarnation, ArchivedEntry(found, term, payload, at_ms), checksum)
         index = segment.last_index + 1
     if index <= last:

@@ -1,6 +1,6 @@
 """The storage's exceptions, which fall into three groups under `StorageError`.
 
-- `StorageRefused`: the storage refused the call. Nothing changed, and a retry gets the same result.
+- `StorageRefused`: the storage refused the call, so repeating it at once does not help.
 - `StorageDamaged`: the stored data is corrupt, and must not be used.
 - `StorageFailed`: the storage was unreachable, or did not respond. **The outcome of a write is unknown** until the
   caller checks it: `archive.resume` returns the archive's end, and `snapshots.list_complete` the complete snapshots.
@@ -17,14 +17,16 @@ class StorageError(Exception):
 
 
 class StorageRefused(StorageError):
-    """The storage refused the call, and nothing changed."""
+    """The storage refused the call. Nothing changed, except that `prune` or `trim` may have done part of its work."""
 
 
 class Fenced(StorageRefused):
-    """The write was refused, because a newer leader or a restored cluster has replaced the writer, which must stop.
+    """The write was refused, and the writer must stop.
 
-    `incarnation` is the highest incarnation number that is reserved in the storage. `term` is the latest Raft term that
-    wrote in the writer's incarnation. Either may be 0.
+    Either a newer leader or a restored cluster has replaced the writer, or its incarnation is not reserved with its id.
+
+    `incarnation` is the highest incarnation number that is reserved in the storage, or 0 if there is none. `term` is
+    the later Raft term that caused the refusal, or 0 if the incarnation caused it.
     """
 
     def __init__(self, reason: str, *, incarnation: int, term: int = 0) -> None:

@@ -255,7 +255,7 @@ def extent_after_append(
 
 
 def add_gap(extent: Extent, gap: Gap) -> Extent:
-    """Return the extent with `gap` added. Overlapping gaps are merged if they have the same reason."""
+    """Return the extent with `gap` added. Neighbouring gaps are merged if they overlap and have the same reason."""
     ends = clamp_time_ms(gap.from_ms), clamp_time_ms(gap.to_ms)  # a clock that was set back may have swapped them
     gaps: list[Gap] = []
     added = Gap(min(ends), max(ends), sanitize_text(gap.reason))

@@ -9,7 +9,8 @@ of the committed log entries, and a *span* is a contiguous range of entries in i
 - **Durable on return.** A write is as durable as its backend when the call returns. If the call raises StorageFailed or
   is cancelled, the outcome is unknown (see `errors`).
 - **Fenced.** Each write carries the writer's incarnation, and a write to the archive also its term. Once a higher
-  incarnation is reserved, or a higher term has resumed the archive, the earlier writer's calls raise `Fenced`.
+  incarnation is reserved, or a higher term has resumed the archive, the earlier writer's writes raise `Fenced`.
+  Deleting or abandoning a snapshot is not fenced.
 - **Never an authority.** The storage decides nothing about the cluster (I10). It reads no clock: the writer supplies
   all times.
 - **Bounded memory.** A snapshot is transferred in chunks, and the archive in pages.
@@ -44,7 +45,8 @@ class SnapshotSink(Protocol):
     async def write(self, chunk: bytes) -> None:
         """Add the next chunk, which has 1 to CHUNK_BYTES_MAX bytes. The backend may buffer several chunks.
 
-        Raises Fenced if the incarnation was superseded, and SnapshotUnknown if the snapshot was deleted meanwhile.
+        Raises Fenced if the incarnation was superseded, and SnapshotUnknown if the snapshot was deleted meanwhile. A
+        backend may not notice either until a later `write`, or until `finish`.
         """
 
     async def finish(self) -> StoredSnapshot:
@@ -78,7 +80,8 @@ class SnapshotStorage(Protocol):
         """Yield a snapshot's chunks in order, verifying each chunk first and the whole snapshot at the end.
 
         The data is known to be valid only once the iterator is exhausted. Raises SnapshotDamaged if verification fails,
-        and SnapshotUnknown if the snapshot does not exist or is deleted during the read.
+        and SnapshotUnknown if the snapshot does not exist. If it is deleted during the read, the read either continues
+        or raises SnapshotUnknown.
         """
 
     async def delete(self, snapshot_id: str) -> bool:
@@ -183,7 +186,7 @@ class HistoryStorage(Protocol):
         """
 
     async def expire(self, incarnation: Incarnation, before_ms: int) -> bool:
-        """Delete a batch of rows older than `before_ms`, and return True if more are left. Raises Fenced.
+        """Delete a batch of rows older than `before_ms`, and return True if more may be left. Raises Fenced.
 
         The start of the history moves forward accordingly. The directory backend deletes only whole UTC days.
         """
@@ -199,8 +202,9 @@ class IncarnationStorage(Protocol):
     async def reserve(self, incarnation: Incarnation, *, by: str) -> None:
         """Permanently reserve an incarnation that is higher than all reserved ones. Idempotent for the same id.
 
-        If callers race for one number, exactly one wins. After the call no write of a lower incarnation succeeds. Every
-        incarnation, including the first, is reserved before it writes. Raises IncarnationTaken.
+        If callers race for one number, exactly one wins. After the call no write of a lower incarnation succeeds,
+        except a write to the history that is already running. Every incarnation, including the first, is reserved
+        before it writes. Raises IncarnationTaken.
         """
 
     async def list_reservations(self) -> Sequence[Reservation]:
@@ -210,7 +214,10 @@ class IncarnationStorage(Protocol):
         """
 
     async def activity(self) -> Activity:
-        """Return a marker that changes with every write, except writes to the history. See `watch_for_writes`."""
+        """Return a marker that changes with each reservation, each write to the archive, and each stored snapshot.
+
+        Writes to the history do not change it, and deleting a snapshot need not. See `watch_for_writes`.
+        """
 
 
 class Storage(Protocol):

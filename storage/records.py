@@ -126,15 +126,14 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Activity:
-    """A marker for detecting writes to the storage. If two reads return equal markers, the cluster wrote nothing
-    between.
+    """A marker for detecting writes to the storage. `IncarnationStorage.activity` says which writes change it.
 
     The marker does not depend on any clock.
     """
 
     mark: str
     written_at_ms: int | None
-    """The writer's wall-clock time of the last append, for display. None before the first append."""
+    """The writer's wall-clock time of the last append to the archive, for display. None before the first append."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -72,7 +72,7 @@ def require_current_incarnation(incarnation: Incarnation, reserved_id: str | Non
 
 
 def require_current_term(writer: Writer, latest_term: int) -> None:
-    """Raise Fenced if a leader of a later term has written to the archive."""
+    """Raise Fenced if a leader of a later term has resumed the archive or written to it."""
     if writer.term < latest_term:
         raise Fenced(
             f"the leader of term {writer.term} may no longer write to the archive: term {latest_term} has taken over",
@@ -216,7 +216,7 @@ THINNED_MAX = 100
 def select_snapshots_to_delete(newest_first: Sequence[StoredSnapshot], retention: Retention, now_ms: int) -> list[str]:
     """Return the ids of the complete snapshots that the retention policy does not keep.
 
-    A clock that was set back never causes an early deletion.
+    If the clock behind `now_ms` was set back, no snapshot expires early.
     """
     protected = _find_previous_incarnation_snapshots(newest_first)[: retention.count_min]
     candidates = [each.header for each in newest_first[retention.count_min :] if each not in protected]
@@ -226,7 +226,9 @@ def select_snapshots_to_delete(newest_first: Sequence[StoredSnapshot], retention
 
 
 def _choose_spaced_snapshots_to_keep(newest_first: Sequence[SnapshotHeader], count: int, now_ms: int) -> set[str]:
-    """Choose `count` snapshots to keep, spaced more widely the older they are, and return their ids.
+    """Thin the snapshots to `count`, spaced more widely the older they are, and return the ids of those that are kept.
+
+    At most `THINNED_MAX` are dropped, so more than `count` may be kept.
 
     Each round drops the snapshot whose removal leaves the smallest gap, measured in the square root of age. The oldest
     snapshot of each incarnation is dropped last, because it determines how far back the archive reaches.
@@ -258,7 +260,7 @@ def find_first_indexes_to_keep(
 ) -> dict[int, int]:
     """Return the first archived log index that trimming must keep, for each incarnation up to the writer's (`own`).
 
-    Incarnations without archived entries are left out. If the previous incarnation has no snapshot but its archive
+    Incarnations without spans are left out. If the previous incarnation has no snapshot but its archive
     starts at entry 1, that whole archive is kept.
     """
     oldest: dict[int, int] = {}

@@ -1,16 +1,16 @@
 """Maintains one authenticated connection to each peer.
 
 `Admission` checks each peer's *greeting* (its `Hello` message), `Connections` owns the open connections, and `Peering`
-listens and reconnects. One set of these objects handles one kind of connection. `Refusals` counts and logs every
-refusal.
+listens and reconnects. One set of these objects handles one kind of connection. `Refusals` counts and logs refusals.
 
 Invariants:
 
 - The first frame of either side is a `Hello` of at most `GREETING_BYTES_MAX`. No other frame is accepted before it,
-  except that of a probe (`probes.py`), whose link is then only echoed. There are at most `GUESTS_MAX` of those.
-- A peer has at most one connection. A new one ends the former before any of its messages is delivered.
+  except a `Refused`, or that of a probe (`probes.py`), whose link is then only echoed. There are at most `GUESTS_MAX`
+  probe links.
+- A peer has at most one established connection. A new one ends the former before any of its messages is delivered.
 - When two nodes dial each other at once, the attempt of the lesser id is refused.
-- At most `outgoing_bytes_max` wait for a peer.
+- A peer is disconnected once more than `outgoing_bytes_max` wait for it.
 - A *stranger* has not greeted yet. There are at most `strangers_max`, each for at most `handshake_ms_max`.
 - A *guest* is admitted without being a known member (`Admission.is_allowed_sender`). There are at most `GUESTS_MAX`.
 
@@ -162,8 +162,8 @@ class Admission:
 
         `expected` is the node that was dialled, or None for an incoming connection. `names` come from the peer's
         certificate. Without TLS they are None, and the `Hello` is trusted, which requires loopback or
-        `insecure_plaintext`. A peer's first `Hello` fixes its disk id. Errors from reading or writing the recorded disk
-        ids are propagated.
+        `insecure_plaintext`. On Raft's connections, an initial voter's first `Hello` fixes its disk id. Errors from
+        reading or writing the recorded disk ids are propagated.
         """
         own = self._identity
         mismatch = self._find_cluster_mismatch(hello)
@@ -366,9 +366,7 @@ class Connections:
             self._abort_connection(connection, "peer does not read")
 
     def check_timeouts(self) -> None:
-        """Close connections whose handshake or peer has timed out, and send keep-alives. Call this at least every
-        `tick_ms`.
-        """
+        """Close connections whose handshake or peer has timed out, and send keep-alives. Call this regularly."""
         now_ns = self._monotonic_ns()
         settings = self._settings
         for connection in [*self._greeting.values()]:

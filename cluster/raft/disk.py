@@ -189,7 +189,7 @@ class RealDisk:
 
 
 class ReadOnlyDisk:
-    """A read-only view of the real file system. Any attempt to modify it raises OSError (EROFS or EBADF)."""
+    """A read-only view of the real file system. Any attempt to modify it raises OSError."""
 
     def make_folder(self, path: Path) -> bool:
         if path.is_dir():

@@ -1,4 +1,4 @@
-"""Decides when a node starts an election: after its timeout, and only if a PreVote round shows that it would win.
+"""Decides when a node starts an election: after its timeout and a won PreVote round, or when its leader asks it to.
 
 pysyncobj 0.3.17 raises its term as soon as its timer expires and any peer is connected. A node that returns from a
 pause or a partition would depose a healthy leader. The adapter disables that timer, and these rules replace it:
@@ -7,7 +7,7 @@ pause or a partition would depose a healthy leader. The adapter disables that ti
   term. A peer agrees if it has had no message from a leader for the minimum timeout, and its own log is not ahead. A
   round expires one minimum timeout after it was sent, or when a leader's message arrives.
 - **Stickiness** (section 6 of the paper): a node that received a leader's message within the minimum timeout ignores
-  vote requests, unless that leader asked for the election (a leadership transfer).
+  other nodes' vote requests, unless that leader asked for the election (a leadership transfer).
 - When two nodes run PreVote rounds concurrently, the more recent log wins, then the greater id. A node that grants a
   PreVote delays its own round. This makes split votes rare.
 - A node whose term or vote is not durable yet neither requests nor grants PreVotes. A higher term would abort the
@@ -195,8 +195,9 @@ class Election:
     # -- Other nodes' rounds -------------------------------------------------------------------------------------------
 
     def has_other_recent_leader(self, candidate: str) -> bool:
-        """Return True if a leader other than `candidate` was heard from so recently that `candidate` must get no
-        vote.
+        """Return True if a leader other than `candidate` was heard from so recently that `candidate` must get no vote.
+
+        This node's start counts as a message from an unknown leader.
         """
         return self._leader != candidate and self._monotonic_ns() - self._heard_ns < self._minimum_ns
 

@@ -50,7 +50,7 @@ class LogStopped(RaftError):
 
 
 class StorageRefused(RaftError):
-    """The data folder is unsafe to use, for example because a file in it is damaged. The folder was not modified.
+    """The data folder is unsafe to use, for example because a file in it is damaged. The damage is not repaired.
 
     `offset` is the byte position of the problem in the file, if it is known.
     """

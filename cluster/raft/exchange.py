@@ -91,8 +91,8 @@ class Watchdog:
     """Detects a hung disk, and a hung main loop. It pings the main loop along with the results that are sent there.
 
     A leader with either problem serves no calls (hazard 5), while its heartbeats prevent an election. So it steps down,
-    and starts no election until the ping is answered and the new term is durable. Time during which the Raft thread
-    itself was suspended is not counted.
+    if there are other voters and a majority is connected. It then starts no election until the ping is answered and the
+    new term is durable. Time during which the Raft thread itself was suspended is not counted.
     """
 
     def __init__(self, settings: RaftSettings, monotonic_ns: Callable[[], int]) -> None:

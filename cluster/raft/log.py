@@ -45,7 +45,7 @@ class LogStatus:
     last_index: int
     """The index of the last entry in this node's log, whether or not it is committed."""
     connected: frozenset[str]
-    """The ids of the peers that this node is connected to."""
+    """The ids of the connected peers whose node id and disk id are as expected."""
     low_on_space: frozenset[str] = frozenset()
     """Ids of the nodes that are low on disk space. Covers this node and, on a leader, its connected peers."""
     voters: frozenset[str] = frozenset()
@@ -169,19 +169,19 @@ class ReplicatedLog(Protocol):
         """
 
     async def transfer_leadership(self, to: str | None = None) -> bool:
-        """Stop proposing, let `to` (or the most advanced connected peer) catch up, and make it start an election.
+        """Stop proposing, let `to` (or the most advanced connected voter) catch up, and make it start an election.
 
         Returns True once another node leads a later term. Returns False when this node does not lead, `to` is not a
-        connected peer, the log stops, or the transfer times out. Proposals are then accepted again. Concurrent calls
-        share one outcome.
+        connected voter, the log stops meanwhile, or the transfer times out. Proposals are then accepted again.
+        Concurrent calls share one outcome. Raises `LogStopped` if the log is not running.
         """
 
     def set_members(self, members: Sequence[RaftMember]) -> None:
         """Set the voters and learners to connect to, including this node. It may be called at any time.
 
-        It does not change which nodes vote. Without TLS, members that are not on loopback are left out and logged. A
-        change of this node's own address takes effect at its next start. A learner is admitted only with the disk that
-        is named here, or with any disk if none is named.
+        It does not change which nodes vote. Without TLS or `insecure_plaintext`, members that are not on loopback are
+        left out and logged. A change of this node's own address takes effect at its next start. A learner is admitted
+        only with the disk that is named here, or with any disk if none is named.
         """
 
     async def change_voters(self, change: Change, *, term: int) -> None:

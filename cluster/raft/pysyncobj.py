@@ -493,8 +493,9 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
     def start_election(self) -> None:
         """Start an election now: increment the term, and request votes.
 
-        This does nothing while no peer is reachable, because pysyncobj would remember the request and act on it when it
-        is out of date. Committed voter changes are applied first, and a node that is then not a voter does nothing.
+        Unless this node is the only voter, this does nothing while no peer is reachable, because pysyncobj would
+        remember the request and act on it when it is out of date. Committed voter changes are applied first. Nothing
+        more happens if this node is then not a voter, or while `voters_differ` is set.
         """
         if self.commit_index > self.applied_index:
             self.doTick(0.0)

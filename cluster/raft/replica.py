@@ -88,7 +88,7 @@ class Replica:
 
     Without `snapshots` the log is never compacted. `members` are the nodes to connect to, including this one, until
     `set_members` replaces them. `founders` are the voters of a new log, or None for a node that joins. They are used
-    and stored only when the folder has no log yet. `disk` and `network` are for simulators.
+    and stored only at the folder's first start. `disk` and `network` are for simulators.
 
     The constructor raises ValueError if `check_members` rejects `members`.
     """
@@ -158,8 +158,8 @@ class Replica:
     async def start(self, listener: LogListener) -> None:
         """Open the log, and connect to the peers.
 
-        Raises StorageRefused when the data folder is unsafe to use, DiskFailed when it cannot be read, and
-        OSError when the port cannot be used.
+        Raises StorageRefused when the data folder is unsafe to use, DiskFailed when it cannot be read, FoundedTwice
+        when a peer has reported a second bootstrap, and OSError when the port cannot be used.
         """
         assert self._thread is None, "a replica is started once"
         self._listener = listener
@@ -248,8 +248,8 @@ class Replica:
     def poll_health_check(self, number: int) -> Vitals:
         """Start the health check `number` unless it has started already, and return the results so far.
 
-        A check syncs a new record to disk, and sends each peer a large message. Call this repeatedly to poll for the
-        results.
+        A check syncs a new record to disk, and asks each connected peer for a response. The peers that this node has
+        dialled also get a large message. Call this repeatedly to poll for the results.
         """
         self._call_on_raft_thread(lambda engine: engine.poll_health_check(number))
         return self._running_engine.vitals

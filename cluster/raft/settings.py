@@ -96,12 +96,12 @@ class RaftSettings:
     snapshot_log_bytes: int = 32 * 1024 * 1024
     """The amount of new log payload that triggers a snapshot. A restart replays the default in a few seconds.
 
-    Up to twice this much of the log is kept on disk and in memory.
+    About twice this much of the log is kept on disk and in memory, and more while entries are not archived yet.
     """
     snapshot_interval_ms: int = 60_000
     """Once the last snapshot is this old, a new one is taken after only an eighth of the usual log growth.
 
-    This keeps the restart of an idle node fast.
+    This keeps the restart of an idle node fast. The interval is randomly lengthened, to at most twice this value.
     """
     tls: TlsFiles | None = None
     """Certificates for the connections between nodes. Without them, members need loopback or `insecure_plaintext`."""
@@ -240,7 +240,7 @@ class Identity:
     """The ids that identify this node to its peers when it connects.
 
     `disk_id` is the random id of the node's data folder. A peer that has another disk id on record for this node
-    refuses it.
+    refuses it, or at least does not count its votes and acknowledgements.
     """
 
     cluster_id: str

@@ -4,7 +4,7 @@ A *disk id* is the random id of a node's data folder. A *founder* is one of the 
 
 - `journal/` and `snapshots/` hold the log.
 - `founding.json` records how the log began (`Founding`), and which log it is (`Origin`).
-- `peers.json` and `removed.json` record the disks of current and removed voters (`PeerDisks`, `VoterDisks`).
+- `peers.json` and `removed.json` record the disks of founders and removed voters (`PeerDisks`, `VoterDisks`).
 
 Invariants: each small file is replaced atomically. It has a checksum, because a damaged byte could name another node or
 disk and still be valid JSON. A disk error raises DiskFailed, which ends the node.
@@ -162,10 +162,10 @@ REMOVED_MAX = 256
 
 
 class PeerDisks:
-    """A persistent record of the disk id with which each peer first connected, and of removed voters' disk ids.
+    """A persistent record of the disk id with which each founder first connected, and of removed voters' disk ids.
 
-    `peers.json` is `{"n2": "6f0c…", "": CHECKSUM}`, and is synced before a new peer is admitted. `removed.json` lists
-    pairs of name and disk, and last the checksum.
+    `peers.json` is `{"n2": "6f0c…", "": CHECKSUM}`, and is synced before a founder is first admitted. `removed.json`
+    lists pairs of name and disk, and last the checksum.
 
     A removal frees the name for a new member with another disk. Until then the removed disk may connect, to learn of
     its removal. It is never again recorded as that name's disk.

@@ -9,8 +9,8 @@ these subject alternative names:
 Host names are not checked, because addresses change. The holder of a certificate for several nodes can act as any of
 them, so each node should have its own.
 
-Certificates are renewed on disk while nodes run. Each new connection uses the current files, and open connections are
-not affected.
+Certificates are renewed on disk while nodes run. Each new connection uses the latest usable files, and open connections
+are not affected.
 
 This module does not deal with opening or admitting connections, which `connections` does.
 """

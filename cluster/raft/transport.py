@@ -23,7 +23,8 @@ Ousterhout, section 5.3, rule 3 of AppendEntries). Both sides are corrected:
 The transport also ensures that:
 
 - acknowledgements count only in their own term, although pysyncobj's carry none;
-- no vote is granted while this node is in contact with a leader, and no vote counts twice;
+- no vote is granted against a leader that this node is in contact with, except in a leadership transfer;
+- no vote counts twice;
 - a leader of a past term gets a `TermNotice`, where pysyncobj would not answer;
 - no command is forwarded, or accepted from another node;
 - a peer that needs compacted entries or placeholders gets a snapshot, and no entries meanwhile;

@@ -8,7 +8,8 @@ A long backlog, such as the one after a restart, is applied in *slices* of about
 loop can do other work between them.
 
 Invariants:
-- Every entry is applied exactly once, in order. `applied_index` is never ahead of the machine.
+- Every entry is applied exactly once, in order, unless a snapshot covers it or an operator has it skipped.
+  `applied_index` is never ahead of the machine.
 - An exception from `apply` or from a listener is a bug. Nothing more is applied, and the node exits.
 
 This module does not deal with which node proposed an entry, or which node is the leader.
@@ -126,7 +127,7 @@ class Applier(LogListener):
 
     @property
     def backlog_entries(self) -> int:
-        """The number of committed entries that are still waiting to be applied."""
+        """The number of committed entries that are waiting to be applied, plus items that only advance the index."""
         return len(self._backlog)
 
     def age_ms(self) -> int:

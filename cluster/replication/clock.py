@@ -100,7 +100,7 @@ class ClusterClock:
         return self._now_ns(now_ns) >= self._credited_ns + self._grant_ns
 
     def ms_since_confirmed(self) -> int:
-        """Return the milliseconds since a majority last confirmed that this node is the leader.
+        """Return the milliseconds since the last recorded probe was sent, or since `start_at` if there is none yet.
 
         Raise `NotLeadingError` if this node does not lead.
         """

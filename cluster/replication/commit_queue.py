@@ -8,8 +8,9 @@ Under load, the queue waits a few milliseconds for more calls before it seals th
 *gathering*.
 
 Invariants:
-- At most `batches_in_flight_max` batches are in flight. A single caller is never delayed to wait for more calls.
-- In each batch ahead of a renewal, the work other than heartbeats is limited to about `SLICE_ITEMS`.
+- At most `batches_in_flight_max` batches are in flight. A single caller is not delayed to wait for more calls, except
+  for a few batches after others were calling.
+- A batch takes only heartbeats once its other work reaches `SLICE_ITEMS`, so that it does not delay renewals for long.
 - The timestamp is read after the batch is closed, so no operation in a batch arrived later than its timestamp.
 - An operation that fails before it is sealed was not applied (`NotSealed`, `NotLeader`, `Overloaded`).
 - A sealed operation fails with `OutcomeUnknown` at its deadline. It fails with `NotLeader` if an entry of a later epoch
@@ -63,7 +64,7 @@ from garbagetruck.cluster.raft.errors import RaftError
 from garbagetruck.cluster.raft.log import ReplicatedLog
 
 HEARTBEATS = (NoteRefusal, RenewLeases, RenewSessions)
-"""The heartbeat operations. They wait in a separate FIFO queue, so that other operations never delay them."""
+"""The heartbeat operations. They wait in a separate FIFO queue, so that they do not queue behind other operations."""
 RENEWALS = (*HEARTBEATS, ReleaseLeases)
 """The operations that may use the queue's reserved capacity, because they keep leases alive or free up space."""
 
@@ -117,7 +118,7 @@ GATHER_TRIAL_BATCHES = 16
 The test is made after this many batches that contained concurrent calls.
 """
 OWN_ENTRY_OPERATIONS_MIN = 16
-"""A call with at least this many operations is large enough to get its own log entry.
+"""A call with at least this many operations is large enough to be worth a log entry by itself.
 
 Neither its batch nor the next batch is kept open to gather more calls.
 """
@@ -590,12 +591,12 @@ def _complete_probes(probes: Iterable[Probe]) -> None:
 class WaitingRoom:
     """Holds the operations that wait for a batch, in FIFO queues (*lanes*) that are served round-robin.
 
-    Heartbeats have their own lane. Each namespace has one lane for large calls and one for small calls, so that no call
-    waits behind another's bulk work. Within a lane, and within a batch, operations stay in their order of arrival.
+    Heartbeats have their own lane. Each namespace has one lane for large calls and one for small calls, so that a small
+    call does not queue behind large ones. Within a lane, and within a batch, operations stay in their order of arrival.
 
     The capacity is `operations_max` operations, and the size of `WAITING_BATCHES_MAX` full batches. The fraction
-    `renewals_reserved` of both limits is reserved for renewals and for holders that return after an expiry, so that
-    overload cannot cause a deletion. A small call whose lane is empty may use half of that reserve.
+    `renewals_reserved` of both limits is reserved for renewals, releases of leases, and holders that return after an
+    expiry, so that overload cannot cause a deletion. A small call whose lane is empty may use half of that reserve.
 
     This class is used only on the node's main loop.
     """
@@ -739,7 +740,10 @@ def _count_work_items(operations: Iterable[Operation]) -> int:
 def split_operations(
     operations: tuple[OperationT, ...], operations_max: int, bytes_max: int
 ) -> list[tuple[tuple[OperationT, ...], int]]:
-    """Split operations into non-empty pieces that respect both limits. Return each piece with its encoded size."""
+    """Split operations into non-empty pieces that respect both limits. Return each piece with its encoded size.
+
+    An operation that is larger than `bytes_max` becomes a piece by itself.
+    """
     pieces: list[tuple[tuple[OperationT, ...], int]] = []
     taken: list[OperationT] = []
     taken_bytes = 0

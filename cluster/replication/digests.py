@@ -5,8 +5,8 @@ the log, which is called a *note*. Each node compares the note with its own dige
 mismatch, the node sends its own digest to the leader, which is called a *report*.
 
 Invariants:
-- A node that finds a mismatch, or receives a report of one, starts no more cleanups (`holds_cleanups`), whatever its
-  state machine allows. The cluster-wide pause follows once the report is in the log.
+- A node that finds a mismatch, or receives a report of one, starts no cleanups until the mismatch is resolved
+  (`holds_cleanups`), whatever its state machine allows. The cluster-wide pause follows once the report is in the log.
 - A node exits if a majority of the voters agree on a digest that differs from its own. Without such a majority, all
   nodes stay up with cleanups paused.
 - A node that has no digest for the note's index, as after a restart or a snapshot, ignores that note.
@@ -32,7 +32,10 @@ from garbagetruck.cluster.replication.leadership import BackgroundProposal, Lead
 from garbagetruck.cluster.replication.submit import NodeGateway
 
 EVERY_ENTRIES = 32
-"""A digest is computed at every log index that is a multiple of this number. It must be the same on all nodes."""
+"""A digest is computed at each log index that is a multiple of this number, unless that is an internal Raft entry.
+
+The number must be the same on all nodes.
+"""
 OWN_DIGESTS_MAX = 1_024
 """The number of its own digests that a node stores. When there are more, the oldest is dropped."""
 NOTED_AFTER_ENTRIES = 1_024

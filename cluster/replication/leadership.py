@@ -7,8 +7,8 @@ time then continues from the state machine's clock, and the commit queue opens.
 Invariants:
 - At any sign of lost leadership (another role, another term, or an entry of a later epoch), all of the leader's tasks
   are stopped synchronously, before anything else runs on the event loop.
-- Cluster time advances only after a probe has passed through the commit queue like a renewal, and a majority has
-  confirmed this node's term.
+- After an epoch's first clock step, cluster time advances only after a probe has passed through the commit queue like a
+  renewal, and a majority has confirmed this node's term.
 
 This module does not deal with what operations mean, or with how followers reach the leader.
 """
@@ -205,8 +205,8 @@ class Leadership(ApplyListener):
     async def hand_over(self, to: str | None = None) -> bool:
         """Stop leading, and transfer leadership to `to`, or by default to the most up-to-date peer.
 
-        Return True if another node has become the leader. Otherwise this node resumes leading. The call takes a bounded
-        time.
+        Return True if another node has become the leader. Otherwise this node resumes leading, if Raft still has it as
+        the leader. The call takes a bounded time.
 
         Cancelling the caller does not cancel the transfer. The log drops all proposals until the transfer ends, so it
         would also drop this node's next `EnterEpoch`.
@@ -401,7 +401,7 @@ DEADLINE_TICK_MS_MIN = 20
 """The minimum interval between two log entries that the leader writes only because a deadline has come.
 
 Deadlines that are closer together share one entry. This limits both how fast the log grows and how late a lease can
-expire.
+expire. A backlog of expiries is worked off without this pause.
 """
 
 
@@ -473,7 +473,7 @@ class Ticker:
 # -- Background --------------------------------------------------------------------------------------------------------
 # This section handles the operations that a node proposes on its own initiative. It runs on the node's main loop.
 #
-# Only one entry is proposed at a time, and a pause follows each proposal, whatever its result. The proposing component
+# Each component proposes one entry at a time, and a pause follows each proposal, whatever its result. The component
 # sees the result in the state, and proposes again if needed.
 #
 # The leader enables new features this way, once every member supports them. The entry is marked with the new feature

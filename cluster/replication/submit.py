@@ -56,7 +56,7 @@ class NodeGateway(Gateway):
     """The entry point through which the API reads and writes the replicated state. It runs on the node's main loop.
 
     `api_addresses` maps node ids to API addresses. `meter` is called with the error type and the number of operations
-    whenever a write fails.
+    whenever a write fails with an `OperatingError`, unless this node refused it because it is draining.
     """
 
     def __init__(

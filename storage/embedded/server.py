@@ -8,8 +8,8 @@
       port           the port on which the server listens, which is reused after a restart
       server.log
 
-Invariants: the server listens only on 127.0.0.1, and requires the password. Its data folder is created atomically. The
-server outlives this process unless `stop` is called.
+Invariants: the server requires the password, and listens only on 127.0.0.1 unless `options` override that. Its data
+folder is created atomically. The server outlives this process unless `stop` is called.
 
 Threads: use it from any one thread. All calls block, and creating a server takes seconds.
 """

@@ -166,8 +166,8 @@ class Session:
 class Connections:
     """Runs transactions on pooled connections. A connection that closed while idle is replaced silently.
 
-    The `prepare` callback runs before the first transaction, after a failure, and on every new connection, because the
-    server or its schema may have changed by then.
+    The `prepare` callback runs before the first transaction, after a StorageFailed, and on every new connection,
+    because the server or its schema may have changed by then.
     """
 
     def __init__(self, settings: PostgresSettings, prepare: Callable[[Session], Awaitable[None]]) -> None:
@@ -209,7 +209,7 @@ class Connections:
     async def transaction(self, action: str) -> AsyncIterator[Session]:
         """Yield a transaction that commits when the block ends, and rolls back if the block raises.
 
-        Raises StorageFailed, whose message starts with `action`.
+        Raises StorageFailed. If a driver or network error caused it, its message starts with `action`.
         """
         if not self._prepared:
             async with self._preparing:

@@ -2,8 +2,8 @@
 
 Invariants:
 
-- Writers are serialized by a lock on the cluster's extent row, and check the fence after taking it. Rows, gaps and
-  extent change in one transaction.
+- Writers are serialized by a lock on the cluster's extent row, and check the fence after taking it. The first
+  append has no row to lock (see `_store_extent`). Rows, gaps and extent change in one transaction.
 - Snapshots and the archive share no lock with the history, and need none of its tables. The history never uses more
   than half of the connections.
 - One page of a search reads a limited number of rows. Searches run one at a time, so that they cannot starve the
@@ -174,7 +174,8 @@ class PostgresHistory(HistoryStorage):
     async def _lock_for_writing(self, session: Session, incarnation: Incarnation) -> tuple[Extent | None, int]:
         """Lock out other writers, and return the period that the history covers and its count of written rows.
 
-        Raises Fenced if a restored cluster has replaced the writer.
+        Before the first append there is no row to lock, and the result is `(None, 0)`. Raises Fenced if a restored
+        cluster has replaced the writer.
         """
         rows_written = await session.fetch_value("history_lock", self._cluster_id)
         fence = await session.fetch_row("incarnation_fence", self._cluster_id, incarnation.number)

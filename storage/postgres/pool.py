@@ -95,7 +95,10 @@ class PoolSettings:
     harmless: tuple[type[BaseException], ...]
     """The exception types after which the transaction is rolled back and the connection is reused instead of closed."""
     resets_sessions: bool = False
-    """Whether to reset the session after each transaction, because the statements may change session state."""
+    """Whether to reset the session after each transaction, because the statements may change session state.
+
+    Behind a pooler, the session is not reset.
+    """
 
 
 class Pool:

@@ -2,9 +2,9 @@
 
 Invariants:
 
-- A writer locks its incarnation's row, and the reservation of a higher incarnation waits for that lock. The writer then
-  checks for a higher incarnation in a separate statement. So a write either commits before a reservation, or is refused
-  after it.
+- A writer of snapshots or the archive locks its incarnation's row, and the reservation of a higher incarnation waits
+  for that lock. The writer then checks for a higher incarnation in a separate statement. So such a write either commits
+  before a reservation, or is refused after it. `delete` and `abandon` skip the lock and the check.
 - The same lock serializes the writers of the archive, so each sees everything that the previous writer committed.
 - Entries and their span are written in one transaction.
 - Chunks are written in groups, which limits memory use and transaction size. Each group is one COPY, in a transaction
@@ -176,8 +176,10 @@ class PostgresSink(SnapshotSink):
             return  # a later `begin` or `prune` deletes the snapshot
 
     async def _flush_chunks(self, session: Session) -> None:
-        """Write the buffered chunks, after checking that no restore has replaced the writer and that the snapshot
-        exists.
+        """Write the buffered chunks, if there are any.
+
+        Raises Fenced if a restore has replaced the writer, and SnapshotUnknown if there are chunks but the snapshot is
+        gone.
         """
         await _lock_for_snapshot_write(session, self._cluster_id, self._header.incarnation)
         if not self._group:

@@ -7,9 +7,11 @@ entries) then begins once a snapshot covers the gap. A follower only tracks the 
 Invariants:
 
 - Entries are archived in order, each once. The storage refuses anything else.
-- No entry and no snapshot is added to an archive from which this log has diverged, even if the same nodes wrote it.
+- No entry and no snapshot is added to an archive from which this log is found to have diverged, even if the same
+  nodes wrote it. `log_diverges_from_archive` has the limits of that check.
 - Nothing in the cluster waits for the storage (I10). Every failure here, even a bug, is logged and retried.
-- Every node keeps unarchived entries up to `backlog_bytes_max`, because any node may become the next leader.
+- Once its storage is open, every node keeps unarchived entries up to `backlog_bytes_max`, because any node may become
+  the next leader.
 """
 
 import asyncio
@@ -249,8 +251,8 @@ async def log_diverges_from_archive(
     """Return True if the log and the archive have different entries at the same index, as after a disk rollback.
 
     The compared index is the last index of `span`, or `up_to` if that is lower. Returns False if the log or the archive
-    has no entry there. If the log's entry was already compacted away, returns True only if `pause_reason` (why cleanups
-    are paused) records an earlier mismatch. Raises StorageError.
+    has no entry there, or if the archived entry is damaged. If the log's entry was already compacted away, returns True
+    only if `pause_reason` (why cleanups are paused) records an earlier mismatch. Raises StorageError.
     """
     index = span.last_index if up_to is None else min(span.last_index, up_to)
     run = await cursor.read(index)
@@ -303,9 +305,10 @@ class SnapshotCopier:
         self._latest_local = ""
 
     async def copy(self, incarnation: Incarnation, *, fresh: bool) -> StoredSnapshot:
-        """Copy the newest snapshot, after taking one if `fresh`. An existing copy of the same snapshot is reused.
+        """Copy the newest snapshot, after taking one if `fresh`, and then prune the stored snapshots.
 
-        Raises NothingToCopy, StorageError, and errors from reading the disk.
+        If this process has already copied the same snapshot, and the copy still exists, it is reused and nothing is
+        pruned. Raises NothingToCopy, StorageError, and errors from reading the disk.
         """
         async with self._lock:
             # Fail early if the storage is unreachable. Otherwise each retry would take a snapshot for nothing.

@@ -8,7 +8,7 @@ Invariants:
 
 - Each ending is either in the history exactly once, or within a recorded gap. The storage refuses an append if the
   position has moved.
-- A node records a gap only after the other nodes have had time to continue the history without a gap.
+- A node that lacks entries records a gap only after any other nodes have had time to continue the history without one.
 - A node calls the storage only while it has applied entries that may not be in the history yet.
 - Nothing in the cluster waits for the history (I10). Every failure to write, even a bug, is logged and retried.
 """
@@ -53,7 +53,7 @@ EXPIRE_S = 60.0
 CLOCK_TRUSTED_AFTER_MS = 86_400_000
 """How long a forward jump of the wall clock is ignored when old history rows are deleted.
 
-This keeps a wrong clock from deleting rows early.
+This keeps a wrong clock from deleting rows early. If the retention is shorter than this, the retention is used.
 """
 LAG_WARNING_S = 60.0
 GAP_WARNING_MS = 86_400_000

@@ -3,7 +3,7 @@
 `StorageService` opens the storage, runs the archiver and the history recorder, copies snapshots on a schedule, and
 writes a final backup at shutdown. The API and the peers call `NodeSnapshots`.
 
-Invariant: the storage never keeps a node from starting, serving or stopping. Every wait has a timeout.
+Invariant: the storage never keeps a node from starting, serving or stopping. Every wait at shutdown has a timeout.
 """
 
 import asyncio
@@ -114,7 +114,7 @@ LAG_WARNING_S = 5.0
 SPREAD = 0.25
 """The largest fraction by which a snapshot interval is randomly shortened, so that nodes do not copy in lockstep."""
 FIRST_S_MAX = 60.0
-"""The longest delay before a node's first snapshot copy, and before the retry of a failed copy."""
+"""The longest delay before a node's first snapshot copy, and before the retry of a failed copy, except after a bug."""
 STOP_S_MAX = 5.0
 FLUSH_S_MAX = 2.0
 """The timeout for writing the remaining history rows at shutdown."""

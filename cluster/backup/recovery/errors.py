@@ -1,6 +1,7 @@
 """The errors of a restore. Each message says what is wrong, where, and what to do.
 
-A failed restore leaves the existing data unchanged.
+A failed restore leaves the existing data unchanged, but may leave a partly written new folder. A failed restore from
+the storage may already have reserved a new incarnation, which locks the old cluster out of the storage.
 """
 
 from pathlib import Path
@@ -19,17 +20,17 @@ class NothingToRestore(RecoveryError):
 class RestoreRefused(RecoveryError):
     """The restore is not allowed.
 
-    The source is in use or belongs to another cluster, the new folder is not empty, or the restored cluster's
-    incarnation number is already taken.
+    For example, the source is in use or belongs to another cluster, the new folder is not empty, or the restored
+    cluster's incarnation number is already taken.
     """
 
 
 class SourceAway(RecoveryError):
-    """The storage to restore from is unreachable, or denies access."""
+    """The storage cannot be used, for example because it is unreachable, denies access, or has an invalid address."""
 
 
 class SourceDamaged(RecoveryError):
-    """The data to restore from is damaged, or was written by a newer version."""
+    """The data to restore from is damaged or unreadable, or was written by a newer version."""
 
 
 def build_unreadable_file_error(path: Path, offset: int | None, reason: str) -> SourceDamaged:

@@ -223,7 +223,7 @@ def build_identity_and_restore_record(
 ) -> tuple[NodeIdentity, Succession]:
     """Return the identity of the restored cluster's first node, and the `Succession` record that describes the restore.
 
-    `new` is the restored cluster's incarnation number, and `origin` describes the source. `left_out` maps each
+    `new` is the restored cluster's incarnation, and `origin` describes the source. `left_out` maps each
     namespace to the longest TTL among the leases that the restore omits.
     """
     identity = NodeIdentity(
@@ -278,12 +278,12 @@ def _build_founder_record(settings: NodeSettings, identity: NodeIdentity) -> Mem
 # -- From storage ------------------------------------------------------------------------------------------------------
 # Restores a cluster from its storage, when every disk is gone.
 #
-# `restore_from_storage` checks that the old cluster no longer writes, reserves the next incarnation, reads the snapshot
-# and the archive, and writes the founding node's folder.
+# `restore_from_storage` checks that the old cluster no longer writes (unless `old_cluster_is_dead` is set), reserves
+# the next incarnation, reads the snapshot and the archive, and writes the founding node's folder.
 #
 # Invariants:
 #
-# - Of two concurrent restores, one reserves the incarnation and the other fails.
+# - Of two concurrent restores that choose the same incarnation number, one reserves it and the other fails.
 # - The old cluster's writes are blocked before the final read, so that this read sees everything that it wrote.
 # - Everything that was found goes into the new snapshot, or the restore fails. The data is streamed piece by piece.
 
@@ -365,7 +365,8 @@ WATCH_MS_MIN = 5_000
 WATCH_INTERVALS = 3
 """For how many archive intervals a restore watches the storage to check that the old cluster has stopped writing.
 
-Even an idle cluster archives an entry once a second, or once per `storage.archive_interval` if that is longer.
+Even an idle cluster archives an entry once a second, or once per `storage.archive_interval` if that is longer. The
+watch lasts at least `WATCH_MS_MIN`.
 """
 
 

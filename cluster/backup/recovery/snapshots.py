@@ -115,7 +115,7 @@ def verify(path: Path) -> LocalSnapshot | None:
 def save_snapshot_file(path: Path) -> Iterator[BinaryIO]:
     """Yield a private temporary file to write a snapshot into. Raises RecoveryError.
 
-    When the block ends, the file is verified, made durable, and renamed to `path`.
+    When the block ends, the file's checksums are verified. It is then made durable, and renamed to `path`.
     """
     if path.exists() and not path.is_file():
         raise RecoveryError(f"{path} is not a regular file; name the file to write")

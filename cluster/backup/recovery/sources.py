@@ -1,11 +1,14 @@
 """Reads the source of a restore, without changing it: a node's data folder, a snapshot file, or the storage.
 
-A data folder yields the state after the last entry of its log. Every entry is applied, whether or not it is known to be
-committed (docs/decisions/0020). The folder is locked meanwhile, so that no node can start from it.
+A data folder yields the state after the last entry of its log. Entries are applied whether or not they are known to be
+committed (docs/decisions/0020). If the folder has a lock file, it is locked meanwhile, so that no node can start from
+it.
 
 The storage yields a snapshot and the archived entries after it, up to the end or to a requested point. Only verified
-data is used: a snapshot must match its checksums and its state's digest, and an entry its checksum. No entry is left
-out. Memory holds one chunk or one page of entries at a time, never a whole state.
+data is used: a snapshot must match its checksums and its state's digest, and an entry its checksum. Memory holds one
+chunk or one page of entries at a time, never a whole state.
+
+With either source, only the entries in `node.skip_entries` are skipped.
 """
 
 import gc
@@ -75,7 +78,7 @@ class Source:
     commit_index: int
     """The highest commit index that is recorded in the source."""
     written_s: float
-    """When the source was last written, as a Unix timestamp by the writing machine's clock. For display."""
+    """The latest modification time of the source's files, as a Unix timestamp. For display."""
     has_lost_journal: bool
     """True if the folder's journal is missing, so that the entries after its snapshot are lost."""
 

@@ -342,7 +342,8 @@ class JournalWriter:
         with self._writing:
             self.raise_if_write_failed()
             try:
-                # Count the deletions first, so that each one runs after the records that were queued before it.
+                # Count the deletions first, so that each one runs after the records that were queued before it, as far
+                # as those fit into this group.
                 deletions = len(self._deletions)
                 if group := self._dequeue_records_for_one_sync():
                     self._segments.append(group)

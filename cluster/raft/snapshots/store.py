@@ -1,6 +1,6 @@
 """Keeps snapshots on the node's disk, one file each (hazards 4, 6, 7 and 18).
 
-Invariants: a file gets its name only when all of it is durable. It is verified before it is used. A snapshot never
+Invariants: a file gets its name only when all of it is durable. It is verified when it is loaded. A snapshot never
 replaces a newer one. The last two are kept, and older ones are deleted only when the newest is durable.
 
 This module does not deal with a snapshot's content. Only one thread at a time may use a store, but any thread may read

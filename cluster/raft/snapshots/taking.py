@@ -7,7 +7,7 @@ Invariants:
 
 - One snapshot is taken at a time, and none before the voters are certain (`Voters.is_certain`).
 - The log is kept from the second newest snapshot on. So a node can start when the newest is damaged, and a follower
-  that lags a little needs no snapshot.
+  that lags a little needs no snapshot. The exception is a snapshot from the leader, which may replace the whole log.
 - Entries that are not archived yet are kept, too, until the journal is too large.
 
 `capture_and_write_snapshot` runs on the main loop, and everything else runs on the Raft thread.
@@ -89,9 +89,10 @@ class SnapshotSchedule:
         """The index before which the log may be compacted, or None if no compaction is pending."""
 
     def request_snapshot(self, answer: "Future[SnapshotHeader | None] | None" = None) -> None:
-        """Request a snapshot regardless of log growth, because the newest one is damaged or a caller needs one.
+        """Request a snapshot, because the newest one is damaged or a caller needs one.
 
-        The optional future `answer` receives the newest snapshot's header afterwards.
+        It is taken as soon as any entry after the newest snapshot has been applied. The optional future `answer`
+        receives the newest snapshot's header afterwards, or at the next tick if that snapshot is already up to date.
         """
         self._wanted = True
         if answer is not None:

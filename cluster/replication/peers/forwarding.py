@@ -7,7 +7,7 @@ Invariants:
 - The leader does not validate forwarded operations again. The follower's API has validated them, and `apply` refuses
   any that are invalid.
 - An operation that was not sent was not applied. One that was sent but got no response has an unknown outcome.
-- Operations share a message only if the leader would refuse them for the same reasons (`ForwardKind`).
+- Calls share a message only if the leader would refuse them for the same reasons (`ForwardKind`).
 - Only a few bulk messages are in flight at a time, so a renewal never waits behind many of them, either on the
   connection or at the leader.
 
@@ -82,11 +82,11 @@ ANSWER_MARGIN_MS = 50
 RENEWALS_SHARE = 4
 """One in this many slots for outstanding forwarded calls is reserved for renewals and releases."""
 BULK_BYTES_MIN = 16 * 1024
-"""The encoded size from which a call counts as a bulk call, unless it only renews or releases."""
+"""The encoded size from which a call counts as a bulk call, unless its kind is `RENEWALS` or `RELEASES`."""
 BULK_MESSAGES_MAX = 4
 """The most bulk messages that may be in flight to one leader. Further bulk calls wait on the follower."""
 TIMEOUT_MS_MAX = 300_000
-"""The longest time that a forwarded request may wait at the leader, whatever timeout the follower asks for."""
+"""The longest time that a forwarded write or snapshot request may wait, whatever timeout its sender asks for."""
 SNAPSHOT_TIMEOUT_SHARE = 0.9
 """The fraction of the caller's timeout that a peer gets for taking a snapshot, so that its response arrives in time."""
 
@@ -405,7 +405,10 @@ def expect_response(kind: type[ResponseT], response: Frame) -> ResponseT:
 
 
 class ForwardHandler:
-    """Serves the requests that other nodes forward to this node as the leader. It runs on the node's main loop."""
+    """Serves the requests that other nodes forward to this node. It runs on the node's main loop.
+
+    Any node serves a snapshot request. The other requests are meant for the leader.
+    """
 
     def __init__(
         self,

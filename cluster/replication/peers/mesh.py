@@ -1,8 +1,8 @@
 """The connections between the nodes' main loops. Each node has one connection to each peer.
 
 `PeerMesh` sends requests over these connections, and answers the peers' requests. The connections follow the same rules
-as Raft's: they use mutual TLS or loopback, begin with a handshake that identifies the cluster, incarnation, disk and
-format, and have bounded queues.
+as Raft's: they need mutual TLS, loopback or `insecure_plaintext`, begin with a handshake that identifies the cluster,
+incarnation, disk and format, and have bounded queues.
 
 Invariants:
 - Both nodes send requests over the same connection, so a follower does not have to connect when the leader changes.
@@ -110,6 +110,7 @@ class PeerMesh(ConnectionListener):
     It runs on the node's main loop, between `start` and `stop`. `members` lists all nodes with their peer addresses,
     including this node. `settings` are Raft's settings, which apply to these connections too. If `network` is None, TCP
     is used. Once a peer has `outstanding_max` requests in progress, its further requests fail with `Overloaded`.
+    Status and stream requests are exempt.
     """
 
     def __init__(
