@@ -5,8 +5,8 @@ maintains these records and proposes each discard: see `cleanup/workers/absences
 
 A discard deletes nothing, and the cleanup ends as *abandoned* (I13). Like `cleanup discard --host`, it ends timer and
 ticket leases. It skips resources that have a hold, are still being renewed, or also have a cleanup elsewhere. Because
-no operator has checked the host, a discard is also delayed by anything that would stop a cleanup: a pause, a brake, or
-the need for an operator's approval after a restore.
+no operator has checked the host, a discard is also delayed by what stops a namespace's cleanups, such as a pause, a
+brake, or the need for an operator's approval after a restore.
 """
 
 from garbagetruck.base.kinds import HEARTBEAT
@@ -64,7 +64,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
     """Return True if the resource may be discarded because its host has no worker.
 
     The host must have been absent, and the resource unused, for more than `absent_ms_max`. A hold, a running cleanup, a
-    lease that is being renewed, or anything that pauses the resource's cleanup prevents the discard.
+    lease that is being renewed, or a pause, brake or other stop (see `obstacles.find_stops`) prevents the discard.
     """
     host = common_handler_and_host(resource)
     if host is None or host not in state.absent_hosts:

@@ -69,7 +69,10 @@ def _key_for_counting_holder(key: HolderKey) -> HolderKey:
 
 
 def counted_namespaces(state: State, scope: str) -> list[Namespace]:
-    """Return the namespaces whose holders the brake counts. `scope` is a namespace's name, or `FLEET` for all."""
+    """Return the namespaces whose holders the brake counts.
+
+    For `FLEET`, these are the namespaces whose own brake is enabled and not engaged.
+    """
     if scope == FLEET:
         return [each for each in state.namespaces.values() if can_brake_engage(each)]
     return [state.namespaces[scope]]

@@ -10,11 +10,12 @@ namespaces, and missing holders whose leases have not expired yet because their 
 namespaces that lost holders. A *loss* is the expiry of a lease that its holder was expected to renew.
 
 Invariants:
-- A brake is evaluated at each expiry, and the fleet brake also at the end of each grace. So the brakes are always
-  evaluated before an orphan's cleanup can start.
+- A brake is evaluated in each sweep that expires a lease, and the fleet brake also in each sweep that ends a grace. So
+  the brakes are always evaluated before an orphan's cleanup can start.
 - A loss after a long silence does not count if `cuts` found that the silence was not part of a network failure.
 - Replacement holders never release a brake that is waiting for a silent holder (one that may still be running).
-- A brake applies only to orphans on which a lease expired. A holder that released its lease no longer needs it.
+- A brake applies only to orphans on which a lease expired, or may have. A holder that released its lease no longer
+  needs the resource.
 """
 
 from collections.abc import Container
@@ -73,8 +74,8 @@ FLEET_CHECK_MS = 1_000
 def applies_to_orphan(state: State, orphan: Resource) -> bool:
     """Return True if an engaged brake would delay this orphan's cleanup.
 
-    That is the case if one of the orphan's leases expired, and the longest delay that brakes may impose on it has not
-    passed. This does not check whether any brake is currently engaged.
+    That is the case if one of the orphan's leases expired or may have, and the longest delay that brakes may impose on
+    it has not passed. This does not check whether any brake is currently engaged.
     """
     if not orphan.lost_a_lease:
         return False
@@ -172,6 +173,8 @@ def known_renewing_holders(state: State, namespace_name: str) -> Container[str] 
 
 def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     """Record that one of a holder's leases just expired, so that the brakes count the holder as missing.
+
+    The holder is not counted if it went silent on its own long ago, or if `_is_unrenewed_since_restore` applies.
 
     The sweep calls `brakes.evaluate_namespace_brake` afterwards, once for all of its expiries.
     """
@@ -300,7 +303,7 @@ def evaluate_namespace_brake(state: State, namespace_name: str) -> None:
 def evaluate_fleet_brake(state: State, *, alarmed: bool) -> None:
     """Engage or release the cluster-wide brake as needed. Call this once per expiry sweep.
 
-    `alarmed` is True if the sweep expired a lease or ended a grace period. Only then can the brake engage.
+    `alarmed` is True if a holder may have gone missing, or a grace period has ended. Only then can the brake engage.
     """
     if state.fleet is None or not state.fleet.settings.enabled:
         return

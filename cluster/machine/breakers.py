@@ -2,7 +2,7 @@
 
 The leader opens a breaker. While it is open, no cleanup of that handler is claimed, so an outage creates no dead
 letters. After a pause, one *trial* cleanup is allowed. If the trial succeeds the breaker closes, and if it fails the
-pause doubles. An operator may close the breaker sooner.
+pause usually doubles: see `end_trial`. An operator may close the breaker sooner.
 
 Invariant: an open breaker allows one claim at a time, the trial. The end of any other claim does not affect the
 breaker.

@@ -7,9 +7,9 @@ decision about a cleanup, such as "retry", "done" or "abandoned".
 Invariants (I1, I4, I5):
 - A claim is granted only if the resource has not changed since the leader read it, and `obstacles` finds no obstacle.
 - A report must carry the claim's token. Without a report, no other claim is granted until the deadline has passed.
-- An operator cannot free a resource's name while an attempt may still take effect. A verdict on a claimed resource
-  stays pending until the claim's deadline, unless the executor reports that the target is gone. In the meantime the
-  resource can be neither claimed nor leased.
+- An operator cannot free a resource's name while an attempt may still take effect. On a claimed resource, the verdict
+  "done" or "abandoned" stays pending until the claim's deadline, unless the executor reports that the target is gone or
+  must be kept. In the meantime the resource can be neither claimed nor leased.
 - If a resource has several cleanups, only the current one can be claimed or marked as done. Abandoning or discarding
   it ends all remaining cleanups.
 - A resource with a hold can be neither finished nor forgotten by an operator. The hold must be removed first.
@@ -439,7 +439,7 @@ def _emit_progress_event(
 def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> CleanupReported | Refused:
     """Postpone a cleanup because its handler responded "not yet".
 
-    Nothing was deleted, so the resource can be leased.
+    This deletes nothing, so a resource that could be leased before still can be.
     """
     if refusal := _refuse_if_resource_changed(state, operation, resource):
         return refusal
@@ -998,7 +998,7 @@ def _mark_done_or_abandoned(state: State, operation: SettleCleanup, resource: Re
     """Mark a cleanup as DONE or ABANDONED. If an attempt is running, defer this until the attempt's claim ends.
 
     The response reports the state CLAIMED as long as any attempt may still take effect, even an attempt that was
-    reported as failed.
+    reported as failed. The exception is a verdict that makes a further cleanup due at once: the state is then DUE.
     """
     if refusal := _check_operator_may_finish(state, resource):
         return refusal

@@ -1,6 +1,6 @@
 """Encodes and decodes the log's batches, and the operations and outcomes that nodes forward to each other.
 
-Decoding is strict: an unknown tag, a wrong type or a missing field is an error.
+Decoding is strict: an unknown tag, a wrong type or a missing required field is an error.
 """
 
 from collections.abc import Sequence

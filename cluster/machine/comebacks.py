@@ -64,7 +64,10 @@ def record_lost_lease(state: State, lease: Lease, reason: EndReason, ended_ms: i
 
 
 def is_too_late_to_reacquire(state: State, key: ResourceKey, generation: int) -> bool:
-    """Return True if this generation of the resource no longer exists, or a cleanup may have deleted some of it."""
+    """Return True if this generation of the resource no longer exists, or a cleanup may have deleted some of it.
+
+    A `generation` of 0 means any generation, and gives False.
+    """
     if not generation or not state.features.comebacks:
         return False
     resource = state.resources.get(key)
@@ -128,7 +131,7 @@ def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
 def record_replacement_session(state: State, session: Session) -> None:
     """Record a session that a holder opened despite quotas in order to reacquire its lost leases.
 
-    A holder may open only one such session for each lease that it lost with a session.
+    Except after a restore, a holder may open only one such session for each lease that it lost with a session.
     """
     state.returning.put(session.id, Returning(session.id, session.namespace, session.holder))
 

@@ -1,8 +1,8 @@
 """Builds the records of how cleanups ended (*endings*), for the history that is stored outside the replicated state.
 
 Applying a log entry returns its endings. They are not part of the state, so they appear in no digest or snapshot, and
-require no feature level. Each cleanup of a resource's generation ends exactly once, and every node computes the same
-endings for an entry.
+require no feature level. Every node computes the same endings for an entry. Each cleanup of a resource's generation
+normally has one ending. After a restore, a repeated cleanup can have two, and a superseded generation has none.
 
 Keeping a target that has no resource also produces an ending. When `keep_as` renames a file, that ending replaces the
 ending of the file's old name.

@@ -23,6 +23,9 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     An obstacle is a reason why the resource is not cleaned now, such as a lease or a hold. The result is the first
     obstacle that has no end time, or otherwise the obstacle that ends last. `of_node` is an additional obstacle that
     only this node knows about, such as a missing worker.
+
+    A running claim takes precedence, unless the resource has a hold or a pending verdict. The obstacles in `PASSING`
+    are ignored.
     """
     if resource.claim is not None and not resource.holds and resource.key not in state.pending_verdicts.rows:
         return Obstacle(Wait.CLAIM, "it is being cleaned", max(1, resource.due_ms))

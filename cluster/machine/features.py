@@ -4,9 +4,9 @@ Only this module and `forms` know which level introduced which feature. All othe
 `Features`.
 
 Invariants:
-- Each member announces its level in its record, and the cluster's level is the lowest of those. The cluster's level
-  never falls below a level that it has already used: a member that cannot read that level cannot follow the log anyway,
-  and a new member has not announced its level yet.
+- Each member announces its level in its record, and the cluster's level is the lowest among the members that vote. It
+  never falls below a level that the cluster has already used: a member that cannot read that level cannot follow the
+  log anyway, and a new member has not announced its level yet.
 - The format number of a batch or snapshot is the level of its content. A node refuses a format that is too new.
 - Whether an operation is refused depends only on the replicated member records, so all nodes agree (I3).
 - A journal is replayed from its first entry at level 1, so the behaviour of every old level must be preserved.
@@ -224,9 +224,10 @@ class Features:
     waiting_erasures = Since(9)
     """`cleanup now` also applies to a cleanup that is already due or has already been attempted."""
     lost_reports = Since(9)
-    """If an attempt's response is lost and the target is later found gone, the outcome is not "already gone".
+    """If an attempt's response is lost and the target is later found gone, the outcome depends on the attempt's claim.
 
-    The outcome is "deleted" if the target existed when that attempt was claimed, and otherwise "unreported".
+    It is "deleted" if the target existed at that claim, "unreported" if the handler did not check, and "already gone"
+    if the target was missing.
     """
     lifted_embargoes = Since(9)
     """A cleanup attempt that is known to have deleted nothing does not block new leases on the resource's name."""

@@ -611,8 +611,8 @@ def _host_of(resource: Resource) -> str:
 
 # -- Delayed cleanups --------------------------------------------------------------------------------------------------
 # This index contains the cleanups that were delayed individually, for example by a failure or a hold. A cleanup that
-# starts when it is due and then succeeds is never added. Once added, a cleanup stays until it is no longer due.
-# `lateness` reads the oldest cleanup of each group.
+# starts when it is due and then succeeds is added only if its claim is long. Once added, a cleanup stays until it is no
+# longer due. `lateness` reads the oldest cleanup of each group.
 
 
 class DelayGroup(NamedTuple):

@@ -234,7 +234,7 @@ class KeepTable(Table[int, KeepBlock]):
         self.put(block.number, replace(block, keeps=block.keeps + KEEP.pack(*keep), folders=folder_rows))
 
     def discard_by_name_and_target(self, name: bytes, target: bytes) -> None:
-        """Remove the keep of this name and target, if there is one."""
+        """Remove the keep of this name and target, if it is in the first `REPEATS_SOUGHT_MAX` blocks with that name."""
         for block in islice(self.blocks_containing(name), REPEATS_SOUGHT_MAX):
             if (start := _find_field_offset(block.keeps, name + target, KEEP.size)) >= 0:
                 self._remove(block, start)

@@ -3,13 +3,14 @@
 Keeps are stored as hashes (*fingerprints*) of the resource's name and targets: see `keep_table`.
 
 Invariants:
-- A keep is never refused, because the target would then be deleted. When the memory budget is exceeded, the oldest
-  keeps of the largest namespace are forgotten. `Keeping.since_ms` is the time since which all are remembered.
+- A keep is never refused for lack of memory, because the target would then be deleted. When the memory budget is
+  exceeded, the oldest keeps of the largest namespace are forgotten. `Keeping.since_ms` is the time since which all are
+  remembered.
 - A keep protects its target from the cleanups of every namespace. A hash collision can only protect too much.
 - While a resource owns a target, no other keep can be made of that target or of anything inside it. So if
   `keeps.blocks_cleanup` was false for an orphan when it became due, it stays false.
 - A holder that only reads a kept name owns no target. To protect that holder, the name's targets cannot be unkept
-  under another name while it has its lease (I1).
+  under another name while it has its lease (I1). This covers up to `keep_table.TARGETS_READ_MAX` targets.
 - One name cannot accidentally undo a keep that was made under another name: see `check_unkeep`.
 
 Unkeeping the contents of a large folder, and evicting keeps after the budget is lowered, are spread over several
@@ -270,7 +271,7 @@ def blocks_cleanup(state: State, orphan: Resource) -> bool:
 
 
 def remember(state: State, resource: Resource) -> None:
-    """Record the resource's name, and the targets of its remaining cleanups, as permanent."""
+    """Record the resource's name, and the targets of its remaining cleanups, as permanent, if keeps are remembered."""
     state.unkeepings.discard(resource.key)
     if not _are_keeps_remembered(state):
         return

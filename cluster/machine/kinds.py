@@ -53,7 +53,7 @@ def infer_kind_if_renewed(holder: str, ttl_ms: int, *, is_promised: bool) -> Lea
 
 
 def is_unrenewed(state: State, lease: Lease) -> bool:
-    """Return True if the lease was never renewed, and its holder is not expected to renew it.
+    """Return True if the lease is a ticket, or was never renewed and its holder is not expected to renew it.
 
     Older feature levels recorded renewals only for each holder, so for their leases the holder's record is used.
     """

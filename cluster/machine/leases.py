@@ -4,9 +4,9 @@ The *sweep* is the step before each batch of operations that ends whatever has e
 
 Invariants (I1):
 - A lease expires only in a sweep. Until then it can be renewed, even after its deadline. Afterwards a renewal is
-  refused, and the refusal states when and why the lease ended.
+  refused, and the refusal states when and why the lease ended, if that is still on record.
 - An operation that was delayed in transit never undoes anything that was acknowledged in the meantime. This applies to
-  a renewal with a shorter TTL, and to the release of all of a holder's leases.
+  a renewal with a shorter TTL, and (with a tolerance of `ENTRY_LAG_MS`) to the release of all of a holder's leases.
 - When a session ends, all reads and writes immediately treat its leases as ended. Each batch removes only a limited
   number of them, so a session with a hundred thousand leases does not stall the cluster.
 - A kept (permanent) resource is never cleaned. Its other leases continue, and its record is removed when its last lease
@@ -389,7 +389,7 @@ def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Ref
 def release_holder(state: State, operation: ReleaseHolder) -> LeasesReleased:
     """Release a limited number of a holder's leases, oldest first, and report how many remain.
 
-    Leases that were acquired after the request was received are not released.
+    Leases that were acquired more than `ENTRY_LAG_MS` after the request was received are not released.
     """
     key = (operation.namespace, operation.holder)
     limit = min(operation.limit, state.bounds.expirations_per_batch_max)

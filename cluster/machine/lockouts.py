@@ -7,13 +7,15 @@ resource therefore gets a hold instead of being cleaned. Three facts show that a
 - The certificate of the holder's last accepted call has expired. Such a holder cannot even connect.
 - A node has reported that holders could not connect to it, and the lease has not been renewed since.
 
-An accepted renewal overrides these facts. They matter only when a lease expires, so a stranger who knows an id can at
-worst prevent a deletion. Only an operator removes the hold, because a new lease under the same holder name may belong
-to another process.
+An accepted renewal overrides these facts. They lead to a hold instead of a cleanup, so a stranger who knows an id can
+at worst prevent a deletion. Only an operator removes the hold, because a new lease under the same holder name may
+belong to another process.
 
-Two kinds of refused call place a hold immediately. One is a release with `keep_resource`, because its lease may still
-be renewed, or may end with its session. The other is a call that repeats a lease or keep that a restore has lost. If
-the restore has also lost the resource, the hold is *awaited*: it is placed when the resource is registered again.
+These refused calls place a hold immediately:
+- A call of a holder whose lease has already expired, or that tries to lease its orphan again.
+- A release with `keep_resource`, because its lease may still be renewed, or may end with its session.
+- A call that repeats a lease or keep that a restore has lost. If the restore has also lost the resource, the hold is
+  *awaited*: it is placed when the resource is registered again.
 
 Each fact is stored as a `Lockout` record, called a *mark*. Its key is either a lease id, or contains a control
 character, which no id does. A mark is removed with its lease, its session, or its holder's last lease. The few marks
@@ -48,7 +50,7 @@ from garbagetruck.cluster.machine.state import OFF_MS_MAX, State, to_wall_clock_
 LATE_REFUSAL_MS_MAX = 60_000
 """How long after a lease has ended its resource can still get a hold because access control refused the holder.
 
-The refused call may have been in transit when the lease ended.
+The refused call may have been in transit when the lease ended. See `_find_expired_leases` for the exceptions.
 """
 LATE_LEASES_MAX = 5_000
 """How many recently ended leases are searched to find those of a caller that access control has refused."""

@@ -1,7 +1,7 @@
 """The replicated lease state machine, which applies batches of operations and returns their outcomes.
 
 Invariants:
-- `apply` is total and deterministic: it returns a result for any bytes, and reads only the batch and the state.
+- `apply` is deterministic: it reads only the batch and the state. It returns a result even for malformed bytes.
 - The clock advances only to a batch's timestamp, and never moves backwards.
 - An exception from `apply` means a bug, or an entry in a newer format. The node must then stop.
 
@@ -60,7 +60,7 @@ from garbagetruck.cluster.machine.state import State, record_time_of_day
 
 
 class Applied(msgspec.Struct, frozen=True):
-    """The result of one log entry. If `refused` is set, the whole batch was refused and nothing changed."""
+    """The result of one log entry. If `refused` is set, the batch was refused or skipped, and was not applied."""
 
     proposer: str
     sequence: int
@@ -108,7 +108,7 @@ class Machine(Queries):
     def level_to_adopt(self) -> int | None:
         """The feature level that the leader should switch to with `AdoptLevel`, or None if there is no newer one.
 
-        This is the highest level that all members can read.
+        This is the highest level that all members can read. Levels before `Features.adoption` are not returned.
         """
         if self.level_used >= self.level:
             return None

@@ -7,12 +7,13 @@ the missing holders with the *known* holders, which are all holders of the scope
 Invariants:
 - Holders are counted, not leases, and only an expiry counts as a loss. One crashed service with ten thousand leases is
   not a mass loss, but a network cut is.
-- Only leases that were renewed, or that their holder promised to renew, make a holder count: see `kinds`. The expiry of
-  any other lease is not a missed heartbeat.
+- Only leases that were renewed, or that their holder is expected to renew, make a holder count: see `kinds`. The expiry
+  of any other lease is not a missed heartbeat.
 - Once one holder has lost a lease, the holders that are `overdue` or miss their heartbeats also count as missing.
   Holders that went silent at a different time are not counted at all.
 - Holders without leases count too, as missing or as present: see `idle_holders`.
-- New holders never hide a mass loss, whether they replace missing holders or the fleet has grown.
+- New holders are left out of the total if they may replace missing holders, or if they started while the cluster waited
+  for the holders of a network cut. Otherwise they could hide a mass loss.
 - Nothing here changes the replicated state.
 """
 
@@ -258,7 +259,8 @@ def misses_heartbeats(state: State, session: Session) -> bool:
 def _find_unheard_holders(state: State, name: str) -> Collection[str]:
     """Return the namespace's holders that have stopped renewing.
 
-    A holder counts if it is recorded as overdue, or if all of its sessions with leases have missed their heartbeats.
+    A holder counts if it is recorded as overdue, or if all of its sessions with leases have missed their heartbeats
+    and the stream of at least one of them has not been closed.
 
     For a namespace with many sessions, return only the overdue holders. The cluster-wide brake estimates the others.
     """

@@ -298,7 +298,7 @@ def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
 def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refused:
     """Record a node's digest for a log index whose digest the leader has published.
 
-    The first mismatch pauses all cleanups.
+    Nothing is recorded as long as all digests for that index agree. The first mismatch pauses all cleanups.
     """
     node_id = operation.node_id
     digest = operation.digest

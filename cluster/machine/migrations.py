@@ -1,7 +1,7 @@
 """Migrates the existing state when the cluster begins to use a higher feature level. Each step runs once.
 
-An upgrade never frees a cleanup that a brake holds back. Where an older level did not record a fact, a migration
-assumes the safer value.
+An upgrade never frees a cleanup that an engaged brake holds back. Where an older level did not record a fact, a
+migration assumes the safer value.
 """
 
 from msgspec.structs import replace

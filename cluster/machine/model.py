@@ -147,13 +147,13 @@ class ReportResult(IntEnum):
     FAILED = 2
     FAILED_FOR_GOOD = 3
     NOT_ATTEMPTED = 4
-    """The cleanup never started, e.g. because its handler is unknown or leadership was lost. No attempt is counted."""
+    """The cleanup never started, e.g. because its handler is unknown or leadership was lost. No failure is counted."""
     ALREADY_GONE = 5
     """The target did not exist. This result and the following ones require `ReportCleanup.detailed`."""
     GOES_ON = 6
     """Part of the target was deleted. The cleanup is due again immediately, and its failure count is reset."""
     ACCEPTED = 7
-    """The backend accepted the delete request, but has not carried it out yet. No attempt is counted."""
+    """The backend accepted the delete request, but has not carried it out yet. No failure is counted."""
     KEEP = 8
     """The handler deleted nothing, and reports that the resource is permanent. Added in feature level 8."""
 
@@ -351,7 +351,7 @@ class Overdue(Record, frozen=True):
     promised_ms: int = 0
     """The session's deadline when the cluster reached feature level 11, if it was overdue then. Otherwise 0."""
     is_idle: bool = False
-    """True if the session has no leases, in which case the brakes do not count its holder as missing.
+    """True if the session had no leases when it became overdue. The brakes then do not count its holder as missing.
 
     Added in feature level 12.
     """
@@ -577,7 +577,7 @@ class Retiming(Record, frozen=True):
 
 
 class Claim(Record, frozen=True):
-    """The replicated decision to run a cleanup attempt. Only a report with the claim's token can end the attempt."""
+    """The replicated decision to run a cleanup attempt. It ends at a report with its token, or at its deadline."""
 
     token: int
     attempt: int
@@ -661,7 +661,10 @@ class Resource(Record, frozen=True):
     created_ms: int
     orphaned_ms: int = 0
     due_ms: int = 0
-    """The earliest cluster time at which the cleanup may next be claimed. 0 while the resource is live."""
+    """The earliest cluster time at which the cleanup may next be claimed.
+
+    0 for a live resource or a new dead letter.
+    """
     claims: int = 0
     """How many times the resource has been claimed for cleanup since its last lease."""
     failures: int = 0
@@ -820,7 +823,7 @@ class Resource(Record, frozen=True):
         """Return the new value of `if_gone` after the handler has observed the target with this identity.
 
         If the target is unchanged, no earlier attempt has deleted it so far. But an earlier attempt's delete request
-        may still arrive, so the outcome becomes `UNREPORTED`.
+        may still arrive, so an outcome other than `ALREADY_GONE` becomes `UNREPORTED`.
         """
         is_unchanged = identity == self.first_identity and was_target_found(identity)
         if is_unchanged and self.if_gone is not ALREADY_GONE:
@@ -956,8 +959,8 @@ class AnswerKind(StrEnum):
 class HandlerAnswer(Record, frozen=True):
     """A handler's latest response about a cleanup that has neither finished nor failed.
 
-    A failure or a new lease removes this record. `NOT_YET` is given before a claim, so the resource can still be
-    leased. The other kinds come from an attempt that may still take effect, so the resource cannot be leased.
+    A failure or a new lease removes this record. `NOT_YET` is given before a claim, and so does not prevent a new
+    lease. The other kinds come from an attempt, and prevent a new lease unless it is known to have deleted nothing.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 6
@@ -1297,10 +1300,10 @@ class Event(Record, frozen=True):
 
 
 class Chronicle(Record, frozen=True):
-    """The stored events about failures and operator actions for the latest generation of a resource name.
+    """The stored events about failures, operator actions and the cleanup's end, for a resource's latest generation.
 
-    `explain` can still show these events after they have left the ring buffer of all events. A resource that is only
-    leased and released has no chronicle, and each new generation begins without one.
+    `explain` can still show these events after they have left the ring buffer of all events. Acquires and releases are
+    not stored here, and each new generation begins without a chronicle.
     """
 
     namespace: str
@@ -1418,7 +1421,7 @@ class Breaker(Record, frozen=True):
     trial_ms: int
     """The earliest cluster time at which one cleanup may be claimed as a trial of whether the handler works again."""
     pause_ms: int
-    """The length of the pause before the next trial. It doubles after a failed trial, up to `pause_ms_max`."""
+    """The length of the pause before the next trial. A failed trial usually doubles it, up to `pause_ms_max`."""
     pause_ms_max: int
     trial_token: int = 0
     """The token of the claim that is running as the trial, or 0 if no trial is running."""

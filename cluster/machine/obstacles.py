@@ -4,10 +4,11 @@ Claims, the leader's choice of the next cleanups, previews and `explain` all use
 first of these reasons that applies:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 2. The resource has a hold.
-3. A *stop* applies, which is an obstacle that concerns a whole namespace: a pause, a brake that is engaged or may be
+3. The cleanup's target is kept, or contains something that is kept.
+4. A *stop* applies, which is an obstacle that concerns a whole namespace: a pause, a brake that is engaged or may be
    about to engage, a quarantine, a doubt, or a reused root. See `_find_namespace_wait_reasons`.
-4. The expiry sweep is behind, at a feature level without `Features.fair_sweep`.
-5. The circuit breaker of the resource's handler is open.
+5. The expiry sweep is behind, at a feature level without `Features.fair_sweep`.
+6. The circuit breaker of the resource's handler is open.
 
 `State.ready` indexes the resources that pass checks 1 and 2, so the leader never scans the others. Nothing here changes
 the state. Callers pass `sweep.blocks_all_claims` in as `sweep_behind`, because `sweep` depends on this module.

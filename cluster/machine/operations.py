@@ -1,8 +1,8 @@
 """The operations that the replicated log carries, with one type for each.
 
-The node that receives a request builds the operation, which enters the log unchanged. Only `Machine.apply` decides its
-outcome. `entered_ms` is the cluster time at which the request was received: `apply` refuses an operation that is older
-than `Bounds.request_age_ms_max`.
+The node that receives a request builds the operation. It enters the log unchanged, except that the leader may set
+`only_comeback`. Only `Machine.apply` decides its outcome. `entered_ms` is the cluster time at which the request was
+received: `apply` refuses an operation that is older than `Bounds.request_age_ms_max`.
 
 `forms` defines how each operation is encoded and which feature level it needs. `validation` checks the arguments.
 """
@@ -75,7 +75,7 @@ class EnterEpoch(Entry, frozen=True):
 
 
 class CreateCluster(Entry, frozen=True):
-    """Found the cluster. This is the first operation of a new cluster, and is refused if the cluster already exists."""
+    """Found the cluster. This follows the first `EnterEpoch`, and is refused if the cluster already exists."""
 
     cluster_id: str
     incarnation: int
@@ -194,7 +194,7 @@ class AcquireLease(Entry, frozen=True):
     lost_generation: int = 0
     """The generation in which the holder had a lease that a restore has lost, or 0 for an ordinary acquire."""
     only_comeback: bool = False
-    """If True, refuse the acquire unless it replaces an expired lease of the same holder: see `comebacks`.
+    """If True, refuse the acquire unless it replaces a lost lease, or a ticket admits it: see `comebacks`.
 
     The leader sets this when it has no room for new leases.
     """
@@ -299,7 +299,7 @@ class OpenSession(Entry, frozen=True):
     resumes: bool = False
     """True if the new session replaces a session of the same holder that has expired."""
     only_comeback: bool = False
-    """If True, refuse unless the holder needs this session to replace expired leases: see `comebacks`."""
+    """If True, refuse unless this session is needed to replace lost leases, or a ticket admits it: see `comebacks`."""
     ticket_id: str = ""
     """The lease id of a ticket whose resource the holder is about to lease in this session, if there is one."""
 
@@ -413,7 +413,8 @@ class ClaimCleanup(Entry, frozen=True):
     embargo_ms: int | None = None
     """How long after the claim's deadline the resource's name and target cannot be leased again.
 
-    Set only for a handler that cannot fence, whose delayed delete request could otherwise remove a newer target.
+    Set for a handler that cannot fence, whose delayed delete request could otherwise remove a newer target. Also set if
+    the handler's settings ask for an embargo, or if other hosts may still reach the target through a cache.
     """
     size_bytes: int | None = None
     """The size of the whole target, if the handler observed it."""
@@ -485,7 +486,10 @@ class KeepCleanup(Entry, frozen=True):
     generation: int
     revision: int
     whole: bool
-    """True if the handler decided to keep the whole resource. False if only the current target is already kept."""
+    """True if the handler decided to keep the whole resource.
+
+    False if only the current cleanup is skipped, because its target is kept or it was already done before a restore.
+    """
     because: str = ""
 
 
@@ -501,7 +505,10 @@ class OperatorVerdict(StrEnum):
     DISCARD = "discard"
     """Give up a dead letter and leave its target in place. Unlike with ABANDONED, actor and reason are optional."""
     NOW = "now"
-    """End an orphan's grace immediately. Every other obstacle to its cleanup still applies."""
+    """End an orphan's grace, or its wait for a retry, immediately. Holds, pauses and brakes still apply.
+
+    This also approves the cleanup after a restore (see `doubts`), and skips the checks in `witnesses`.
+    """
 
 
 class SettleCleanup(OnResource, frozen=True):
@@ -568,7 +575,7 @@ class OpenBreaker(Entry, frozen=True):
     reason: str
     pause_ms: int
     pause_ms_max: int
-    """The upper limit for the pause, which doubles after each failed trial."""
+    """The upper limit for the pause, which a failed trial usually doubles."""
 
 
 class CloseBreaker(OnCluster, frozen=True):
@@ -759,7 +766,7 @@ Operation = ForwardedOperation | LeadersOperation
 Mutation = OfResource | OfCluster
 """The operations that an operator can request.
 
-Their outcomes are stored by request id, so that a retry gets the same outcome.
+Their outcomes, except for refusals, are stored by request id, so that a retry gets the same outcome.
 """
 
 WithCaller = AcquireLease | RenewLeases | OpenSession | RenewSessions | PlaceHold | RemoveHold

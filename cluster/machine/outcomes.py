@@ -1,6 +1,7 @@
 """The outcomes that `Machine.apply` returns, one for each operation.
 
-A refusal is a value, not an exception: it means that the operation changed nothing, and gives the reason.
+A refusal is a value, not an exception: it means that the operation was not carried out, and gives the reason. It
+changes nothing, except that a refused acquire or keep that repeats what a restore has lost still protects its targets.
 
 The leader sends outcomes to the node that submitted the operation, so they are wire messages, like the operations.
 """
@@ -73,7 +74,7 @@ class Reason(StrEnum):
 
 
 class Refused(Wire, frozen=True, tag=1):
-    """The outcome of an operation that was refused, and so changed nothing."""
+    """The outcome of an operation that was refused."""
 
     reason: Reason
     message: str

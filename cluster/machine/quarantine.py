@@ -2,7 +2,7 @@
 
 - The wait starts when an operator first resumes cleanups. Before that, holders may not know that the cluster is back.
 - Every namespace waits for the cluster's longest heartbeat TTL, and for every open claim. A namespace that has a longer
-  timer or ticket waits for that instead, unless an operator ends its wait.
+  timer or ticket waits for that instead. An operator can shorten either wait: see `end_wait_early`.
 - The wait covers more than the restored orphans. A lost lease may be on a resource that has other holders, or on a
   target that a later resource names. Only a resource whose random name was generated after the restore is exempt,
   because it cannot have had such a lease.
@@ -22,7 +22,7 @@ from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession, O
 from garbagetruck.cluster.machine.state import State
 
 RETURN_MS = 60_000
-"""The minimum wait after a restore, even if an operator ends it early. Running programs need time to reconnect."""
+"""An operator cannot shorten the wait after a restore below this, because running programs need time to reconnect."""
 RECENT_MS = 30 * DAY_MS
 """How long a restore counts as recent. A ticket that the restore has lost could stay valid for this long."""
 CLUSTER = ""

@@ -1,8 +1,8 @@
 """Read-only queries on the replicated state. Nothing here has an effect on a digest or an outcome.
 
-Lists are in order of creation, and are paginated with `after`: the token or generation of the last item already seen.
-A `clock_ms` parameter is the cluster time from which remaining times are computed. It may be ahead of the state's own
-clock.
+Most lists are in order of creation, and are paginated with `after`: the token or generation of the last item already
+seen. A `clock_ms` parameter is the cluster time from which remaining times are computed. It may be ahead of the state's
+own clock.
 """
 
 import heapq
@@ -276,7 +276,7 @@ def round_robin(lists: Iterable[Iterator[K]]) -> Iterator[K]:
 
 
 def _claimable_namespaces(state: State) -> Iterator[str]:
-    """Iterate over the namespaces that have a ready cleanup which no pause, brake or other stop blocks."""
+    """Iterate over the namespaces with a ready cleanup that needs no specific host, and that no stop blocks."""
     if sweep.blocks_all_claims(state):
         return iter(())
     return (name for name in state.ready.namespaces() if obstacles.find_claimable_queues(state, name))
@@ -613,7 +613,10 @@ class Queries:
     def leases(
         self, wanted: LeaseFilter, after: int, limit: int, clock_ms: int, matches: Callable[[Lease], bool] = bool
     ) -> Page[LeaseView]:
-        """Return a page of the active leases that satisfy both `wanted` and `matches`."""
+        """Return a page of the leases that satisfy both `wanted` and `matches`.
+
+        A lease whose session has ended is listed, as ended, until the sweep removes it.
+        """
         labels = frozenset(wanted.labels)
 
         def view_if_matching(lease: Lease) -> LeaseView | None:
@@ -768,7 +771,9 @@ class Queries:
         return self._state.will_be_cleaned(resource)
 
     def grace_ms(self, resource: Resource) -> int:
-        """Return the resource's effective grace: what clients requested, but at least the namespace's minimum."""
+        """Return the resource's effective grace: what clients requested, but at least the minimum that applies to
+        it.
+        """
         return self._state.grace_ms(resource)
 
     def kept_by(self, resource: Resource | Tombstone) -> str:
@@ -1059,8 +1064,9 @@ class Queries:
         return 0 if oldest is None else oldest[1].cleaned_ms
 
     def ready(self, limit: int) -> list[Resource]:
-        """Return up to `limit` claimable cleanups, round-robin over the namespaces, and within each over the
-        handlers.
+        """Return up to `limit` claimable cleanups, round-robin over the namespaces, and within each over the handlers.
+
+        Cleanups that need the worker of a specific host are left out.
         """
         state = self._state
 
@@ -1077,7 +1083,7 @@ class Queries:
     def has_ready_cleanups(self) -> bool:
         """Return True if any cleanup may be claimed now, or is waiting for a host's worker.
 
-        The cost depends only on the number of namespaces, not on the number of cleanups.
+        Circuit breakers are ignored. The cost depends on the number of namespaces, not on the number of cleanups.
         """
         return any(self._state.ready.hosts()) or next(_claimable_namespaces(self._state), None) is not None
 
@@ -1098,7 +1104,10 @@ class Queries:
         return lateness.oldest_stuck_times(self._state, missing, discarding)
 
     def oldest_claimable_age_ms(self, clock_ms: int) -> int:
-        """Return how long the oldest cleanup that could be claimed now has been due, or 0 if there is none."""
+        """Return how long the oldest cleanup that could be claimed now has been due, or 0 if there is none.
+
+        Cleanups that need the worker of a specific host are ignored.
+        """
         since_ms = lateness.oldest_claimable_ms(self._state)
         return 0 if since_ms is None else max(0, clock_ms - since_ms)
 
