@@ -1,6 +1,6 @@
 """The client's exceptions, and the tables that map the API's error reasons and gRPC's status codes to them.
 
-- `Refused`: the call changed nothing, and repeating it unchanged will not help.
+- `Refused`: the call changed nothing, and the client does not retry it. Some causes, such as a full disk, may pass.
 - `Unavailable`: the call changed nothing, and may succeed later.
 - `OutcomeUnknown`: the call may or may not have taken effect.
 - `DeadlineExceeded`: a read timed out.
@@ -65,7 +65,7 @@ class GarbageTruckError(Exception):
         self.retry_after_s = retry_after_s
         """How many seconds the server recommends waiting before a retry, or None if it made no recommendation."""
         self.violations = violations
-        """The invalid fields of the request. An `InvalidArgument` has at least one."""
+        """The invalid fields of the request. An `InvalidArgument` normally has at least one."""
 
 
 class Refused(GarbageTruckError):

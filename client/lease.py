@@ -288,7 +288,7 @@ class HeldLease:
 
     @property
     def state(self) -> LeaseState:
-        """The state of the lease when it was acquired or read. It is not updated when the lease ends."""
+        """The state of the lease when it was acquired or read. It does not reliably show a later end: use `lost`."""
         return LeaseState.ACTIVE if self.described.is_active else self.record.state
 
     @property
@@ -306,9 +306,9 @@ class HeldLease:
 
     @property
     def kept(self) -> bool:
-        """True if the resource, or one of its targets, was made permanent earlier and so will not be deleted.
+        """True if the resource, or one of its targets, was made permanent earlier.
 
-        This does not tell you whether the file or object exists.
+        What is permanent will not be deleted. This does not tell you whether the file or object exists.
         """
         return self.record.kept
 

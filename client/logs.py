@@ -1,7 +1,7 @@
 """The client's loggers, which escape unprintable characters in every message.
 
-The program's log handlers run on a helper thread instead of the client's background thread. There, a handler that
-blocks or raises would stop all heartbeats.
+For messages from the client's background thread, the program's log handlers run on a helper thread. Otherwise a handler
+that blocks or raises would stop all heartbeats.
 """
 
 import _thread

@@ -1,7 +1,8 @@
 """The process-wide client behind `garbagetruck.temp_dir`, `temp_file`, `use` and `take_over`.
 
 The client is created at first use from the GARBAGETRUCK_* environment variables, and again whenever they change. If no
-`with` block is open, it closes before a fork and at exit. It never closes while a block is open (I15).
+`with` block is open and no keep is pending, it closes before a fork and at exit. It never closes while a block is open
+(I15).
 
 If the client has kept a file, it reopens in the parent soon after a fork. It has to be connected to repeat that keep,
 in case the cluster is restored from an older backup.
@@ -326,8 +327,8 @@ if TYPE_CHECKING:
         """Protect a ticket's file during the block, and end the ticket if the block completes.
 
         Use the result in `with` or `async with`. The ticket stays valid if the block raises, or if one of its calls,
-        such as `keep_as`, has failed. Any other exit ends the ticket, including `return` and `break`. To decide for
-        yourself when the ticket ends, call `use` and `end_ticket` instead.
+        such as `keep_as`, has failed and was not repeated. Any other exit ends the ticket, including `return` and
+        `break`. To decide for yourself when the ticket ends, call `use` and `end_ticket` instead.
 
         Args:
             ticket: The string that `hand_over` returned.

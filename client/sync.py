@@ -737,7 +737,7 @@ def connect_sync(
         The client, not yet open.
 
     Raises:
-        ValueError: An endpoint or the token is malformed, or a TLS file is unusable.
+        ValueError: An endpoint or a token string is malformed, or a TLS file is unusable.
 
     Example:
         with garbagetruck.connect_sync() as truck:

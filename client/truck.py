@@ -189,7 +189,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         """Run a worker, which deletes things with your own function whenever their cleanups are due.
 
         The worker runs until it is cancelled or the client is closed, and then waits for the functions that are
-        running. An outage of the cluster does not end it.
+        running, until shortly after their deadlines. An outage of the cluster does not end it.
 
         A synchronous function runs on a thread. An asynchronous function, or an awaitable that a function returns, runs
         on the caller's event loop, and is cancelled at the task's deadline.
@@ -198,7 +198,8 @@ class Truck(Leases, TemporaryCalls, Openable):
             handler: The name of the handler whose cleanups to run. Its kind must be `worker`.
             function: Called with a `Task`, and deletes `task.path`. It must be safe to run twice. Returning means
                 "deleted", except that 0 and False mean "nothing was there". An exception is a failure, which is
-                retried. The methods of `Task` report other outcomes.
+                retried. So is returning after the task's deadline, or returning an error such as a failed HTTP
+                response. The methods of `Task` report other outcomes.
             observe: Called with a `Task` before the cleanup is claimed. It returns the target's id, which `function`
                 receives as `task.identity`, or None if the target does not exist.
             concurrency: How many functions may run concurrently, at most 100.
@@ -528,7 +529,7 @@ def connect(
         The client, not yet open.
 
     Raises:
-        ValueError: An endpoint or the token is malformed, or a TLS file is unusable.
+        ValueError: An endpoint or a token string is malformed, or a TLS file is unusable.
 
     Example:
         async with garbagetruck.connect() as truck:

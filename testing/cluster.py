@@ -104,7 +104,7 @@ class Cluster:
             function: Called with a `Task` for each cleanup during `advance`, like the function of `Truck.work`. An
                 exception is a failed attempt, which is retried, but a failed assertion fails the test.
             **options: The keys of a `[handlers.NAME]` table. With a function, you can pass the limits and `may_keep`.
-            Without one, configure a real handler, as in `kind="file", roots=[tmp_path]`.
+                Without one, configure a real handler, as in `kind="file", roots=[tmp_path]`.
 
         Raises:
             ClusterError: The options are not valid, both `function` and `kind` were given, or a real handler is set up

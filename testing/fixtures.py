@@ -13,7 +13,10 @@ from garbagetruck.testing.cluster import Cluster
 SHARED = Cluster(stays=True)
 """The cluster that all tests of this process share. Its node starts at first use."""
 WHILE_IMPORTING = Observer(redirect=SHARED.start)
-"""Redirects `connect` to the test cluster during collection, so that code run at import reaches no real cluster."""
+"""Redirects `connect` to the test cluster during collection, so that code run at import reaches no real cluster.
+
+A call that passes its own `endpoints` is not redirected.
+"""
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,5 +1,6 @@
-"""Simulated time for the test node: a clock that moves only during `advance`, and the steps in which it moves.
+"""Simulated time for the test node: a clock that moves during `advance`, and the steps in which it moves.
 
+- Outside `advance`, the clock moves only by a millisecond for each log entry that causes an event.
 - The clock stops at each deadline of the state machine, and all due cleanups finish before the next step. So events
   happen in the same order, and at the same cluster times, as they would in real time.
 - Replaying a month of heartbeats would take minutes. So the deadlines of live sessions are extended directly in the

@@ -149,8 +149,8 @@ class Leases(ShortTracebacks):
             timeout: The timeout in seconds, retries included. None uses the client's default.
             renewed: Declare that you will renew the lease. The cluster then treats its expiry as a missing holder, and
                 not as a timer that was meant to run out.
-            existing: Fail unless the cluster tracks a resource of exactly this name. Use this for readers, whose lease
-                under a misspelled name would protect nothing.
+            existing: Fail unless the cluster tracks a resource of exactly this name, or remembers that it was kept. Use
+                this for readers, whose lease under a misspelled name would protect nothing.
             unkeep: Undo earlier keeps of the cleanup's targets, so that they are cleaned after the last lease. "all"
                 also undoes keeps that were made under other resource names.
             generation: Fail unless the resource is still in this `Lease.generation`, and no part of it can have been

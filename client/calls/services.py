@@ -623,7 +623,7 @@ class Cleanups(Service):
         stale: bool = False,
         timeout: float | None = None,
     ) -> Listing[PendingCleanup]:
-        """List the cleanups that are running, or would start within a given time if nothing changed.
+        """List the cleanups that are running, are dead letters, or would start soon if nothing changed.
 
         The oldest resource comes first. If something blocks a cleanup for longer than `within`, its `blocked_by` is
         set.
@@ -728,6 +728,8 @@ class Cleanups(Service):
         timeout: float | None = None,
     ) -> bool:
         """Apply an operator's decision to a cleanup that is due, claimed or a dead letter. This call runs no handler.
+
+        `Verdict.NOW` also applies during the grace.
 
         Args:
             resource: The name of the resource.
@@ -1054,7 +1056,7 @@ class Namespaces(Service):
 
         Raises:
             NamespaceNotFound: There is no such namespace.
-            NamespaceNotEmpty: The namespace still has resources or sessions.
+            NamespaceNotEmpty: The namespace still has resources, sessions or keeps.
         """
         await self._caller.mutate(
             lambda stubs: stubs.namespace.Delete, timeout, namespace_pb2.NamespaceServiceDeleteRequest, namespace=name

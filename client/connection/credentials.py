@@ -50,8 +50,8 @@ class Tls:
 class Credentials:
     """The token and TLS files of one connection.
 
-    An argument that is None is read from the environment. Raises `ValueError` for a malformed token or an unusable TLS
-    file.
+    An argument that is None is read from the environment. Raises `ValueError` for a malformed token string, for a token
+    that is given in place of a path, or for an unusable TLS file. An unusable token file only sets `token_problem`.
     """
 
     def __init__(self, *, token: Token | None, tls: Tls | bool | None) -> None:
@@ -83,8 +83,8 @@ class Credentials:
         try:
             self._read_token()
         except ValueError as error:
-            # A missing token file is tolerated, because it may appear later. A malformed token, or a token that was
-            # passed in place of a path, will never become valid.
+            # A missing, unreadable or malformed token file is tolerated, because it may be written later. A malformed
+            # token string, or a token that was passed in place of a path, will never become valid.
             if isinstance(self._token, str) or (self._token.name.startswith(TOKEN_PREFIX) and not self._token.exists()):
                 raise
             self.token_problem = str(error)

@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     from grpc.aio import Channel
 
 ENDPOINTS_MAX = 32
-"""The maximum number of node addresses that a client uses, both configured and discovered. Further ones are ignored."""
+"""The maximum number of node addresses that a client uses, both configured and discovered.
+
+Configuring more is an error. Further discovered addresses are ignored.
+"""
 
 AVOID_NS = 10 * NS_PER_S
 """How long a failed node is avoided even if it is the leader, because it may be unreachable from this client."""
@@ -334,7 +337,8 @@ class Endpoints:
         """Make the leader's endpoint current, unless it failed recently.
 
         `address` is the leader's address as a follower reported it. If no endpoint has that address, as with TLS ports,
-        the endpoints are tried in turn until one answers with the leader's node id.
+        the endpoints are tried in turn until one answers with the leader's node id. This never switches from a
+        configured address to a discovered one.
         """
         named = self.find(address)
         found = [named] if named else list(filter(self.is_leader, self._endpoints))

@@ -4,7 +4,7 @@ A *portal* passes work from any thread or event loop to that thread, like anyio'
 `make_blocking` use a portal to turn an asynchronous method into a synchronous one with the same types.
 
 - If a caller is interrupted, or finds that the client's thread is stuck, the work that it waits for is cancelled.
-- The exit of a `with` block always runs. If the caller cannot wait for the exit, it runs in the background.
+- If the caller cannot wait for the exit of a `with` block, the exit runs in the background.
 
 This module does not depend on leases, sessions or RPCs.
 """

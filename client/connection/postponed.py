@@ -40,7 +40,10 @@ class Postponed:
         self._latest_by_ticket: dict[str, asyncio.Task[None]] = {}
 
     async def send(self, call: Send, *, ticket: str = "", wait: BriefWait | None = None) -> None:
-        """Make the call now, or postpone it if the cluster is down or does not answer within `wait`."""
+        """Make the call now, or postpone it if the cluster is down or does not answer within `wait`.
+
+        The call is also postponed if an earlier call for the same `ticket` is still queued.
+        """
         may_send_now = not self._outage.is_down and ticket not in self._latest_by_ticket
         is_answered = may_send_now and await self._try_call_now(call, wait)
         if not is_answered:

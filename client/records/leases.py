@@ -1,6 +1,6 @@
 """The records of leases, sessions, resources and cleanups. No record contains a protobuf or gRPC type.
 
-These conventions apply to all records of the package:
+These conventions apply to all records of the package, unless a field says otherwise:
 
 - A field whose name ends in `_ms` is a time or a duration in milliseconds of *cluster time*. That clock stops while the
   cluster is down, and is unrelated to any wall clock (see header.proto). A time of 0 means that the event has not
@@ -167,7 +167,10 @@ class LeaseRequest:
     root: tuple[str, str, str] | None = field(default=None, repr=False)
     """For a new temporary file or folder: the path, id and machine of the root folder in which it will be created."""
     drawn: bool = field(default=False, repr=False)
-    """True if the resource's name was just generated at random, so that a restore cannot have lost a lease on it."""
+    """True if the resource's name was just generated at random, so that a restore cannot have lost a lease on it.
+
+    It is also True when a program uses a file in a folder that one of its own open blocks has leased.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -199,7 +202,10 @@ class LeaseSummary:
     created_ms: int = 0
     """The cluster time at which the lease was acquired, or 0 if unknown."""
     renewed_ms: int = 0
-    """The cluster time at which the lease or its session was last renewed, or 0 if the lease has ended."""
+    """The cluster time at which the lease or its session was last renewed, or 0 if the lease has ended.
+
+    The acquire, and a restore of the cluster, also count as renewals.
+    """
     created_wall_ms: int = 0
     """`created_ms` in milliseconds since 1970. Only `get_lease` and `resources.explain` set this field."""
     ended_wall_ms: int = 0
@@ -210,7 +216,7 @@ class LeaseSummary:
     Only an acquire that created its resource sets this field.
     """
     kept: bool = False
-    """True if the resource or one of its targets was kept, and will not be cleaned.
+    """True if the resource or one of its targets was kept. What was kept will not be cleaned.
 
     Only an acquire sets this field.
     """
@@ -330,7 +336,7 @@ class Resource:
     labels: Mapping[str, str]
     """The labels of the acquire that created the resource."""
     leases: tuple[LeaseSummary, ...]
-    """The active leases, at most 1,000. This is empty in the results of `Resources.list`: see `lease_count`."""
+    """The active leases: at most 1,000, at most 50 from `explain`, and none from `list`. See `lease_count`."""
     lease_count: int
     holds: tuple[Hold, ...]
     created_ms: int
@@ -358,7 +364,7 @@ class Resource:
     cleaned_wall_ms: int = 0
     """`cleaned_ms` in milliseconds since 1970, or 0 if unknown."""
     kept_by: str = ""
-    """The holder that made the resource permanent while others still held it, or "" if nobody did."""
+    """The holder that made the resource permanent, or "" if nobody did."""
     outcome: CleanupOutcome | None = None
     """The cleanup's latest outcome.
 
@@ -392,7 +398,10 @@ class Resource:
 
 @dataclass(frozen=True, slots=True)
 class PendingCleanup:
-    """The cleanup of a resource whose last lease has ended. In the state CLEANED, the record of a finished cleanup."""
+    """The cleanup of a resource whose last lease has ended. In the state CLEANED, the record of a finished cleanup.
+
+    A preview also lists LIVE resources whose timers or tickets are about to run out.
+    """
 
     namespace: str
     resource: str
@@ -418,7 +427,10 @@ class PendingCleanup:
     revision: int
     """The resource's revision. `Cleanups.settle_many` refuses the cleanup if the revision has changed."""
     due_in_ms: int
-    """The time until `due_ms`. It is 0 if the cleanup is due, is running, or waits for an operator."""
+    """The time until `due_ms`. It is 0 if the cleanup is due, is running, or waits for an operator.
+
+    In a preview, it also includes the wait for temporary obstacles, such as a timed hold.
+    """
     orphaned_wall_ms: int = 0
     """`orphaned_ms` in milliseconds since 1970, or 0 if unknown."""
     due_wall_ms: int = 0

@@ -250,7 +250,7 @@ class NodeStatus:
     memory_limit_bytes: int = 0
     """The memory that the node may use, or 0 if not reported."""
     spaces: tuple[Space, ...] = ()
-    """The disk usage of the stores of the node's handlers."""
+    """The disk usage of up to 100 stores of the node's handlers. It needs a grant on all namespaces."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -258,7 +258,7 @@ class FleetBrake:
     """The settings and state of the cluster-wide brake, which pauses cleanups when many holders' leases expire
     together.
 
-    Unlike the brake of a namespace, it counts the holders of all namespaces.
+    Unlike the brake of a namespace, it counts the holders of all namespaces whose own brake is enabled.
     """
 
     enabled: bool
@@ -298,7 +298,7 @@ class Notice:
     """A message for operators about cleanups that are blocked, or that find nothing to delete."""
 
     kind: str
-    """The kind of problem: a value of `PendingCleanup.blocked_by`, or "finds_nothing"."""
+    """The kind of problem: a value of `PendingCleanup.blocked_by`, "silent" or "finds_nothing"."""
     description: str
     look: str
     """The command that lists the affected cleanups."""
@@ -332,7 +332,7 @@ class OverdueCleanup:
     age_ms: int
     """The time since the oldest of these cleanups first became due. A retry does not reset it."""
     severity: str
-    """The severity: "warning" if the delay is too long, and otherwise "info"."""
+    """The severity: "warning" if the delay is too long, and otherwise "info". A deliberate hold is always "info"."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -378,9 +378,9 @@ class CleanupStatus:
     breakers: tuple[Breaker, ...]
     """The open circuit breakers, ordered by handler name."""
     held_back: tuple[Notice, ...] = ()
-    """A notice for each problem that blocks cleanups, except for holds on single resources."""
+    """A notice for each problem that blocks cleanups, except for holds on single resources. At most 250 are listed."""
     finds_nothing: tuple[Notice, ...] = ()
-    """A notice for each namespace in which most recent cleanups found nothing to delete."""
+    """A notice for each namespace in which most of the recent cleanups found nothing to delete, up to 250."""
     deleted: int = 0
     """The total number of cleanups that have deleted their target."""
     already_gone: int = 0
@@ -398,7 +398,7 @@ class CleanupStatus:
     record_since_wall_ms: int = 0
     """`record_since_ms` in milliseconds since 1970, or 0 if unknown."""
     kept: int = 0
-    """The total number of cleanups that deleted nothing because their target is kept."""
+    """The total number of cleanups that deleted nothing because their target is kept, or their handler kept it."""
     contains_kept: int = 0
     """The number of orphans that are not cleaned because their target contains something that was kept."""
     trashed: int = 0
@@ -491,7 +491,10 @@ class ClusterStatus:
     critical_warnings: tuple[str, ...] = ()
     """The subset of `warnings` that needs immediate action, even at night."""
     warning_details: tuple[WarningDetail, ...] = ()
-    """The node and a machine-readable reason for each of `warnings`. It is empty from a node before version 0.7."""
+    """The node and a machine-readable reason for each of `warnings`.
+
+    It is empty from a node before version 0.7, and if the caller's grant covers only a part of the cluster.
+    """
 
 
 class MemberRole(StrEnum):

@@ -36,9 +36,9 @@ class Story:
     obstacles: tuple[Obstacle, ...]
     """Everything that currently prevents the resource's cleanup."""
     history: tuple[Event, ...]
-    """The remembered events of the resource, the oldest first."""
+    """The remembered events of the resource, the oldest first, at most 200."""
     ended_leases: tuple[LeaseSummary, ...]
-    """The remembered leases of the resource that have ended, the oldest first."""
+    """The remembered leases of the resource that have ended, the oldest first, at most 50."""
     clock_ms: int
     """The cluster time of the response, from which the ages of the other times can be computed."""
     embargo_until_ms: int

@@ -12,7 +12,10 @@ from garbagetruck.client.session.state import SessionState, Step
 from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
 
 BEAT_SHARE_MIN = 0.28
-"""The shortest interval between heartbeats, as a fraction of the TTL. Each interval is chosen at random."""
+"""The shortest interval between heartbeats, as a fraction of the TTL. Each interval is chosen at random.
+
+With `resume`, a long TTL counts as shorter, so that no interval exceeds `HEARTBEAT_S_MAX`.
+"""
 BEAT_SHARE_MAX = 1 / 3
 """The longest interval between heartbeats, as a fraction of the TTL.
 

@@ -72,7 +72,10 @@ class Holdings:
         return tracked.lease
 
     def abandon(self, tracked: TrackedLease) -> None:
-        """Have the next heartbeat release a lease that the program never received. This is thread-safe."""
+        """Have the next heartbeat release a lease that the program never received. This is thread-safe.
+
+        This does nothing if the caller gave a request id, because the caller can then repeat the acquire.
+        """
         if not tracked.asked.request_id:
             tracked.in_block = False
             tracked.apply_event(Event.ACQUIRE_GIVEN_UP)

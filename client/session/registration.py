@@ -358,7 +358,7 @@ class Registration:
             self._untracked_lease_count = max(0, lease_count - len(still_active))
 
     def _find_unused_leases(self, clock_ms: int) -> list[TrackedLease]:
-        """Return the leases to release: those whose release failed, and lost leases that no open `with` block uses.
+        """Return the leases to release: those with `Wish.RELEASE`, and lost leases that no open `with` block uses.
 
         If the whole session is lost, its leases are returned only after the time at which it would have expired without
         heartbeats. Until then, the program may still make their resources permanent.

@@ -190,7 +190,7 @@ class Session(Openable):
             request_id: An idempotency key. With a key, the lease of a failed or cancelled call is not released, and
                 repeating the call returns that lease.
             timeout: The timeout in seconds, retries included. None uses the client's default.
-            existing: Fail instead of creating the resource if it does not exist.
+            existing: Fail unless the resource already exists or was kept.
             unkeep: Make targets that were kept temporary again. See `Truck.acquire`.
 
         Returns:
@@ -273,7 +273,7 @@ class Session(Openable):
                 namespace.
             labels: Key-value pairs to store with the lease.
             keep_resource: Make the resource permanent if the body succeeds and the lease is not lost.
-            existing: Fail instead of creating the resource if it does not exist.
+            existing: Fail unless the resource already exists or was kept.
             unkeep: Make targets that were kept temporary again. See `Truck.acquire`.
 
         Raises:

@@ -30,7 +30,7 @@ class Phase(Enum):
     OVER = auto()
     """Heartbeats have stopped, and no close is in progress."""
     CRASHED = auto()
-    """A test has simulated a crash of the holder.
+    """A test has simulated a crash of the holder, or the client has dropped an idle session during an outage.
 
     Leaving a `with` block then sends no request. It raises only if the block should have made its resource permanent.
     """

@@ -6,9 +6,10 @@ native call holds the GIL.
 - The stream follows the successful calls: it uses their node, their credentials, and the session's current id.
 - Between back-to-back native calls, every call with a timeout fails. So the stream also reopens without a successful
   call.
-- A stream is cancelled only after a node has accepted its replacement, because the process may lose the GIL again
+- An accepted stream stays open until a node has accepted its replacement, because the process may lose the GIL again
   before that.
-- A failure of the stream is not raised. The session logs one warning, relies on its heartbeats, and retries later.
+- A failure of the stream is not raised. The session relies on its heartbeats, and retries later. It warns once if the
+  node has no room for the stream, or if a proxy seems to be ending the streams.
 """
 
 import asyncio

@@ -21,7 +21,7 @@ class Wish(Enum):
     KEEP = auto()
     """Retry the request that makes the lease's resource permanent, until the cluster responds."""
     RELEASE = auto()
-    """Retry the release. The program is done with the lease, but the first release failed."""
+    """Release the lease. The program is done with it, but its release has failed or was left to the heartbeat."""
     ABANDON = auto()
     """Release the lease on behalf of its holder.
 

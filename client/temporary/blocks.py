@@ -2,11 +2,13 @@
 
 A *block* is one such `with` statement, and its *thing* is the file, folder, S3 object or S3 prefix that it protects.
 
-- A new thing is leased before it is created, and is created only where the cluster can delete it.
-- A local thing is also locked, so that no fault of the client or the cluster deletes it during its block (I18).
+- A new thing is leased before it is created, and is created only where the cluster can delete it. The exception is a
+  block with `fallback=True` that gets no response from the cluster (see `scratch`).
+- A leased local thing is also locked where possible, so that no fault of the client or the cluster deletes it during
+  its block (I18).
 - `keep` releases the block's own lease. A second lease would register the cleanup again after a restore (I14).
-- A ticket ends only when a `take_over` block completes, or when the program calls `end_ticket`. The ticket always ends
-  before the block's lease does.
+- A block ends its ticket only if it is a `take_over` that completes, or if the program calls `end_ticket`. The ticket
+  ends before the block's lease does, unless that request fails and has to be sent again later.
 
 Each operation is written once, as a coroutine. Under a plain `with`, the coroutine makes blocking calls instead of
 awaiting, so it never suspends and needs no event loop.
@@ -165,7 +167,8 @@ class AsyncTemporary(Protocol):
     async def keep(self, *, timeout: float | None = None) -> None:
         """Make the file or folder permanent under its current name, whatever the block does afterwards.
 
-        If the file has no lease, and the cluster refuses to record the keep, this only logs a warning.
+        If the file has no lease, and the cluster refuses to record the keep, this only logs a warning, unless another
+        lease may delete the file.
 
         Args:
             timeout: The time limit in seconds. By default the call waits through any outage of the cluster.
@@ -189,8 +192,8 @@ class AsyncTemporary(Protocol):
         """Make the file or folder permanent under a new name, and atomically replace any file that has that name.
 
         After a crash, `path` has either the old or the new content. If this block created the file on the same mount,
-        and nobody else uses it, the file is renamed, and its temporary path no longer exists. Otherwise the file is
-        copied. A folder is never copied. Close the file before this call.
+        is its only holder, and has called neither `keep` nor `hand_over`, the file is renamed, and its temporary path
+        no longer exists. Otherwise the file is copied. A folder is never copied. Close the file before this call.
 
         Args:
             path: The destination, which must be in a root or on the same mount. Missing folders are created.
@@ -220,7 +223,7 @@ class AsyncTemporary(Protocol):
 
         The receiver passes the ticket to `use` or `take_over`. Treat the ticket like a password. Close the file before
         this call, and make one call for each receiver. If the call raises or is cancelled, the client ends any ticket
-        that it has created, so you can simply call it again.
+        that it has created for a temporary file, so you can simply call it again.
 
         Args:
             ttl: How long the ticket lasts unless the receiver ends it, in seconds or as a string such as "7d". The
@@ -386,7 +389,8 @@ class Temporary(ShortTracebacks, ABC):
     def _may_rename(self) -> bool:
         """True if `keep_as` may rename the file or folder instead of copying it.
 
-        That requires that this block created it, and has neither shared it nor made it permanent.
+        That requires that this block created it, and has called neither `hand_over` nor `keep`. With `fallback=True`,
+        it requires instead that no other block uses it.
         """
         if not isinstance(self, New):
             return False
@@ -405,7 +409,8 @@ class Temporary(ShortTracebacks, ABC):
     def keep(self, *, timeout: float | None = None) -> None:
         """Make the file or folder permanent under its current name, whatever the block does afterwards.
 
-        If the file has no lease, and the cluster refuses to record the keep, this only logs a warning.
+        If the file has no lease, and the cluster refuses to record the keep, this only logs a warning, unless another
+        lease may delete the file.
 
         Args:
             timeout: The time limit in seconds. By default the call waits through any outage of the cluster.
@@ -493,8 +498,8 @@ class Temporary(ShortTracebacks, ABC):
         """Make the file or folder permanent under a new name, and atomically replace any file that has that name.
 
         After a crash, `path` has either the old or the new content. If this block created the file on the same mount,
-        and nobody else uses it, the file is renamed, and its temporary path no longer exists. Otherwise the file is
-        copied. A folder is never copied. Close the file before this call.
+        is its only holder, and has called neither `keep` nor `hand_over`, the file is renamed, and its temporary path
+        no longer exists. Otherwise the file is copied. A folder is never copied. Close the file before this call.
 
         Args:
             path: The destination, which must be in a root or on the same mount. Missing folders are created.
@@ -619,7 +624,7 @@ class Temporary(ShortTracebacks, ABC):
 
         The receiver passes the ticket to `use` or `take_over`. Treat the ticket like a password. Close the file before
         this call, and make one call for each receiver. If the call raises or is cancelled, the client ends any ticket
-        that it has created, so you can simply call it again.
+        that it has created for a temporary file, so you can simply call it again.
 
         Args:
             ttl: How long the ticket lasts unless the receiver ends it, in seconds or as a string such as "7d". The
@@ -917,7 +922,10 @@ class Temporary(ShortTracebacks, ABC):
         return True
 
     def _is_leased_by_open_block(self, location: str) -> bool:
-        """Return True if another open block of this client holds a lease on `location`, or on a folder above it."""
+        """Return True if another open block of this client has leased `location`, or a folder above it.
+
+        A lease that has since been lost counts too. A block whose file or folder has been kept does not.
+        """
         for other in self._leasing.blocks.copy():
             is_leased = other._is_open and other._block and not other._is_kept  # noqa: SLF001
             if is_leased and f"{location}/".startswith(f"{str(other).removesuffix('/')}/"):

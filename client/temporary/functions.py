@@ -175,8 +175,8 @@ class TemporaryCalls(ShortTracebacks, ABC):
         """Protect a ticket's file during the block, and end the ticket if the block completes.
 
         Use the result in `with` or `async with`. The ticket stays valid if the block raises, or if one of its calls,
-        such as `keep_as`, has failed. Any other exit ends the ticket, including `return` and `break`. To decide for
-        yourself when the ticket ends, call `use` and `end_ticket` instead.
+        such as `keep_as`, has failed and was not repeated. Any other exit ends the ticket, including `return` and
+        `break`. To decide for yourself when the ticket ends, call `use` and `end_ticket` instead.
 
         Args:
             ticket: The string that `hand_over` returned.

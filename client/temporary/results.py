@@ -100,7 +100,8 @@ def find_links_to_temporary(thing: Path, stays: bool) -> dict[Path, Path]:
     """Find the symbolic links in `thing` that lead to or through a temporary file or folder outside it.
 
     Returns a link for each such temporary path. If `stays` is False, `thing` is about to be renamed, so a link that
-    uses the current name of `thing`, or of a temporary folder above it, counts too.
+    uses the current name of `thing`, or of a temporary folder above it, counts too. If `stays` is True, only the first
+    `LINK_SEARCH_ENTRIES_MAX` entries are searched.
     """
     real = thing.parent.resolve() / thing.name
     found = {}
@@ -142,8 +143,8 @@ def set_permissions_and_sync(result: Path, source: Path, destination: Path, mode
         replaced = destination.stat()
         gid = replaced.st_gid
         default_mode = replaced.st_mode & PERMISSIONS
-        # In a world-writable folder, the owner and mode of a replaced file cannot be trusted: any user could create
-        # that file first, and so choose them.
+        # In a world-writable folder, any user could create the replaced file first, and so become the result's owner.
+        # If the caller has given a `mode`, that owner is therefore not copied.
         if mode is None or not parent.st_mode & stat.S_IWOTH:
             uid = replaced.st_uid
     except FileNotFoundError:

@@ -94,7 +94,7 @@ class Scratch:
         """Create a file or folder without a lease in the system's temporary folder, and register and return its
         `Scratch`.
 
-        The file or folder is deleted when the process exits, at the latest.
+        The file or folder is deleted when the process exits, at the latest. It stays if the process is killed.
         """
         path = Path(tempfile.gettempdir()).resolve() / name
         # This raises if the system's temporary folder is missing. The cluster may have cleaned that folder, and would

@@ -52,7 +52,8 @@ class Task:
     """One target that a worker's function must delete, or that its `observe` function must identify first.
 
     The function can simply return when it has deleted the target, or return 0 or False if the target did not exist. An
-    exception counts as a failure, and the cleanup is retried.
+    exception counts as a failure, and the cleanup is retried. So does returning after the deadline, or returning an
+    error such as a failed HTTP response or process.
 
     For any other outcome, call `already_gone`, `trashed`, `accepted`, `goes_on`, `not_yet`, `keep` or `failed`. The
     last of these calls replaces the function's return value, unless the function then raises an exception. Any thread
@@ -198,7 +199,8 @@ class Task:
     def not_yet(self, because: str, again_in: Duration = 0) -> None:
         """Report that the target must not be deleted yet, and that nothing was deleted.
 
-        The task is sent again later. Until then, a new lease can still cancel the cleanup.
+        The task is sent again later. Until then, a new lease can still cancel the cleanup, unless an earlier attempt
+        may have deleted something.
 
         Args:
             because: An explanation for operators.
@@ -233,7 +235,7 @@ class Task:
             again_in: The delay before the retry. 0 lets the cluster choose.
             of_target: The failure concerns only this target, so it does not count towards the handler's circuit
                 breaker.
-            untouched: This attempt has certainly deleted nothing and never will, so the resource can be leased again.
+            untouched: This attempt has certainly deleted nothing and never will, so it does not prevent a new lease.
         """
         outcome = worker_pb2.TASK_OUTCOME_FAILED if retry else worker_pb2.TASK_OUTCOME_FAILED_PERMANENTLY
         answer = _build_answer(outcome, why, again_in)
