@@ -5,7 +5,7 @@ Nodes raise these errors, and `api/errors.py` maps each of them to a gRPC status
 
 
 class OperatingError(Exception):
-    """The base class for failures that the network, a lost quorum or too much load cause.
+    """The base class for failures with causes such as the network, a lost quorum, too much load or a missing feature.
 
     It is never used for an operation that the state machine refuses, or for a bug.
     """
@@ -20,7 +20,10 @@ class OperatingError(Exception):
 
 
 class NoLeader(OperatingError):
-    """No leader was known or reachable before the deadline. Nothing was applied."""
+    """No leader was known or reachable before the deadline.
+
+    Nothing was applied, except perhaps a worker's call, which is safe to repeat.
+    """
 
 
 class NoQuorum(OperatingError):
@@ -36,7 +39,7 @@ class NotLeader(OperatingError):
 
 
 class Overloaded(OperatingError):
-    """The commit queue is full. Nothing was applied."""
+    """A queue or a limit on concurrent calls is full, such as the commit queue. Nothing was applied."""
 
 
 class StorageLow(OperatingError):
@@ -56,7 +59,7 @@ class Draining(OperatingError):
 
 
 class NotSealed(OperatingError):
-    """The operation's deadline passed before it was put into a batch for the Raft log. Nothing was applied."""
+    """The operation timed out before it was put into a batch, or the Raft log rejected it. Nothing was applied."""
 
 
 class TransferFailed(OperatingError):

@@ -3,7 +3,7 @@
 Without the wrappers, asyncio would only log such an exception. `node/lifecycle.py` exits the process.
 
 The message of a fatal error is the node's last log line. It states what is wrong, where, and what the operator should
-do. It contains no secret and no client data.
+do. It must not contain a secret. Only the text of an underlying error may contain client data.
 """
 
 import asyncio

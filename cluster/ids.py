@@ -1,4 +1,4 @@
-"""The format of the ids of leases, sessions and holds: 26 base-32 characters, which encode 130 bits."""
+"""The format of the generated ids of leases, sessions and holds: 26 base-32 characters, which encode 130 bits."""
 
 CHARACTERS = "0123456789abcdefghjkmnpqrstvwxyz"
 """Crockford's base-32 alphabet, which omits the letters that are easily confused with digits."""

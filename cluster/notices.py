@@ -6,7 +6,7 @@ the same severities.
 
 Invariants:
 
-- Only a few resources of each namespace are read.
+- Apart from the orphans whose files are still locked, only a few resources of each namespace are read.
 - Each suggested command is complete and quoted for a shell, and the commands work in the listed order.
 
 This module does not deal with the gRPC messages or the HTML that carry the notices, or with how their reader connects
@@ -427,7 +427,7 @@ def _restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 def _build_lost_keep_notices(machine: Queries, may_name: Callable[[str], bool]) -> Iterator[Notice]:
     """Yield a notice for each namespace with resources "in doubt": a restore may have lost a request to keep them.
 
-    A reader who can see all namespaces first gets one notice with commands that cover them all.
+    If several namespaces are affected, a reader who can see all namespaces first gets one notice that covers them all.
     """
     counts = {name: number for name, number in machine.count_in_doubt().items() if number}
     if len(counts) > 1 and may_name(""):

@@ -94,7 +94,7 @@ class NodeStatus:
     archive_waits: str = ""
     """A sentence that explains why archiving the log is stalled. Only the leader sets it."""
     cleanups_held: bool = False
-    """True if the node detected a mismatch of state digests.
+    """True if the node has detected a mismatch of state digests, or has received a report of one.
 
     It then starts no cleanups, even if they are not paused.
     """
@@ -118,7 +118,7 @@ class NodeStatus:
     handlers_problem: str = ""
     """A sentence that explains why the node could not reload the latest configuration of its handlers."""
     handlers_digest: str = ""
-    """A hash of the handlers' configuration. It is equal on nodes whose handlers have the same names and stores."""
+    """A hash of the handlers' names, stores and trash settings. It is empty while members run different versions."""
     memory_bytes: int = 0
     """The resident memory of the process."""
     memory_limit_bytes: int = 0
@@ -130,7 +130,10 @@ class NodeStatus:
     history_warnings: tuple[str, ...] = ()
     """Warnings that the history of cleanups lags behind or has a recent gap. Only the leader sets them."""
     stores: tuple[tuple[str, tuple[StoreRecord, ...]], ...] = ()
-    """(handler, its stores on this node) for each handler. The stores are empty if the handler cannot reach them."""
+    """(handler, its stores on this node) for each handler.
+
+    The stores are empty if the handler cannot reach them, or one of its roots has a problem.
+    """
     not_ready: tuple[str, ...] = ()
     """Sentences that explain why this node is not ready to serve clients. Empty if it is ready."""
     spaces: tuple[Space, ...] = ()
@@ -145,7 +148,7 @@ class NodeStatus:
     handlers_reason: str = ""
     """The `WarningReason` for `handlers_problem`. Nodes older than version 0.7 leave it empty."""
     restart: RestartFacts | None = None
-    """Whether the node could restart. None unless a health check was requested, or if the node is older than 0.7."""
+    """Whether the node could restart. None if no check was requested or has finished, or the node is older than 0.7."""
     discarding_handlers: tuple[str, ...] = ()
     """The handlers that discard the cleanups of absent hosts (`when_absent`), sorted. Only the leader sets it.
 

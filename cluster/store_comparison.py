@@ -8,8 +8,9 @@ when it was first recorded. All functions here are pure.
 
 Invariants:
 
-- A recorded store changes only when an operator accepts the change. A new store is recorded when all voters report
-  it. Until then, a node cleans in it only if the nodes that agree with it outnumber those that report another store.
+- A change to a recorded store that could redirect a cleanup is recorded only when an operator accepts it. A new store
+  is recorded when all voters report it. Until then, a node cleans in it only if most of the voters that responded agree
+  with it, or if no node can be shown to be wrong (`find_voter_disagreement`).
 - The targets in a store keep their first spelling, even if the store is moved or renamed. So a move never loses a
   keep, and never lets two resources own the same thing.
 
@@ -29,7 +30,7 @@ Stores = tuple[StoreRecord, ...]
 Records = Mapping[str, HandlerStores]
 """The stores that the cluster has recorded, by handler name."""
 Sights = Mapping[str, Stores]
-"""The stores that one node currently sees, by handler name. The tuple is empty if the handler cannot reach them."""
+"""The stores that one node currently sees, by handler name. In a node's status, unusable stores are left out."""
 
 
 # -- One node and the record -------------------------------------------------------------------------------------------
@@ -198,9 +199,9 @@ def _ids_differ(one: StoreRecord, other: StoreRecord) -> bool:
 def _find_same_recorded_store(seen: StoreRecord, sights: Sights, records: Records) -> tuple[str, StoreRecord | None]:
     """Find a recorded store that is the same physical store as `seen`. Return (its handler, the store), or ("", None).
 
-    A recorded store with the same target prefix is preferred. Otherwise an equal store id counts, but only if the
-    recorded store has left the node's configuration. The reason is that a copy of a store has the same id as the
-    original.
+    A store matches if it has the same location and no different id. An equal id also counts, but only if the recorded
+    store has left the node's configuration, because a copy of a store has the same id as the original. Among the
+    matches, one with the same target prefix is preferred.
     """
     places = _configured_store_locations(sights)
 
@@ -219,7 +220,8 @@ def _choose_stored_prefix(seen: StoreRecord, known: StoreRecord | None, twin: St
 
     `known` is the handler's recorded store of the same name. `twin` is a recorded store that is physically the same as
     `seen`. The recorded prefix of `twin` is used if there is no `known`, or if `seen` has taken over the target prefix
-    of `twin`. Otherwise the recorded prefix of `known` stays in use.
+    of `twin`. Otherwise the recorded prefix of `known` stays in use. If neither exists, or the scheme has changed, the
+    prefix of `seen` is used.
     """
     shares_targets = twin is not None and twin.prefix == seen.prefix and (known is None or known.prefix != seen.prefix)
     earlier = twin if shares_targets or known is None else known
@@ -251,7 +253,7 @@ def list_handlers_to_record(sights: Sights, records: Records) -> list[str]:
 
 
 def find_voter_disagreement(handler: str, own: Stores, voters: Mapping[str, Sights]) -> str | None:
-    """Check a handler's unrecorded stores on this node against the stores that the other voting nodes report.
+    """Check a handler's unrecorded stores on this node against the stores that the voting nodes report.
 
     Return "" if this node may clean in the stores, the reason if it may not, and None if more responses are needed.
     `voters` contains the nodes that have responded.

@@ -1,4 +1,4 @@
-"""Limits how long bulk work may run in each iteration of the main event loop, so that it never delays renewals.
+"""Limits how long bulk work may run in each iteration of the main event loop, so that renewals wait only briefly.
 
 A *turn* is one iteration of the event loop. Bulk work, such as batch calls, listings and watches, runs in *slices* of
 bounded size. A *rest* is a short pause of all bulk work, in which the loop accepts new calls.

@@ -11,7 +11,8 @@ Invariants:
 - NOT_ATTEMPTED means that the handler has not started to delete. The one exception is a report that
   `reports.downgrade_to_basic_report` has converted.
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
-- A target that cannot be observed is claimed and reported as failed, or it would never become a dead letter (I4).
+- If observing a target fails, the cleanup is claimed and reported as failed, or it would never become a dead letter
+  (I4). A kept target is postponed instead.
 - A kept target is never claimed (I14). Its step is skipped. But if its handler may keep the whole resource, the handler
   is queried first, because the later steps would delete what it protects. While that target exists, the handler's
   decision can still change, so the later steps wait.
@@ -119,13 +120,13 @@ class Next(enum.Enum):
     """What the executor does with the resource after the attempt."""
 
     CLEANED = "cleaned"
-    """The target was deleted, so the executor has nothing more to do."""
+    """The target was deleted or was already gone, so this cleanup step is finished."""
     FREE = "free"
     """The executor releases the resource. The state machine decides when its cleanup is due again."""
     REST = "rest"
     """The executor skips the resource for a while, because an immediate retry would fail too.
 
-    This happens if the claim failed, or if the worker has disconnected.
+    This happens, for example, if the claim failed, the worker did not respond, or the handler's stores have changed.
     """
 
 
@@ -535,7 +536,8 @@ class Attempt:
     def _log_and_store_report(self, report: ReportCleanup) -> None:
         """Write a log line if the cleanup has finished, and store the report in `self.operation`.
 
-        The report is first converted to a form that every member of the cluster can read.
+        The report is first converted to a form that every member of the cluster can read. It is not stored if the
+        leadership has ended.
         """
         if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
             if outcome is ALREADY_GONE and isinstance(self._observation, str):
@@ -604,8 +606,8 @@ class Attempt:
     def end(self) -> None:
         """Finish the attempt.
 
-        If the attempt had a claim, count it in the metrics. Unless it was cancelled, also count it for the handler's
-        circuit breaker.
+        If the attempt had a claim, count it in the metrics. Unless it was cancelled, also pass its report to the
+        `FailureWatch`.
         """
         self._may_delete = False
         if self._claim is None:

@@ -45,9 +45,9 @@ class _Window:
 class FailureWatch:
     """Tracks the recent failure rate of each handler, for its circuit breaker. Runs on the executor's loop.
 
-    Successes and retryable failures count, including timeouts and failed observations. Permanent failures and cancelled
-    attempts are ignored, because they do not reflect the handler's health. Each new leader counts from zero: a lasting
-    outage is detected again after a few attempts.
+    Successes and retryable failures count, including timeouts and failed observations. Permanent failures, failures
+    that concern only one target, and cancelled attempts are ignored, because they do not reflect the handler's health.
+    Each new leader counts from zero: a lasting outage is detected again after a few attempts.
     """
 
     def __init__(self, settings: BreakerSettings, monotonic_ns: Callable[[], int]) -> None:
@@ -57,7 +57,7 @@ class FailureWatch:
         """The window of recent attempts for each handler name."""
 
     def record_attempt(self, handler: str, report: ReportCleanup) -> None:
-        """Record the result of an attempt, unless it is a failure that concerns only that attempt's target."""
+        """Record the result of an attempt if it reflects the handler's health."""
         # `last` marks a retryable failure that became permanent only because the attempts were used up.
         failed = report.result is ReportResult.FAILED or report.last
         if (failed or report.result in _SUCCESSES) and not report.of_target:

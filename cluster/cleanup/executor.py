@@ -11,7 +11,8 @@ Invariants (I1, I4, I8):
   free space than its configured floor.
 - A resource has at most one attempt at a time.
 - The backlog is read only as far as attempts start, so a long backlog costs nothing extra.
-- A cleanup whose handler is unknown or disabled on this node is never claimed. An unknown handler is logged once.
+- A cleanup whose handler is unknown or disabled on this node is never claimed. An unknown handler is logged once
+  per term as leader.
 - No claim is proposed and no deletion begins after `stopped_leading`.
 
 This module does not deal with the steps inside an attempt, or with how claims are replicated.
@@ -131,8 +132,9 @@ class CleanupExecutor:
         self._changed: set[str] = set()
         """The handlers for which an attempt has started or ended in this iteration of the event loop."""
         self._paces: dict[str, Pace] = {}
-        """The measured speed of each handler that deletes in batches. A fast one may exceed its normal concurrency
-        limit.
+        """The measured speed of each built-in `file` or `s3` handler that has no configured slots.
+
+        A fast one may exceed its normal concurrency limit.
         """
         self.roster = Roster(registry, self._wake_dispatch_loop)
         self.absences = AbsenceWatch(ledger, registry, self.roster)
@@ -325,8 +327,9 @@ class CleanupExecutor:
                 asyncio.get_running_loop().call_later(STEP_S_MAX + BUSY_POLL_S, self._wake_dispatch_loop)
 
     def _throttle_backlogs(self, leadership: _Leadership, waiting: Mapping[str, int]) -> dict[str, int]:
-        """Limit the running attempts of each handler that has a backlog. Return the current number for each such
-        handler.
+        """While clients are writing, limit the running attempts of each handler that has a backlog.
+
+        Return the current number of running attempts for each handler that has a backlog.
         """
         known = leadership.backlogs
         leadership.backlogs = {}

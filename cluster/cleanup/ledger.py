@@ -33,7 +33,7 @@ class ProposalError(Exception):
 
 
 class NotProposedError(ProposalError):
-    """The proposal was not applied and never will be, because this node does not lead or its queue is full.
+    """The proposal was not applied and never will be, as when this node does not lead or its queue is full.
 
     It is safe to retry.
     """
@@ -53,13 +53,16 @@ class Ledger(Protocol):
         """Return the Unix time at which the cluster was created, or 0 if it is not known."""
 
     def waiting_counts(self) -> Mapping[str, int]:
-        """Return the number of due, unclaimed cleanups for each handler, including blocked ones. This needs no scan."""
+        """Return for each handler how many cleanups are due, have no hold, and are not waiting for a retry.
+
+        Cleanups that a pause or a brake blocks are included. This needs no scan.
+        """
 
     def waiting_by_host(self, handler: str) -> Mapping[str, int]:
-        """Return the number of the handler's due, unclaimed cleanups for each host (`CleanupSpec.host`)."""
+        """Return the handler's count from `waiting_counts`, split by host (`CleanupSpec.host`)."""
 
     def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
-        """Return the number of due, unclaimed cleanups of this handler and host in each namespace."""
+        """Return the count of this handler and host from `waiting_by_host`, split by namespace."""
 
     def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
         """Return the claimable resources of a handler and a host, by namespace, with the longest overdue first.
@@ -135,7 +138,10 @@ class Ledger(Protocol):
         """
 
     def is_leading(self) -> bool:
-        """Return True if this node is the leader, as far as it can verify. The call is cheap and thread-safe."""
+        """Return True if this node is the leader, as far as it can verify, and may start cleanups.
+
+        The call is cheap and thread-safe.
+        """
 
     async def wait_for_work(self) -> None:
         """Wait until a cleanup may have become claimable since this method last returned.

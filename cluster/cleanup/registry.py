@@ -9,7 +9,8 @@ Invariants:
 - A change of the handlers is atomic. A handler that reaches its stores is never replaced by one that does not.
 - A replaced handler is stopped after its last call has ended.
 - The format of every target is validated, even if a plug-in derived it.
-- No handler keeps the node from serving, or another handler from starting. Disabling one stops only its own cleanups.
+- No handler keeps the node from serving, but a slow `start` delays the other handlers' start by up to `BEGIN_S_MAX`.
+- Disabling a handler stops only its own cleanups.
 
 This module does not deal with claiming or scheduling cleanups, or with how stores are compared. It uses only the record
 types of the state machine.
@@ -568,8 +569,9 @@ class HandlerRegistry:
         """Replace the running handlers with those of `wanted`, which must not have been started. Run one change at a
         time.
 
-        A handler with unchanged options keeps its instance, unless `renew` names it. `check` is awaited after the new
-        instances have started, right before the swap, and can raise to cancel the change.
+        A handler with unchanged options keeps its instance, unless `renew` names it, or it is a `file` handler and
+        another `file` handler changes. `check` is awaited after the replacing instances have started, right before the
+        swap, and can raise to cancel the change.
 
         Raises the error from `check`, or `HandlerSettingsError` if a new instance would work worse than the old one.
         Nothing has changed in either case.

@@ -87,7 +87,7 @@ def make_failure_permanent(report: ReportCleanup, attempts_max: int) -> ReportCl
 
 
 def exempt_from_breaker(report: ReportCleanup) -> ReportCleanup:
-    """Mark a failure as specific to its target, so that it does not count towards the handler's circuit breaker."""
+    """Mark a retryable failure as specific to its target, so that the handler's circuit breaker ignores it."""
     return replace(report, of_target=True) if report.result is ReportResult.FAILED else report
 
 

@@ -10,7 +10,8 @@ Invariants:
 - A cleanup starts only shortly after this leader has read the progress file in every root of its handler.
 - Only a leader that a majority has confirmed declares a conflict, so a lagging or deposed node raises no false alarm.
 - A conflict is recorded in the log, for the followers and for later leaders. It ends with a restore, or when an
-  operator removes the progress file from the root and from each copy of the root.
+  operator removes the progress file from the root and from each copy of the root. A conflict with a rival incarnation
+  can also end once the rival has stopped.
 - A root that is ahead of the log, or belongs to a later incarnation, proves that the log lacks writes. So every handler
   stops. For the same reason, no handler starts before this leader has checked every root, except a root that hangs.
 - A root is read even if its handler cannot start, as when another root is missing. It is then written only if the
@@ -18,7 +19,7 @@ Invariants:
 - A root has one writer. Another incarnation takes the root over only after that writer has stopped.
 - A file from before this cluster's founding is not a conflict, but marks its root as *reused*
   (`machine/reused_roots.py`). The log records that before any cleanup starts. The root stays reused until an operator
-  removes the file.
+  removes the file, or removes the root from the configuration.
 
 This module does not deal with reading and writing the progress file: see `handlers/file/progress.py`.
 """
@@ -171,7 +172,7 @@ class RootWatch:
     async def run(self) -> None:
         """Check the roots periodically until cancelled.
 
-        Each root has its own task, so a hanging root delays no other.
+        Each root has its own task, so a hanging root does not delay the checks of the others.
         """
         async with asyncio.TaskGroup() as checks:
             while True:

@@ -25,7 +25,7 @@ def count_batches_to_reserve(
 ) -> BatchCounts:
     """Return how many batches of row deletions the next claim reserves for each step of the SQL cleanup.
 
-    If the handler has a rate limit, each claim reserves only one batch, so that the limit applies to batches too.
+    If the handler has a rate limit, a claim reserves at most one batch per step, so the limit covers batches too.
     """
     used_so_far = chain(progress.used if progress else (), repeat(0))
     reserved = []

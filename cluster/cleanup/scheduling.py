@@ -206,7 +206,7 @@ class Pace:
         self._valid_until_s = now_s + VALID_S
 
     def record_failure(self) -> None:
-        """Halve the number of attempts that are allowed beyond the normal limit, because an attempt has failed.
+        """Halve the number of attempts that are allowed beyond the normal limit, because an attempt did not succeed.
 
         Otherwise a handler that fails quickly would use up the retries of many cleanups before its circuit breaker
         opens.

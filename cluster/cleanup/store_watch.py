@@ -4,7 +4,7 @@ Invariants:
 
 - The comparison is updated synchronously after each poll of a store and each change of the recorded stores, so no other
   code sees a stale result.
-- The other voters are queried only while a handler that is in use has a store that is not recorded.
+- The other voters are queried only while a store needs to be recorded, or the record has the row `ANY_HANDLER`.
 
 This module does not deal with the rules for comparing stores (`store_comparison`), or with polling them (`registry`).
 """

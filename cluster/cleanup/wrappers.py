@@ -10,7 +10,7 @@ Invariants for plug-ins:
 - No exception in a plug-in stops its loop or the node.
 
 This does not protect the node from native code that holds the GIL, from unbounded memory use, or from a crash. Nor does
-it cover `canonical_target`, which has to run on the node's loop.
+it cover synchronous methods such as `canonical_target`, which run on the caller's thread.
 """
 
 import asyncio

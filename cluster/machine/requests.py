@@ -1,11 +1,12 @@
 """Idempotent requests: a request that is retried with the same `request_id` is applied only once (I6).
 
 The request table stores the outcome of each request for `Bounds.request_age_ms_max`, and a retry gets that outcome. A
-full table refuses all new requests, except comebacks (holders that lease a resource again after an expiry). The table
-never evicts a row early, because a retry would then be applied as a second operation.
+full table refuses new requests, except comebacks (holders that lease a resource again after an expiry), requests that a
+ticket admits, and administrative requests, which have reserved rows. The table never evicts a row early, because a
+retry would then be applied as a second operation.
 
 An operation that was delayed for longer than `Bounds.request_age_ms_max` is refused. An operation that removes a
-protection is refused sooner, as soon as its caller has stopped waiting for the response (I1).
+protection is refused sooner, once the clients' default timeout has passed (I1).
 """
 
 from collections.abc import Callable
@@ -49,7 +50,7 @@ With the default configuration a batch adds fewer rows than this, so eviction ke
 a few milliseconds.
 """
 OPERATOR_REQUESTS_MAX = 10_000
-"""The number of rows beyond `Bounds.requests_max` that are reserved for operators' requests.
+"""The number of rows beyond `Bounds.requests_max` that are reserved for administrative requests (`Mutation`).
 
 An operator must be able to pause cleanups even if clients have filled the request table.
 """

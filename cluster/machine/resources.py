@@ -79,8 +79,8 @@ def advice_to_raise_limit(state: State) -> str:
 def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
     """Return a refusal if the resource cannot be leased now, or else None.
 
-    `is_back` is True for a comeback: the holder leases the resource again after its lease expired. Quotas do not apply
-    to a comeback.
+    `is_back` is True if quotas do not apply: the holder leases the resource again after its lease expired (a comeback),
+    or a ticket admits the lease.
     """
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
@@ -729,7 +729,7 @@ def extend_embargo(state: State, resource: Resource, until_ms: int, token: int =
 
 
 def lift_embargo(state: State, resource: Resource, token: int) -> None:
-    """Undo the `extend_embargo` call that was made for the cleanup claim with this fencing token."""
+    """Undo the `extend_embargo` call for the claim with this fencing token, if it was the latest extension."""
     embargo = state.embargoes.get(resource.key)
     if embargo is not None and embargo.token == token:
         state.embargoes.pop(resource.key)

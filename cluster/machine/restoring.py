@@ -7,6 +7,7 @@ deletes nothing (I9). The recovered state may lack the latest log entries, so th
 - Every active lease and session gets its full TTL again. Ended ones stay ended, and a late renewal is refused.
 - All cleanups are paused until an operator resumes them. They then wait for lost holders (see `quarantine`).
 - Every recovered resource is marked as "in doubt", because a request to keep it may have been lost (see `doubts`).
+  This needs the feature `doubts`.
 - An open claim is cancelled, and counts as an attempt. Its resource is not claimed again before the claim's deadline.
 - A cleanup that had begun must not delete a newer thing of the same name (see `cleanups.mark_restored`).
 - The membership is replaced by the founding members, whatever other nodes have on their disks.
@@ -217,7 +218,10 @@ def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, 
 
 
 def _replay_entry(machine: Machine, entry: LaterEntry) -> None:
-    """Apply a log entry from the backup, or skip it if the operator asked for that. Raise `Unreadable` if it fails."""
+    """Apply a log entry from the backup, or skip it if the operator asked for that.
+
+    Raise `Unreadable` if it fails. `FormatTooNew` and `MemoryError` are passed on unchanged.
+    """
     if entry.skipped is not None:
         machine.skip(entry.index, entry.skipped)
         return

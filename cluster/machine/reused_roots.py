@@ -1,4 +1,4 @@
-"""Tracks reused roots: folders in which an earlier cluster with the same cluster id has deleted files (I14, I18).
+"""Tracks reused roots: root folders that an earlier cluster with the same cluster id has used (I14, I18).
 
 The earlier cluster's records of what was made permanent are lost, and may have covered things in any store. Therefore
 all cleanups wait while any root is recorded as reused. The exception is a temporary thing whose random name was

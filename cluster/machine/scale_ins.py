@@ -64,7 +64,7 @@ def is_scaled_in(state: State, scope: str, name: str) -> bool:
 def copy_with_expired_holder_recorded(state: State, resource: Resource, lease: Lease) -> Resource:
     """Return a copy of the resource that records, in `lost_by`, that this lease's holder lost its lease by expiry.
 
-    The caller stores the copy.
+    A holder that never renews cannot go missing, and is not recorded. The caller stores the copy.
     """
     has_lost_before = resource.ends is not None and resource.ends.expired
     lost_by = resource.lost_by if has_lost_before else ()

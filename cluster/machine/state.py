@@ -587,7 +587,7 @@ class State:
     ) -> Event:
         """Emit an event, and also store it in the resource's own history (its chronicle), which `explain` shows.
 
-        The event is only emitted if some member does not support chronicles yet.
+        Until the cluster supports chronicles, the event is emitted but not stored there.
         """
         namespace = resource.namespace
         name = resource.name
@@ -725,7 +725,7 @@ class State:
             self.targets.take(each.target, resource.generation)
 
     def index_resource(self, resource: Resource) -> None:
-        """Add a stored resource to every index except the index of targets."""
+        """Add a stored resource to its namespace's total, to `generations`, and to its timer or queue."""
         namespace = resource.namespace
         state = resource.state
         self.resource_totals[namespace] += 1
@@ -902,7 +902,7 @@ class State:
         return min(ends_ms, due_ms or self.clock_ms)
 
     def update_delay_index(self, resource: Resource) -> None:
-        """Update the resource's entry in the index of delayed cleanups. Remove the entry if the resource is not due."""
+        """Update the resource's entry in the index of delayed cleanups. Remove it if its grace is not over yet."""
         if resource.state is LIVE or (resource.state is ORPHANED and resource.key not in self.blocked.rows):
             self.delays.discard(resource.generation)
         else:
@@ -982,7 +982,7 @@ class State:
 
 
 def compute_digest(state: State) -> int:
-    """Return a 64-bit hash of the whole state, which nodes compare to detect divergence (I3).
+    """Return a 64-bit hash of the state, except its recent events. Nodes compare it to detect divergence (I3).
 
     The tables are cheap to include, because they maintain a running sum of their rows' hashes. Fields of higher feature
     levels are omitted while they are unset, so that nodes of lower levels compute the same digest.

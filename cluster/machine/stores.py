@@ -1,8 +1,8 @@
 """Records which handlers have been used, and in which stores (buckets, databases, folders) they delete (I16).
 
 A handler gets a row in the table when it is first used. The leader then fills in the stores on which all voters agree.
-After that, only an operator can change a recorded store. `store_comparison` compares the nodes' stores, and decides
-what to record.
+After that, a change that could redirect a cleanup needs an operator's approval. `store_comparison` compares the nodes'
+stores, and decides what to record.
 """
 
 from garbagetruck.cluster.machine.model import ANY_HANDLER, CleanupSpec, HandlerStores

@@ -3,6 +3,7 @@
 Each sweep has a limited budget of changes, and makes them in the same order on every node. The work is divided into
 queues called lanes. Each namespace has two lanes: one for the expiry of its leases and sessions, and one for the timers
 of its resources. The lanes that have work share the budget equally, so no lane waits for another lane's backlog (I4).
+Without the `fair_sweep` feature, all namespaces share one queue.
 
 Only changes to records count against the budget, and the maintenance of timers does not. Timers are derived data, and
 differ between a node that applied the whole log and a node that loaded a snapshot.

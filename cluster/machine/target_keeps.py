@@ -6,7 +6,7 @@ Invariants:
 - A resource that owns the target is kept as a whole, as by a release with `keep_resource`. This happens only if the
   node that received the request saw the same owner.
 - No keep is added inside a target that its owner would clean: see `keeps`.
-- A keep that was lost in a restore never leads to a deletion. When the client repeats the keep, any other resource
+- When a client repeats a keep that a recent restore has lost, the target is protected from deletion: any other resource
   that owns the target or a folder above it gets a hold. So do the restored resources inside the target (I12).
 - Each keep gets a fencing token, with which the caller can later check whether a restore has lost the keep.
 """

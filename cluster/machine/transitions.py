@@ -1,6 +1,6 @@
 """The state transitions of a resource: a table of the valid transitions, and one function for each.
 
-Every change to a resource is made in this module, and is checked against the table. The callers decide whether a change
+Every change to a resource is stored by this module, and checked against the table. The callers decide whether a change
 is allowed, and refuse the operation if it is not. A transition that is missing from the table is therefore a bug, and
 stops the node.
 

@@ -389,7 +389,7 @@ SETTINGS_MIN_MAX = {
     "brake.holders_min": (1, BRAKE_HOLDERS_MAX),
     "brake.window_ms": (1_000, DAY_MS),
 }
-"""The minimum and maximum of each integer setting of a namespace."""
+"""The minimum and maximum of most integer settings of a namespace. `_check_settings` has the ranges of the rest."""
 SETTINGS = {*SETTINGS_MIN_MAX, "brake.enabled", "brake.share"}
 
 

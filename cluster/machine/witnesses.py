@@ -31,7 +31,8 @@ LOCKED_MS_MAX = 600_000
 def record_holder_death(state: State, lease: Lease) -> None:
     """Make the deletion of a temporary file or folder wait until it has stopped changing, because its holder has died.
 
-    A child process of the holder may still be writing. Call this just before a heartbeat lease expires.
+    A child process of the holder may still be writing. Call this just before a heartbeat lease expires, or ends because
+    an operator has closed its silent session.
     """
     if state.features.witnesses and DRAWN_NAME.search(lease.resource):
         resource = state.resources[lease.namespace, lease.resource]

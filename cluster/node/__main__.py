@@ -22,7 +22,7 @@ from garbagetruck.cluster.raft.disk import REAL_DISK, Disk
 
 
 def main(disk: Disk = REAL_DISK, clocks: Clocks = SYSTEM_CLOCKS) -> int:
-    """Run a node, and return the exit code. `disk` and `clocks` can be replaced to inject faults."""
+    """Run a node. Return an exit code if it cannot start. `disk` and `clocks` can be replaced to inject faults."""
     parser = argparse.ArgumentParser(prog="garbagetruck.cluster.node", description="Run one node of a cluster.")
     parser.add_argument("--config", type=Path, required=True, help="TOML file; see docs/reference/configuration.md")
     begin = parser.add_mutually_exclusive_group()

@@ -1,7 +1,7 @@
-"""The composition root: the only module that builds a node's components and connects them. It does not start them.
+"""The composition root, which builds a node's components and connects them. It does not start them.
 
 The real process, the simulator and `garbagetruck.testing` all build their nodes here, and differ only in the `World`
-that they pass. Every component gets its clocks, randomness, threads and network from that `World`, and reports fatal
+that they pass. The components get their clocks, randomness, threads and network from that `World`, and report fatal
 errors to its `on_fatal`.
 
 This module must not depend on the order of starting and stopping (`running`), or on signals and exit codes

@@ -1,6 +1,6 @@
 """Monitors a node's health: its readiness, its disk and links, the speed of cluster time, and the loss of a majority.
 
-This module also serves the node's status to others. Apart from the active checks of disk and links, it only reads the
+This module also serves the node's status to others. Apart from the checks of disk, links and restart, it only reads the
 node's state from memory.
 """
 

@@ -7,7 +7,7 @@
   acknowledged, no lease expires and no cleanup runs on this node.
 - This module supplies the threads for Raft, snapshots, the storage, handlers' blocking calls, plug-ins and DNS lookups.
 
-This module must not depend on the node's components (`compose`), or on the order in which they start and stop
+This module does not deal with connecting the node's components (`compose`), or with the order of their start and stop
 (`running`).
 """
 
@@ -111,8 +111,9 @@ def serve(
     disk: Disk = REAL_DISK,
     clocks: Clocks = SYSTEM_CLOCKS,
 ) -> int:
-    """Run one node until it is stopped, and then exit the process. Return an exit code only if the node could not
-    serve.
+    """Run one node until it is stopped, and then exit the process.
+
+    Return an exit code only if the node could not serve, or with `init_only`.
 
     If the data folder is empty, `bootstrap` creates a new cluster, and `join` joins an existing one. With `init_only`,
     return as soon as the folder has this node's identity; such a call may be repeated. `disk` and `clocks` can be
@@ -228,7 +229,8 @@ def _create_thread_pools() -> Iterator[Threads]:
 def _translate_settings_conflicts() -> Iterator[None]:
     """Convert a `ValueError` from building the node into an `IdentityError`, so that the node refuses to start.
 
-    Such an error means that the settings are valid in themselves, but conflict with the data folder.
+    Such an error means that the settings are valid in themselves, but conflict with the data folder. A
+    `HandlerSettingsError` is passed on unchanged.
     """
     try:
         yield

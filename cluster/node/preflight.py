@@ -1,8 +1,7 @@
 """The checks that `config check` runs before a node starts: of its files, the storage, and the other members.
 
 The checks read files and open connections as the node would, but change nothing. A certificate is tested by a TLS
-handshake with itself, which fails whenever a handshake with a peer or a client would. Each handler checks its own
-environment.
+handshake with itself. Each handler checks its own environment.
 
 `deploy/systemd/install` runs this module with the path of a new configuration, before it replaces any file.
 """
@@ -124,7 +123,7 @@ def check_grants(path: Path | None) -> Iterator[Problem]:
 
 
 def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
-    """Yield a warning for each entry in the grants file that matches no configured store. The file must be valid."""
+    """Yield warnings about the grants file, such as entries that match no configured store. The file must be valid."""
     if settings.access.grants is None:
         return
     grants = parse_grants(read_grants(settings.access.grants))

@@ -18,7 +18,7 @@ from garbagetruck.cluster.replication.clock import ClusterClock
 
 
 def real_world(settings: NodeSettings, identity: NodeIdentity, *, threads: Threads, on_fatal: OnFatal) -> World:
-    """Build the `World` of a real node, without opening any connection or file.
+    """Build the `World` of a real node, without opening any connection.
 
     Tests and fault injection replace single fields with `dataclasses.replace`. Raise `StorageNotInstalled` if the
     storage's driver is missing, and `HandlerSettingsError` if a handler's settings are invalid.

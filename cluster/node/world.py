@@ -47,7 +47,7 @@ class Clocks:
     wall_ns: Callable[[], int]
     """The wall clock, as Unix time.
 
-    It is used for display and for retention by age, never for the cluster's decisions.
+    It is used for display, for retention by age and for the validity of certificates. It never ends a lease or a grace.
     """
 
     def wall_ms(self) -> int:

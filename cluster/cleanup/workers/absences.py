@@ -141,7 +141,10 @@ class AbsenceWatch:
         return host in self._roster.hosts(handler)
 
     def _discard_deadline_ms(self, key: HostKey) -> int | None:
-        """Return the cluster time from which the host's cleanups may be discarded, or None if they never may."""
+        """Return the cluster time from which the host's cleanups may be discarded.
+
+        Return None if the host is not recorded as absent, or its handler does not discard cleanups.
+        """
         record = self._ledger.absent_hosts().get(key)
         if record is None or not self.discards_when_absent(record.handler):
             return None

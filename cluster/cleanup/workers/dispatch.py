@@ -2,7 +2,8 @@
 
 Invariants:
 
-- A cleanup without a worker is not read, claimed or postponed. It costs nothing, and its resource can still be leased.
+- A cleanup without a worker is not claimed until it is overdue, so its resource can still be leased. It is postponed
+  only if a worker's grant covers its namespace, but no grant covers the cleanup itself.
 - Attempts are limited by their workers' concurrency and measured speed, and use none of the executor's slots. They are
   queued at a busy worker only while half of the handler's capacity is free, and no worker could start them immediately.
   So a worker or a host that hangs delays no other.

@@ -35,7 +35,7 @@ WORKERS_MAX = 2_000
 ABSENT_AFTER_S = 3.0
 """How long a worker may go without a Poll before the leader considers it disconnected."""
 SETTLE_MS_MAX = 30_000
-"""How long a leader waits for workers to reconnect before it fails or discards any of their cleanups."""
+"""The longest time that a leader waits for workers to reconnect before it fails or discards their cleanups."""
 CONTESTED_S = 10.0
 """How long a host gets no tasks after a worker on another machine has tried to use the same host id."""
 OVERTAKEN_S = 2.0
@@ -95,7 +95,10 @@ class Worker:
 
     key: WorkerKey
     offer: worker_pb2.PollRequest
-    """The worker's first Poll request, which states its name, handler, host and capabilities."""
+    """The worker's first Poll request, with its name, handler, host and capabilities.
+
+    Each later Poll updates its `concurrency`.
+    """
     grant: Grant
     attempts: int = 0
     """The number of attempts that are assigned to the worker."""
