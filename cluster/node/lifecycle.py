@@ -73,7 +73,7 @@ WITHOUT_ASSERTIONS = (
 BLOCKING_THREADS = 256
 """The maximum size of the thread pool for handlers' file system calls. Threads are created on demand.
 
-Each file root uses at most twelve threads, and keeps them blocked if its file system hangs.
+Each file root uses a limited number of threads, and keeps them blocked if its file system hangs.
 """
 STORAGE_THREADS = 2
 EXIT_FLUSH_S_MAX = 2.0
