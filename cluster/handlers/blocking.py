@@ -129,8 +129,8 @@ class GatheredCalls(Generic[SharedT]):
 
     The context manager `shared` is entered once per hop, in the hop's thread, and each call receives its value. The
     callback `afterwards` is called with the same value when the hop ends. By then, the callers of a quick hop may
-    already have received their results. An instance can
-    be created without an event loop, and must be used on one loop only.
+    already have received their results. An instance can be created without an event loop, and must be used on one loop
+    only.
     """
 
     def __init__(
@@ -218,8 +218,8 @@ class GatheredCalls(Generic[SharedT]):
 class _Hop(Generic[SharedT]):
     """A list of calls that one thread runs in sequence.
 
-    `run` is called in that thread, and all other methods on the event loop. The two sides share data only through
-    deques.
+    `run` is called in that thread, and all other methods on the event loop. The two sides pass calls and outcomes
+    through deques.
     """
 
     def __init__(self, calls: Iterable[_Waiting[SharedT]]) -> None:

@@ -5,7 +5,7 @@ Invariants:
 - A client chooses only a path.
 - Only a response message can report success. An error status, even NOT_FOUND, never does.
 - An attempt sends its call once (I8), before its deadline, and only to an allowed address (see services.py).
-- Credentials are sent only over TLS, unless the operator enables plaintext. No error contains a credential.
+- Credentials are sent only over TLS, unless the operator enables plaintext. They are redacted from quoted responses.
 
 Only the service can fence, so each call carries the fencing token, the generation and the idempotency key.
 

@@ -1,11 +1,12 @@
-"""The `http` handler, which sends one HTTP request per attempt to delete a path below the configured base URL.
+"""The `http` handler, which sends one deletion request per attempt for a path below the configured base URL.
 
 Invariants:
 
 - A client chooses only a path below the base URL. The client gives plain text, and this module URL-encodes it.
-- The base URL is unambiguous, and has no credentials, query or fragment. No two handlers reach the same paths.
+- The base URL is unambiguous, and has no credentials, query or fragment. The base URLs of two handlers do not overlap.
 - Connections go only to allowed addresses (see services.py), and redirects are not followed.
-- Options cannot inject a header or override one that the handler sets. No error contains a header's value.
+- Options cannot inject a header, or override one that the handler sets, except `User-Agent` and `Accept-Encoding`.
+- The values of the configured headers are redacted from quoted response bodies (see `find_words_to_redact`).
 - At most `ANSWER_BYTES_MAX` of a response body are read, for at most `ANSWER_TIMEOUT_S`.
 
 Only the service can fence, because a delayed request, or one from a paused leader, may arrive after a newer request.
@@ -278,6 +279,8 @@ _NOT_CONNECTED = (AddressRefusedError, aiohttp.ClientConnectorError, aiohttp.Con
 
 class HttpHandler(services.ServiceHandler[HttpOptions]):
     """A handler that sends one `DELETE` or `POST` request per attempt.
+
+    If a `DELETE` gets a 404, up to two `HEAD` requests follow, to see whether the path's trailing slash is wrong.
 
     `clock_s` must return the Unix time, which is used for signatures and for `Retry-After` dates.
     """

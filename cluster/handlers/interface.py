@@ -1,13 +1,15 @@
 """The interface of a cleanup handler, for built-in handlers and plug-ins.
 
 Each process creates the handler by calling the factory that the operator's configuration names (see registry.py).
-Every node calls `canonical_target`. Only the leader calls `observe` and `clean`.
+Every node calls `canonical_target`. Only the leader calls `observe` and `clean` to run a cleanup. A node may also call
+`observe` to tell a client whether a temporary file or object exists.
 
 The cluster guarantees the following to a handler:
 
 - `clean` is called under a committed claim: the resource has no lease and no hold, and nobody else cleans it. The
   target is always the one that the cluster committed.
-- The idempotency key is the same for all attempts at one generation of a resource, and is used for nothing else.
+- The idempotency key is the same for all attempts at one cleanup step of one generation of a resource. Other steps,
+  generations and resources have other keys.
 - The fencing token of a claim is higher than any token issued before it in the same cluster, even across restores.
 
 A handler must do the following itself, because the executor cannot:
@@ -160,7 +162,7 @@ class Space:
     purges_failed: int = 0
     """The number of failed purges since the handler started."""
     purge_problem: str = ""
-    """The first error of the latest purge of the trash, or "" if there was none."""
+    """The first error of the latest purge of the trash, or a problem with the minimum free space, or ""."""
     free_inodes: int = 0
     total_inodes: int = 0
     """The file system's inode limit, or 0 if it has none or does not report one."""
@@ -207,7 +209,10 @@ class CleanupResult:
 
     verdict: Verdict
     error: str = ""
-    """A human-readable description of the failure or the remaining work, up to `ERROR_CHARACTERS_MAX` characters."""
+    """A human-readable description of the failure, the remaining work, or why the target bypassed the trash.
+
+    It has up to `ERROR_CHARACTERS_MAX` characters.
+    """
     retryable: bool = True
     """Whether another attempt may succeed. If False, the cleanup becomes a dead letter immediately."""
     again_in_s: float | None = None
@@ -338,9 +343,9 @@ class CleanupCall:
     fencing_token: int
     """The claim's fencing token. Anything with a higher token was created later, and must not be deleted."""
     idempotency_key: str
-    """A key of 32 hexadecimal characters that is the same for all attempts at this generation of the resource.
+    """A key of 32 hexadecimal characters that is the same for all attempts at this cleanup step.
 
-    It is unique across clusters.
+    It differs between steps, generations, resources and cluster ids.
     """
     identity: str
     """The identity that `observe` returned before the claim was committed. `ABSENT` if the target did not exist."""
@@ -349,7 +354,7 @@ class CleanupCall:
     remaining_s: Callable[[], float]
     """Returns the seconds until the attempt's deadline. The result is zero or negative once the deadline has passed."""
     still_leading: Callable[[], bool]
-    """Returns True while this node is the leader and the attempt has not been cancelled."""
+    """Returns True while this node is the leader, the call has not ended, and the handler's stores are unchanged."""
     first_identity: str = ABSENT
     """The first identity that any earlier attempt at this cleanup observed, or `ABSENT` if none found the target."""
     overdue_s: float = 0.0
@@ -379,9 +384,9 @@ class CleanupCall:
 class Handler(ABC):
     """The base class of a handler, which deletes one kind of thing, such as files or database rows.
 
-    All methods run on an event loop, and must not block it. A plug-in's coroutines run on a separate loop, and
-    everything else runs on the node's main loop. The constructor must have no side effects: open connections and files
-    in `start`.
+    All methods except `check` run on an event loop, and must not block it. A plug-in's coroutines run on a separate
+    loop, and its other methods on the node's main loop. The constructor must have no side effects: open connections and
+    files in `start`.
     """
 
     scheme: ClassVar[str]
@@ -413,9 +418,9 @@ class Handler(ABC):
     def fences(self, parameters: Mapping[str, str]) -> bool:
         """Return True if a delayed `clean` call can never delete a target that was re-created in the meantime.
 
-        The leader calls this before each claim, so it must be fast and perform no I/O. If it returns False, the cluster
-        blocks the resource's name and target for as long as a delayed call may still arrive. See `embargo` in
-        docs/operations/handlers.md.
+        The leader calls this before a claim, so it must be fast and perform no I/O. If it returns False, the cluster
+        blocks the resource's name and target for as long as a delayed call may still arrive. The handler's `embargo`
+        setting overrides this method (see docs/operations/handlers.md).
 
         Args:
             parameters: The cleanup parameters that the client sent.
@@ -519,8 +524,8 @@ class Handler(ABC):
     async def start(self) -> None:  # noqa: B027 - most handlers have nothing to open
         """Open the files and clients that the handler needs, without waiting for the network.
 
-        `canonical_target` is called only after this has succeeded. If it raises, the handler is disabled on this node,
-        with the error as the reason, and is started again later.
+        A plug-in's `canonical_target` is called only after this has succeeded. If it raises, the handler is disabled on
+        this node, with the error as the reason, and is started again later.
         """
 
     async def probe(self) -> None:  # noqa: B027 - overriding it is optional

@@ -8,7 +8,7 @@ Invariants:
   address is checked as well.
 - A cloud metadata address must be allowed individually. Allowing a network that contains it is not enough.
 - TLS always verifies the certificate and the host name. No option turns that off.
-- No error contains a secret or the content of a file.
+- No error contains the content of a file. Credentials are redacted from quoted responses (see `find_words_to_redact`).
 
 This module contains nothing that is specific to one remote service.
 """
@@ -41,7 +41,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 PORTS = {"http": 80, "https": 443}
 NETWORKS_MAX = 64
 RESOLVED_MAX = 16
-"""The maximum number of IP addresses that are tried for one host name."""
+"""The maximum number of IP addresses that are checked and tried for one host name. Further ones are dropped."""
 RESOLVED_FOR_S = 10
 """How long resolved and checked addresses are cached. The cache helps because many attempts start together."""
 
@@ -265,7 +265,7 @@ RETRY_DELAY_S_MIN = 1.0
 RETRY_DELAY_S_MAX = 86_400.0
 """The longest retry delay that a service can request."""
 SECRET_CHARACTERS_MIN = 8
-"""The minimum length at which a word of a credential is redacted. Shorter words, such as `Bearer`, are not secret."""
+"""The minimum length at which a word of a credential is redacted. Shorter words, such as `Bearer`, are shown."""
 
 
 def find_words_to_redact(values: Iterable[str]) -> tuple[str, ...]:
@@ -380,7 +380,10 @@ class TlsOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     """The options in the `tls` table of a handler's configuration."""
 
     authority: str = ""
-    """The path of a PEM file with the CAs that sign the service's certificate. Defaults to the system's CAs."""
+    """The path of a PEM file with the CAs that sign the service's certificate.
+
+    The default is the system's CAs for `http`, and gRPC's bundled CAs for `grpc`.
+    """
     certificate: str = ""
     """The path of a PEM file with the node's client certificate and its chain. By default, none is presented."""
     key: str = ""

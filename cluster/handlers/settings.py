@@ -1,7 +1,7 @@
 """The typed settings of each handler, and strict parsing of handler options.
 
 Invariants: an unknown option is an error. Each error names the handler and the option, and gives a remedy. An error
-never quotes a value, since any value may be a secret.
+must not quote a credential. It may quote another value, such as a duration or an invalid choice.
 
 This module does not deal with TOML, environment variables or flags. `cluster.config` reads those, and checks them
 against the bounds that are defined here.
@@ -88,17 +88,22 @@ class HandlerSettings:
     attempts_max: int | None = None
     """The number of failed attempts after which a cleanup becomes a dead letter.
 
-    The namespace's limit applies if it is lower, or if this is None.
+    The namespace's limit applies if it is lower, or if this is None. This limit is ignored while the handler's breaker
+    is open.
     """
     rate: Rate | None = None
     """The limit on how often the leader starts attempts. None means whenever a slot is free."""
     embargo_ms: int | None = None
     """How long a resource's name and target cannot be leased again after the deadline of a claim.
 
-    None means `EMBARGO_MS` if the handler cannot fence, and otherwise 0.
+    None means `EMBARGO_MS` if the handler cannot fence this target, `CACHED_MS_MAX` if NFS clients may have cached the
+    target (see witnesses.py), and otherwise 0.
     """
     embargo_after_success: bool = True
-    """Whether the embargo also applies after a successful attempt, and not only after a failed or unanswered one."""
+    """Whether the embargo also applies after a successful attempt, and not only after a failed or unanswered one.
+
+    For a target that NFS clients may have cached, it applies in any case.
+    """
 
     def options_with_secrets(self) -> dict[str, object]:
         """Return the options with all secrets in plain text. Pass the result only to the handler, and never log it."""

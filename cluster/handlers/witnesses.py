@@ -34,7 +34,8 @@ class CachedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have sl
     """The identity of a target that other hosts may still reach through their NFS caches after the cleanup.
 
     A program that leased the same name right afterwards could write into the trashed file. So the claim for such a
-    target starts an embargo, during which the name cannot be leased (decision 67).
+    target starts an embargo, during which the name cannot be leased (decision 67). The handler's `embargo` setting
+    overrides its length.
     """
 
     size_bytes: int | None

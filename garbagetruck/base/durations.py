@@ -70,7 +70,8 @@ def format_duration(duration_ms: int) -> str:
 def format_remaining(duration_ms: int) -> str:
     """Format a remaining time, truncated to its two largest units, such as `56m38s`, or `980ms` below one second.
 
-    This is more readable than `format_duration`, which is exact and would show `3398089ms`.
+    From one second up, milliseconds are dropped. This is more readable than `format_duration`, which is exact and would
+    show `3398089ms`.
     """
     if duration_ms < _UNIT_MS["s"]:
         return format_duration(duration_ms)

@@ -19,7 +19,7 @@ from garbagetruck.base.reading import SECRET_BYTES_MAX, FileError, convert_to_fi
 
 HOST_FILE = ".garbagetruck-host"
 HOST_FORM = re.compile(r"[a-z0-9][a-z0-9-]{0,39}-[0-9a-f]{16}")
-"""The format of a host id: a label derived from the machine's name when the id was generated, and 64 random bits."""
+"""The format of a host id: a label, by default from the machine's name when the id was made, and 64 random bits."""
 LABEL_CHARACTERS_MAX = 40
 CHECKSUM_CHARACTERS = 8
 BOOT_ID = "/proc/sys/kernel/random/boot_id"

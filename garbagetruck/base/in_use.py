@@ -3,9 +3,9 @@
 A client holds such a lock while a *block* is open. A block is a `with` statement that leases the path.
 
 FORMAT. The lock is a shared lock on one byte of the root folder's id file. The byte's offset consists of a hash of the
-path and a random slot number. The lock therefore needs no disk space and only read permission, and no two blocks use
-the same byte. It is an open file description (OFD) lock, so it survives `exec`, and the exit of a parent that has
-forked.
+path and a random slot number. The lock therefore needs no disk space and only read permission, and two blocks are
+very unlikely to use the same byte. It is an open file description (OFD) lock, so it survives `exec`, and the exit of a
+parent that has forked.
 
 A lock can only delay a cleanup. Where it cannot be taken or seen, the lease alone decides. All functions here block.
 """
@@ -148,9 +148,9 @@ class Lock:
 
     @property
     def descriptor(self) -> int | None:
-        """The file descriptor through which a child process can inherit the lock, or None if there is no lock.
+        """The file descriptor through which a child process can inherit the lock, or None if none is open.
 
-        The descriptor stays open as long as this object uses it.
+        The descriptor stays open as long as this object uses it, even if the kernel has refused the lock.
         """
         return None if self._file is None else self._file.descriptor
 

@@ -3,8 +3,8 @@
 Invariants:
 
 - UTF-8, UTF-16 and UTF-32 are all accepted, with or without a byte order mark.
-- Time and memory are bounded by the limits below, which the manual states. Only a pipe's writer can cause a delay.
-- No error quotes the content, which may be a secret.
+- Time and memory are bounded by the limits below, which the manual states. A pipe or a device can cause a delay.
+- No error quotes a value, which may be a secret. A TOML syntax error may quote a key or a single character.
 
 Every function blocks. Every command imports this module, so the parsers are imported only on first use.
 """

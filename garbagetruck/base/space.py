@@ -1,6 +1,6 @@
 """Describes the disk usage of a handler's stores for the cluster's status.
 
-Every node reports each store that it uses. The reports for a shared store are merged, so that it is shown only once.
+Every node reports the stores that it measures. The reports for a shared store are merged, so that it is shown once.
 """
 
 from collections.abc import Iterable, Iterator
@@ -33,7 +33,7 @@ class Space:
     purges_failed: int = 0
     """The number of failures in purging the trash since the handler started."""
     purge_problem: str = ""
-    """The first error in the latest purge of the trash. Empty if there was none."""
+    """The first error in the latest purge of the trash, or a problem with the minimum free space, or ""."""
     free_inodes: int = 0
     total_inodes: int = 0
     """The file system's total number of inodes. 0 if it has no such limit, or does not report one."""

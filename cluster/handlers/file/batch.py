@@ -5,8 +5,8 @@ releasing the lock in between, and whatever cannot change while the lock is held
 
 Invariants:
 
-- The lock is held only for calls that a single removal would also make under the lock. It is released before a folder
-  is opened or closed, and the disk blocks of removed files are freed after it is released.
+- The lock is held only for calls that a single removal would also make under the lock. It is released before a
+  target's parent folder is opened or closed. The disk blocks of a removed file are normally freed after the release.
 - No removal starts after the lock has been held for `HOLD_S_MAX`. So other processes get the lock soon, and a process
   that was paused between two files checks again that the lock file is still in place.
 

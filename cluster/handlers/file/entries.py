@@ -106,7 +106,7 @@ class RootTrash:
             raise TrashError(f"{path!r} {problem}; {error.remedy}") from error
 
     def is_marked(self) -> bool:
-        """Return True if a node or worker has ever used this folder as a root."""
+        """Return True if the folder contains a reserved name, which shows that it has been used as a root."""
         with _convert_to_trash_error(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
             return any(each.name.startswith(RESERVED_PREFIX) for each in entries)
 
@@ -260,7 +260,7 @@ def read_shard_entries(shard: Shard) -> Iterator[Entry]:
 
 
 def _create_folder(above: int, name: bytes, temporary_name: bytes, mode: int, user: int, group: int) -> None:
-    """Create a folder with the given mode and, as far as permitted, the given owner and group.
+    """Create a folder with the given mode plus `u+rwx` and, as far as permitted, the given owner and group.
 
     The folder is set up under `temporary_name` and renamed last, so that a crash never leaves it with the wrong owner.
     """

@@ -1,7 +1,7 @@
 """A root's lock file, and the table of fencing tokens that is stored in it.
 
-Only one attempt at a time, across all processes, may compare and rename files below a root. An attempt is refused if a
-later claim on the same target has already been there.
+Only one attempt at a time, across all processes of a cluster, may compare and rename files below a root. An attempt is
+refused if a later claim on the same target has already been there.
 
 Tokens alone are not enough, because a leader can be paused for an hour between comparing a file and renaming it. It
 holds the lock during that pause, so nobody can finish the cleanup and re-create the file under a new lease, and the
@@ -20,7 +20,7 @@ The table is not synced to disk. It protects against paused processes, and no pr
 The file is fully allocated when a node or worker starts, so that cleanups also work on a full disk.
 
 Each cluster has a separate table, because tokens of different clusters cannot be compared, and a new cluster starts
-with low tokens. A cluster that is founded again has the same id, and thus the same file, so its first attempt empties
+with low tokens. A cluster that is founded again with the same id uses the same file, so its first attempt empties
 the table.
 
 This module does not deal with how files are removed.

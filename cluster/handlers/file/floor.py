@@ -8,7 +8,7 @@ Bytes and inodes are checked separately, by the same rules:
   less than half of the floor is free.
 
 Some file systems, such as btrfs and ZFS, report freed space only many seconds later. So purged space counts as free
-until the file system reports it. Otherwise one brief shortage would purge the whole trash.
+until the file system reports it, for at most `LAG_S_MAX`. Otherwise one brief shortage would purge the whole trash.
 
 This module does not choose which trash entries are purged.
 """
@@ -116,7 +116,7 @@ class Room:
         return self._bytes.needs_purge(trash_bytes) or self._inodes.needs_purge(trash_inodes)
 
     def expect_freed_space(self, removed: os.stat_result) -> None:
-        """Count a purged file's space as free until the file system reports it."""
+        """Count a purged file's space as free until the file system reports it, unless it has other hard links."""
         if removed.st_nlink == 1:
             # Add one block, because even an empty file occupies some space.
             self._bytes.expect_freed_space((removed.st_blocks + 1) * BLOCK_BYTES)

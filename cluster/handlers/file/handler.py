@@ -6,7 +6,7 @@ Invariants:
 - Once `identify_stores` has returned, an attempt acts only in a root that has the returned id. Workers never call
   `identify_stores`.
 - The roots of all handlers in a process are either equal or disjoint. A nested root would give a file two locks.
-- Waiting for a busy lock happens on the event loop, never in a thread.
+- Waiting for a root's lock that another process holds happens on the event loop, not in a thread.
 - A root whose file system hangs occupies only a few threads. It delays neither other roots nor the node's shutdown.
 
 This module does not deal with how a file is removed (see removal.py).
@@ -81,7 +81,8 @@ LOCK_RETRY_S_MAX = 0.25
 LOCK_WAIT_S_MAX = 5.0
 """How long a root's lock may stay busy before the handler is disabled until the lock is free.
 
-The lock is normally held for only milliseconds.
+The limit is half of the attempt's time if that is shorter. Workers do not disable their handler. The lock is normally
+held for only milliseconds.
 """
 WALK_WAIT_S_MAX = 3.0
 """How long the check of a folder for recent writes may wait for a free thread.
@@ -133,7 +134,10 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
 
 
 class RootTable:
-    """A registry of the roots of all `file` handlers in this process, which rejects nested and duplicate roots."""
+    """A registry of the roots of all `file` handlers in this process.
+
+    It rejects nested roots, and one folder that is mounted at two paths. Handlers may share a root at the same path.
+    """
 
     def __init__(self) -> None:
         self._paths: dict[str, tuple[str, ...]] = {}
@@ -406,7 +410,8 @@ class FileHandler(BatchHandler):
     ) -> Callable[[Batch], str]:
         """Return a blocking function that inspects the target and returns its identity.
 
-        With `is_brief`, the function raises `LongWalkError` instead of scanning a large or remote folder.
+        With `is_brief`, the check for writes after the last lease raises `LongWalkError` instead of scanning a large or
+        remote folder.
         """
         device, _ = self._get_root_identity(place.root.name)
         queued_s = 0.0 if is_brief else time.monotonic()

@@ -70,7 +70,8 @@ def find_markers_above(real: str) -> Iterator[Path]:
 def find_root_markers_below(real: str, mount_points: Collection[str]) -> Iterator[Path]:
     """Yield the files with which workers and nodes have marked their roots, in the folders below the root `real`.
 
-    The search is breadth-first, reads at most `ENTRIES_MAX` entries, and does not enter symbolic links or mount points.
+    The search is breadth-first, and reads at most `ENTRIES_MAX` entries. It does not enter symbolic links, mount points
+    or a trash.
     """
     folders = deque([real])
     left = ENTRIES_MAX

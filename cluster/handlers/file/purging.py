@@ -2,8 +2,8 @@
 
 An entry is purged only when two clocks agree: the wall clock has passed the promised time, and the trash's
 `RunningClock` has counted the whole retention period. So a wall clock that is wrong, whether at trashing or at purging,
-cannot shorten the period. Only a shortage of free space can (see floor.py). The oldest entries are then purged first,
-one at a time.
+cannot shorten the period, as long as the trash has its `clock` file. A shortage of free space can shorten it (see
+floor.py). The oldest entries are then purged first, one at a time.
 
 A *pass* lists the whole trash to purge what is due. A *survey* lists it to measure it (see survey.py).
 
@@ -42,7 +42,10 @@ CLOCK_EVERY_S = 10.0
 A restart sets that clock back by at most this many seconds.
 """
 PASS_EVERY_S = 600.0
-"""The longest interval between two scans for due entries. Scans repeat because other nodes also add entries."""
+"""The longest interval between two scans for due entries, unless `LISTING_SHARE_MAX` requires a longer one.
+
+Scans repeat because other nodes also add entries.
+"""
 LISTING_SHARE_MAX = 0.01
 """The largest fraction of the time to spend on listing the trash.
 
@@ -159,7 +162,7 @@ class Purger:
         self._has_removed = False
 
     def run_time_slice(self, root: int) -> float:
-        """Purge and measure for at most `TURN_S_MAX`, and return the seconds until the next call. Raises `OSError`."""
+        """Purge and measure for about `TURN_S_MAX`, and return the seconds until the next call. Raises `OSError`."""
         self._turn_ends_s = time.monotonic() + TURN_S_MAX
         try:
             with open_trash(root, owner=self.owner) as trash:
@@ -219,7 +222,7 @@ class Purger:
     def _purge_for_free_space(self, trash: Trash) -> None:
         """Purge the oldest trash entries ahead of schedule while the disk is short of space.
 
-        If the trash is empty and space is still short, also remove the trash's empty subfolders (shards).
+        If no known entry is left and space is still short, also remove the trash's empty subfolders (shards).
         """
         while self._oldest and self._has_time_left() and self._needs_purge(trash):
             entry = self._oldest[0]

@@ -59,7 +59,7 @@ def owner_of_new_files(folder: int) -> int | None:
 
 
 def spelling_problem(root: str) -> str | None:
-    """Return an error message if the root's file system ignores case or Unicode form in names, and otherwise None.
+    """Return an error message if the root's file system ignores case, a trailing dot or Unicode form, else None.
 
     This creates temporary files. The path `root` must contain no symbolic links.
     """

@@ -31,8 +31,9 @@ Deleting needs no free space. If a minimum free space is configured and the tras
 without a trash. If there is no room even for the tombstone's name, the target is removed under its original name, and
 only under the lock. Only a writer without a lease can then lose a file, by replacing it between two system calls.
 
-The disk blocks of a removed file are freed after the lock is released, so that a huge file delays nobody. An attempt
-that has removed a file passes the lock on to the next attempt of its batch (batch.py). Any other attempt releases it.
+Except on NFS, the disk blocks of a removed file are freed after the lock is released, so that a huge file delays
+nobody. An attempt that has removed a file passes the lock on to the next attempt of its batch (batch.py), unless step 6
+applies. Any other attempt releases it.
 
 `may_proceed` is checked before the rename and before each removal. All functions block, so they must run where blocking
 is allowed.
@@ -284,7 +285,11 @@ class Removal:
         return result if self._untouched else replace(result, removed_bytes=self._deleted_bytes)
 
     def build_interrupted_result(self, reason: str) -> CleanupResult:
-        """Return the result for an attempt that has to stop early. It is a failure only if nothing was removed."""
+        """Return the result for an attempt that has to stop early.
+
+        It is a success if the attempt has renamed and removed the target, `GOES_ON` if it has removed a part of a
+        directory, and otherwise a failure.
+        """
         if self._removed and self._renamed and not self._has_tombstone:
             return self._build_success_result()
         if self._progressed:
@@ -321,8 +326,8 @@ class Removal:
                 self._remove_target(batch)
         finally:
             if self._remove_empty_folders or not (self._removed and self._is_file):
-                # On NFS (major device number 0), close the deleted file now. While it is open, NFS keeps it under a
-                # name such as `.nfs0001`, which would prevent the removal of its folder.
+                # If the root may be on NFS (major device number 0), close the deleted file now. While it is open, NFS
+                # keeps it under a name such as `.nfs0001`, which would prevent the removal of its folder.
                 batch.unlock(free_now=self._remove_empty_folders and os.major(self._device) == 0)
         # An earlier attempt may have been interrupted after removing the target, but before removing its parents.
         if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
@@ -351,7 +356,7 @@ class Removal:
         if self._to_erase:
             batch.unlock()
             self._erase_from_trash(batch.folders.root())
-            if self.call.erase and self.call.identity != ABSENT:  # A new file has been written at the path since.
+            if self.call.erase and self.call.identity != ABSENT:  # A new file may be at the path by now.
                 self._remove_target(batch)
 
     def _may_continue(self) -> bool:
@@ -587,7 +592,7 @@ class Removal:
     def _undo_rename(self, parent: int, reason: str) -> None:
         """Give a file that was renamed for deletion its original name back, because it must not be deleted after all.
 
-        Always raises `AttemptError`.
+        Always raises: `AttemptError`, or `OSError` if the file system fails.
         """
         try:
             rename_no_replace(parent, self._tombstone, self.place.name)
@@ -677,6 +682,7 @@ class Removal:
         """Return True if an earlier attempt moved the target to the trash. Raises `Keep` if it has been restored since.
 
         If the target is in the trash, this also updates the attempt's state to report or to erase the trash entry.
+        True may also mean that the parent folder came from the cache, so that the caller has to check again.
         """
         key = self.call.idempotency_key
         folders = batch.folders
@@ -740,7 +746,7 @@ class Removal:
         self._removed = True
 
     def _undo_move_to_trash(self, shard: Shard, note: Note, parent: int, reason: str) -> NoReturn:
-        """Move a file that must not be removed from the trash back to its path. Always raises `AttemptError`."""
+        """Move a wrongly trashed file back to its path. Raises `AttemptError`, or `OSError` if the disk fails."""
         key = self.call.idempotency_key
         try:
             move(shard.descriptor, trash_entry_name(key, note).encode(), parent, self.place.name, by_link=True)

@@ -3,7 +3,7 @@
 A folder is refused as a root if:
 
 - its disk is not mounted, or it has lost its marker file, because every file would then seem to be already gone;
-- its file system caches failed lookups, because a new file could then seem to be already gone;
+- it is on NFS that caches failed lookups, because a new file could then seem to be already gone;
 - its file system accepts two spellings of one name, because a file would then have two targets, and could be deleted
   under one while it is leased under the other;
 - a worker or another cluster cleans the folder, or one above or below it, which has the same effect;
@@ -304,8 +304,8 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
     If the root's path still leads to the same folder, this takes only a few system calls. A different folder is checked
     in full. If the path does not exist, as while a symbolic link is being replaced, the root keeps its last real path.
 
-    With `closely`, even an unchanged folder gets two more checks: its id is read again, and its file system is sent a
-    request that bypasses all caches.
+    With `closely`, even an unchanged folder gets more checks. Its id is read again, its file system is sent a request
+    that bypasses all caches, and its mount, its permissions and any rival cluster are checked.
     """
     root = before.root
     if root.configured != root.real:
@@ -340,7 +340,7 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
 
 
 def check_root(configured: str, markers: Markers, *, with_trash: bool = False) -> str | None:
-    """Return the problem that `examine_root` would report for a root, or None. This leaves no files in the root."""
+    """Check a root in full, except for its id file, and return its problem or None. This leaves no files there."""
     try:
         with _open_root(configured) as (real, folder):
             problem, _ = _check_root_fully(real, folder, markers, with_trash=with_trash)

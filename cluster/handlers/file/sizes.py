@@ -1,6 +1,7 @@
 """Measures the size of files and folders, without changing anything or following links. All functions block.
 
-Only the content of regular files counts, and only if no other hard link would keep that content on disk.
+A file counts only if no other hard link would keep it on disk. Lengths count only for regular files, whereas blocks and
+inodes also count for folders and other entries.
 """
 
 import contextlib
@@ -16,7 +17,7 @@ from garbagetruck.base.privileged import pin_folder
 BLOCK_BYTES = 512
 """The size of the blocks that `st_blocks` counts."""
 ENTRIES_MAX = 10_000
-"""The maximum number of entries to scan when measuring a folder's size. A cleanup waits for that measurement."""
+"""The maximum number of a folder's entries to scan while a cleanup waits, for example to measure the folder's size."""
 
 
 class Size(NamedTuple):

@@ -14,7 +14,8 @@ Invariants:
   link, because file systems journal links in order with renames, whereas a file's content would need an fsync.
 - A purge needs no free space. If there is no room to rename a folder, the mtime of its note is set to
   `PARTLY_PURGED_MTIME_S`, and the folder is emptied in place.
-- Notes and entries change only under their shard's lock, so nodes and commands can work concurrently.
+- Notes and entries change under their shard's lock, so nodes and commands can work concurrently. The exception is a
+  folder that is marked as being purged, which is emptied and removed without the lock.
 - No symbolic link is followed, and no folder of another user is trusted.
 
 All functions block.

@@ -45,7 +45,8 @@ class LongWalkError(Exception):
 def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_ms: int) -> None:
     """Raise `NotYet` if the target is locked by a client, or has changed within the last `quiet_ms`.
 
-    `id_name` is the name of the root's id file, on which clients take their locks.
+    `id_name` is the name of the root's id file, on which clients take their locks. Locks count only on a local disk. If
+    the root has NFS clients, `NFS_DELAY_MS` is added to a nonzero `quiet_ms`.
     """
     is_local_disk = is_local(place.root.real, device)
     if is_local_disk:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- No operation follows a symbolic link.
+- No operation follows a symbolic link below the root.
 - No operation leaves the root's device. If the kernel has `openat2`, none leaves the root's mount either.
 - A folder that was checked is then used through its descriptor, so replacing its path has no effect.
 - On NFS, the client's cache is bypassed for each folder in a path, and for each file that is found.
@@ -39,7 +39,8 @@ from garbagetruck.cluster.handlers.interface import ObservationError
 # (Linux 5.6). Each has a fallback for a kernel, seccomp filter or file system that refuses it:
 #
 # - `rename_no_replace` checks that the new name is free, then renames. A file created in between is overwritten. Only
-#   the handler uses the reserved names, under its lock, so this brief race matters only when a rename is undone.
+#   the handler uses the reserved names, under its lock, so this brief race matters only when a rename is undone, or a
+#   trash entry is restored.
 # - `open_directory` opens without `RESOLVE_NO_XDEV`. A different device is still detected by its number, but a bind
 #   mount of the same device is not.
 
@@ -120,6 +121,7 @@ def open_directory(directory: int, name: bytes, *, to_list: bool = False) -> int
 
     Without `to_list`, the descriptor can only be used for path lookups, which needs no read permission. Raises
     `FileNotFoundError`, `NotADirectoryError` (also for a symbolic link), or `OSError` with `EXDEV` for a mount point.
+    A mount point is detected only if the kernel has `openat2`.
     """
     flags = _DIRECTORY_FLAGS | (os.O_RDONLY if to_list else O_PATH)
     if not has_openat2():
@@ -413,7 +415,8 @@ def check_removable(status: os.stat_result, parent: int, name: bytes, device: in
     """Raise `ForbiddenError` unless the target is a regular file, or is a directory and `directories` allows those.
 
     A link, pipe or socket may also be removed if it has a random temporary name (`DRAWN_NAME`). Such a name did not
-    exist before its lease, so the holder's program must have created the entry. A mount point is always refused.
+    exist before its lease, so the holder's program must have created the entry. A mount point of another device is
+    refused.
     """
     if device_of(status) != device and not _is_overlayfs_file(status, parent, name, device):
         raise ForbiddenError(format_mount_error(name))

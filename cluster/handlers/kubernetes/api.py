@@ -6,9 +6,10 @@ Invariants:
   failure.
 - A deletion has the UID and the resource version that were read as preconditions. It therefore spares an object that
   has since been re-created or lost its label.
-- No object is read or deleted before the server has been verified to belong to the configured cluster. That check is
-  repeated after each read, because a load balancer may switch to another cluster at any time (I16).
-- Only metadata is requested, so the content of a Secret is never received.
+- With `verify_cluster`, no target is read or deleted before the server has been verified to belong to the configured
+  cluster. Once the cluster's UID is known, it is compared again after each read, because a load balancer may switch to
+  another cluster at any time (I16).
+- Requests ask for metadata, so the content of a Secret is received only from a server that cannot send metadata alone.
 
 This module does not deal with leases, claims, the label that permits a deletion, or how requests are authenticated.
 """

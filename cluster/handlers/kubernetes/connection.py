@@ -8,7 +8,8 @@ Invariants:
 - No environment variable, default file, proxy or redirect decides where a request is sent. TLS always verifies the
   server.
 - An unsupported kubeconfig setting is rejected instead of ignored, because it might be meant to restrict the account.
-- No error contains a credential. Library error messages and a plug-in's output might contain one, so they are dropped.
+- No error contains a credential. Library error messages and a plug-in's output might contain one, so they are dropped,
+  except for the reason why connecting failed.
 
 This module does not deal with the meaning of the requests that it sends.
 """

@@ -5,6 +5,8 @@ Invariants:
 - An object is deleted only if it has the configured label, has the UID that the cleanup's first claim committed, and
   was not created after the lease and the grace had ended. Otherwise the object stays, and the cleanup becomes a dead
   letter. It cannot count as done, because the resource's later cleanups might delete something that the object uses.
+- If the cleanup has the parameter `uid`, the object's age is not checked, and an object with another UID counts as
+  missing.
 - A cleanup ends only when the object is gone. That happens after its finalizers have run, and those of its dependents
   that have `blockOwnerDeletion`.
 - If somebody else is deleting the object, the cleanup waits for that, and does not count it as its own deletion.

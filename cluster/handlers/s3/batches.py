@@ -5,10 +5,12 @@ Cleanup attempts that delete in the same iteration of the event loop share a bat
 Invariants:
 
 - No batch is sent to a bucket until a probe has shown that the bucket enforces the fence in batches (I5). The fence is
-  the condition, such as a version id or an ETag, that keeps a deletion from removing a newer object.
+  the condition, such as a version id or an ETag, that keeps a deletion from removing a newer object. With
+  `fence = "none"` there is nothing to probe.
 - A batch contains no key that a store could mistake for another key.
 - An attempt's objects are sent only if that attempt may still proceed (I8).
-- After a batch or a probe has failed, the bucket gets no batch for `PAUSE_S`, and is then probed again.
+- After a batch or a probe has failed, the bucket gets no batch for `PAUSE_S`, and is then probed again. This does not
+  apply if the store was only throttling or unavailable.
 
 This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
 one event loop.
@@ -78,7 +80,7 @@ class _Bucket:
     """The batching state of one bucket."""
 
     is_fenced: bool = False
-    """True if a test has shown that the bucket checks version ids or ETags in `DeleteObjects` requests."""
+    """True if a test has shown that the bucket checks the configured condition in batches, or if there is none."""
     probe_at_s: float = 0.0
     probing: asyncio.Lock = field(default_factory=asyncio.Lock)
     gathered: list[_Part] = field(default_factory=list)

@@ -1,4 +1,4 @@
-"""The `s3` handler. An attempt deletes only the objects that were observed before its claim, never ones written since.
+"""The `s3` handler. An attempt requests the deletion only of objects that were observed before its claim.
 
 The operator's `fence` option chooses how a late deletion is kept from removing a newer object (I1, I5):
 
@@ -12,7 +12,7 @@ Unfinished uploads are always fenced, because they are aborted by id, and ids ar
 
 Invariants:
 
-- Everything that is deleted is part of the identity that the claim committed.
+- Everything whose deletion is requested is part of the identity that the claim committed, except for a probe's key.
 - An empty listing does not prove that nothing exists (I13). A key is also requested directly, and a prefix is listed
   again after its deletions. An object that is still listed then counts as not deleted, whatever the store responded.
 - One attempt removes at most `objects_max` objects and `objects_max` uploads. With versions, the limit is at least two.

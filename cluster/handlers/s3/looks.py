@@ -8,7 +8,7 @@ share pages of objects and one listing of unfinished uploads. And the second ins
 Invariants:
 
 - The identity of a place's contents does not depend on which requests found them.
-- A shared page never proves that an object is absent (I13), and is not used for a place that may extend past its end.
+- A shared page alone never proves an object absent (I13), and is not used for a place that may extend past its end.
 - Shared pages are requested after the batch has formed, and are never reused for another batch.
 
 This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on

@@ -96,7 +96,7 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     path_style: bool = True
     """Whether requests put the bucket name in the URL's path instead of in the host name."""
     tls_authority: str = ""
-    """A PEM file with the CA certificates that verify the endpoint. By default, the system's CAs are used."""
+    """A PEM file with the CA certificates that verify the endpoint. The default is botocore's CAs and the system's."""
     insecure_plaintext: bool = False
     """Whether an `http://` endpoint on another machine is allowed."""
     store: str = ""

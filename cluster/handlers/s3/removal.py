@@ -2,7 +2,7 @@
 
 Invariants:
 
-- `may_proceed` is checked before each request (I8).
+- `may_proceed` is checked before each request that deletes or aborts (I8).
 - A key's latest version is deleted only after the store has confirmed that the older versions are gone.
 - A batch is only an optimization. An object that a batch fails to delete is retried with a single request, whose
   response decides. There is no such retry after a throttling error, or after an error that reports a lock.
@@ -188,7 +188,7 @@ class Removal:
         """The number of bytes that this attempt has freed, or None if that is unknown.
 
         It is unknown if an upload was aborted (its parts are not listed), if a deletion has an unknown outcome, or if
-        the store may keep the data of deleted objects.
+        it is not known whether deletions free space. It is 0 if they only hide the data behind delete markers.
         """
         sizes = [each.size for each in self._removed if isinstance(each, ObjectVersion)]
         refused = all(error.is_refusal or error.put_off for _, error in self._errors)

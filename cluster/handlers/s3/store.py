@@ -291,7 +291,10 @@ class Store:
             return await self._look_up_with_listing(bucket, key) if self.is_minio else None
 
     async def _head_object(self, bucket: str, key: str) -> ObjectVersion | None:
-        """Send a `HEAD` request for a key, and return the object, or None if it does not exist."""
+        """Send a `HEAD` request for a key, and return the object, or None if it does not exist.
+
+        Except in MinIO, an empty object also gives None, because it may be a folder.
+        """
         await self.yield_to_event_loop()
         answer = await self._connection.request("head_object", bucket, key)
         headers = answer.headers
@@ -494,7 +497,8 @@ class Store:
     def now_s(self) -> float:
         """Estimate the store's current Unix time in seconds, erring slightly early.
 
-        The store's clock, and not this node's, decides when a retention period ends.
+        The store's clock, and not this node's, decides when a retention period ends. This node's time is used only
+        while the store's is unknown.
         """
         if math.isnan(self._clock_ahead_s):
             return time.time()

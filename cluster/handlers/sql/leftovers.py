@@ -1,6 +1,7 @@
 """Detects rows that a step left undeleted because of its LIMIT, so that the cleanup is not reported as done (I13).
 
-The step is run once more as a trial, which is rolled back. A trial that fails proves nothing, and is ignored.
+The step is run once more as a trial, which is rolled back. A trial that fails because of its data, as with a duplicate
+key, proves nothing and is ignored.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ class Leftovers:
     the last step, each such step is run again as a trial, and rolled back.
 
     The trial finds nothing if the step selects its rows through a parent row that has since been deleted. To cover that
-    case, PostgreSQL's counters of changed rows must also show that later steps changed enough rows in the step's
-    tables.
+    case, PostgreSQL's counters of changed rows must also show that later steps changed enough rows in at least one
+    of the step's tables.
     """
 
     def __init__(self, transaction: Transaction, values: Mapping[str, str]) -> None:

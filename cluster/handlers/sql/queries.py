@@ -24,7 +24,8 @@ OBSERVED_ROWS_MAX = 1_000
 async def observe_target(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> str:
     """Run the statement's `keep_if`, `unless` and `observe` queries, and return the target's identity.
 
-    Raise `Keep` if `keep_if` finds a row, and `NotYet` if `unless` finds a row.
+    Raise `Keep` if `keep_if` finds a row, and `NotYet` if `unless` finds a row. A `keep_if` row that is just false or 0
+    raises `AttemptError` instead.
     """
     row = await _fetch_first_row(transaction, statement.keep_if, values)
     if row is not None:
@@ -43,8 +44,9 @@ async def observe_target(statement: Statement, values: Mapping[str, str], transa
 async def read_identity(transaction: Transaction, statement: Statement, values: Mapping[str, str]) -> str:
     """Run the statement's `observe` query, and return a hash of its rows that does not depend on their order.
 
-    Return `ABSENT` if there are no rows, and `NOT_OBSERVED` if there is no such query. The format may change between
-    releases, because an attempt compares only identities that the same process has computed.
+    Return `ABSENT` if there are no rows, and `NOT_OBSERVED` if there is no such query. An attempt compares only
+    identities that the same process has computed. After a restore, however, the executor also compares with the
+    identity that the cluster first recorded, so a change of the format would make the rows look re-created.
     """
     if statement.observe is None:
         return NOT_OBSERVED
