@@ -384,8 +384,11 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
             return str(error)
         if isinstance(error, TimeoutError):
             detail = "no answer in time"
+        elif isinstance(error, aiohttp.ClientResponseError):
+            # This error's text has the whole URL and a part of the response, and either may contain a secret.
+            detail = "the response is not valid HTTP"
         else:
-            detail = f"{type(error).__name__}{format_response_excerpt(str(error))}"
+            detail = f"{type(error).__name__}{format_response_excerpt(str(error), self._sent_secrets)}"
         return f"{self._options.method} {self._redacted_base_url}: {detail}"
 
     @asynccontextmanager

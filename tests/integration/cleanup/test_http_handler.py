@@ -298,6 +298,19 @@ async def test_echoed_credential_is_redacted(service: Service, answer_header: st
     assert result.error.endswith("the key [hidden] is not known")
 
 
+async def test_malformed_response_reveals_no_secret(service):
+    async def garble(request):
+        request.transport.write(f"the key {SECRET} is not known\r\n\r\n".encode())
+        request.transport.close()
+        return web.Response()
+
+    service.answer = garble
+    async with http_handler(f"{service.url}/swordfish", headers={"X-Key": SECRET}) as handler:
+        result = await handler.clean(call_of(handler, ROW))
+    assert SECRET not in result.error
+    assert result.error.endswith(": the response is not valid HTTP")
+
+
 @pytest.mark.parametrize("body", [b"", b"wrong server"])
 async def test_misdirected_request_retries_on_new_connection(service: Service, body: bytes) -> None:
     async def answer(request: web.Request) -> web.StreamResponse:
