@@ -10,7 +10,7 @@ No message ever contains a password.
 
 
 class StorageError(Exception):
-    """The base class of all exceptions that the storage raises deliberately."""
+    """The base class of the errors for a storage call that is refused, finds corrupt data, or fails."""
 
 
 # --- refused --------------------------------------------------------------------------------------------------------
