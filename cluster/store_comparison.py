@@ -294,8 +294,9 @@ def build_updated_record(handler: str, records: Records, stores: Stores, *, only
 
     If `only` is True, `stores` replace all recorded stores.
 
-    Special case: a store had moved, and a symbolic link to it now points at another store. The old store then stays
-    recorded under another name, so that its targets keep their recorded prefix if the link is changed back.
+    There is a special case if a store had moved, and the symbolic link that led to it now points at a different store.
+    The old store then stays recorded under another name. If the link is changed back, the old store's targets therefore
+    still have their recorded prefix.
     """
     row = records.get(handler, HandlerStores(handler))
     before = () if only else row.stores

@@ -82,7 +82,10 @@ def require_current_term(writer: Writer, latest_term: int) -> None:
 
 
 def require_entries_follow_span(writer: Writer, span: Span | None, entries: Sequence[ArchivedEntry]) -> None:
-    """Raise ArchiveMoved unless `entries` directly follow `span`, and Fenced if their term is lower than the span's."""
+    """Check that `entries` can be appended to `span`, a contiguous range of archived log entries.
+
+    Raise ArchiveMoved unless they directly follow the span, and Fenced if their Raft term is lower than the span's.
+    """
     first = entries[0]
     if span is None or first.index != span.next_index:
         raise ArchiveMoved(first.index, None if span is None else span.next_index)
@@ -97,7 +100,8 @@ def require_entries_follow_span(writer: Writer, span: Span | None, entries: Sequ
 def require_valid_span_start(first_index: int, span: Span | None, furthest_snapshot: int | None) -> None:
     """Raise SpanUncovered unless a new span (contiguous range of archived entries) may start at `first_index`.
 
-    `span` is the incarnation's last span, and `furthest_snapshot` is the index of its newest complete snapshot.
+    `span` is the last span, and `furthest_snapshot` is the index of the newest complete snapshot. Both belong to one
+    incarnation (the cluster's life between restores).
     """
     assert first_index >= 1
     if span is not None and first_index <= span.next_index:
@@ -115,9 +119,10 @@ def require_valid_span_start(first_index: int, span: Span | None, furthest_snaps
 def find_last_index_to_read(
     spans: Sequence[Span], incarnation: int, from_index: int, to_index: int | None = None
 ) -> int:
-    """Return the last index that a read from `from_index` should yield: `to_index`, or the end of the span.
+    """Return the last log index that a read of the archive from `from_index` should yield.
 
-    Raises EntriesMissing if `from_index` is neither inside a span nor directly after one.
+    The result is `to_index`, or the end of the span (contiguous range of archived entries). Raises EntriesMissing if
+    `from_index` is neither inside a span nor directly after one.
     """
     for span in spans:
         if span.first_index <= from_index <= span.next_index:

@@ -1,4 +1,7 @@
-"""Process faults: kill, stop, starve, drain, wipe. Except after a wipe, `heal` restarts or resumes the nodes."""
+"""Faults that kill, stop, starve or drain a node's process, or wipe its data.
+
+Except after a wipe, `heal` restarts or resumes the nodes.
+"""
 
 import asyncio
 import signal

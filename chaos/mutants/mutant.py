@@ -1,4 +1,4 @@
-"""Defines a mutant: a deliberate bug that disables one guard, and the simulation that must detect it."""
+"""Defines a mutant: a deliberate bug that disables one safety check, and the simulation that must detect the bug."""
 
 import inspect
 from collections.abc import Callable, Iterator
@@ -20,7 +20,7 @@ ANY_INVARIANT = r"\bI\d+: "
 It does not match a crash, because a crash may only mean that the mutant's patch is out of date.
 """
 SEEDS_MAX = 150
-"""The default number of seeds to try. A mutant that passes all of them has survived."""
+"""The default number of simulation seeds to try. If none exposes a deliberate bug, that bug counts as undetected."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,10 +46,10 @@ class Catcher:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Mutant:
-    """A deliberate bug, which disables one guard of the product.
+    """A deliberate bug, which disables one safety check of the product.
 
-    `guard` names the disabled check, or a hazard from cluster/raft/README.md. `breaks` names the invariant that the bug
-    violates.
+    `guard` names the disabled check, or one of the unsafe behaviours of pysyncobj that cluster/raft/README.md lists.
+    `breaks` names the invariant that the bug violates.
     """
 
     name: str
@@ -61,9 +61,9 @@ class Mutant:
 
     @property
     def patched_names(self) -> tuple[str, ...]:
-        """The dotted names of the attributes that the mutant replaces.
+        """The dotted names of the attributes that this deliberate bug replaces.
 
-        To find them, the patch is applied and undone.
+        To find them, the bug's patch is applied and undone.
         """
         with self.planted() as patch:
             return tuple(patch.patched_names)

@@ -167,7 +167,7 @@ class _Holder:
 
 
 def _create_holder(stage: Stage, name: str, nodes: dict[str, Stubs], ttl_ms: int) -> _Holder:
-    # The holder gets a separate history, because this scenario checks its file directly.
+    # The holder's calls are recorded apart from the run's, because this scenario checks the holder's file directly.
     context = RunContext(nodes=nodes, history=History(), now_ns=boottime_ns)
     return _Holder(RecordingCaller(name, context, stage.random, NAMESPACE), stage.cluster.files / name, ttl_ms)
 

@@ -172,7 +172,7 @@ class _Fleet:
 
 @asynccontextmanager
 async def _run_fleet(stage: Stage) -> AsyncIterator[_Fleet]:
-    """Run the services, which reach the nodes through the fleet's own proxies."""
+    """Run the scenario's test services, which reach the nodes through TCP proxies of their own."""
     async with AsyncExitStack() as stack:
         wires = []
         nodes = {}
@@ -182,7 +182,7 @@ async def _run_fleet(stage: Stage) -> AsyncIterator[_Fleet]:
             stack.push_async_callback(wire.close)
             wires.append(wire)
             nodes[node_id] = Stubs(stage.cluster.channel(wire.address))
-        # The services get a separate history, because this scenario checks their files directly.
+        # The services' calls are recorded apart from the run's, because this scenario checks their files directly.
         context = RunContext(nodes=nodes, history=History(grace_ms=GRACE_MS), now_ns=boottime_ns)
         for number in range(NAMESPACES):
             await _set_namespace_grace(stage, f"fleet-{number}")

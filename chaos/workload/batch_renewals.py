@@ -1,7 +1,7 @@
 """Renews many leases in one request, either as a batch call or on a keep-alive stream.
 
-The history gets a separate `Attempt` for each lease. A stream has only one request in flight at a time, so that each
-response can be matched to its request.
+The chaos run's log of calls gets a separate `Attempt` for each lease. A stream has only one request in flight at a
+time, so that each response can be matched to its request.
 """
 
 import asyncio

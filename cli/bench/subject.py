@@ -98,9 +98,9 @@ class LocalNode:
 class Throwaway:
     """A temporary three-node cluster, which `garbagetruck up` runs for one measurement. All methods block.
 
-    It signals only the processes that it started, or that its own `cluster.json` names. Call `start` once. `stop` ends
-    all processes and removes the folder, and is safe to call at any time, even twice. If this process is killed first,
-    the nodes exit by themselves, but the temporary folder remains.
+    Call `start` once. `stop` ends all processes and removes the folder, and is safe to call at any time, even twice.
+    Signals are sent only to processes that this object started, or that its own `cluster.json` names. If the
+    benchmark's process is killed before `stop`, the nodes exit by themselves, but the temporary folder remains.
     """
 
     storage: str = "directory"
@@ -534,7 +534,8 @@ async def start_second_cluster(first: Subject) -> AsyncIterator[Subject]:
     """Start a second temporary cluster with the settings of the first, but without TLS and access control."""
     processes = replace(first.processes, closed=False)
     try:
-        # This blocks on purpose: with PR_SET_PDEATHSIG, the nodes would die when a helper thread ended.
+        # Block rather than use a helper thread: PR_SET_PDEATHSIG kills the nodes when the thread that started them
+        # ends.
         processes.start()
         async with connect([node.api for node in processes.nodes.values()], processes) as subject:
             yield subject

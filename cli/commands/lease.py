@@ -361,7 +361,7 @@ async def _includes_non_ticket_lease(truck: Truck, ids: Sequence[str]) -> bool:
 async def _find_session_leases(truck: Truck, ids: Sequence[str]) -> set[str]:
     """Return the ids of the leases that belong to a session, or that cannot be read.
 
-    Another program holds such a lease, so by default `lease release` releases it on behalf of its holder.
+    Such a lease is taken to be another program's, so by default `lease release` releases it on behalf of its holder.
     """
     found: set[str] = set()
     for part in batched(ids, CONCURRENT_READS_MAX):

@@ -77,7 +77,7 @@ class Kept:
     incarnation: int = 0
     """The highest incarnation number at which the cluster is known to have this keep.
 
-    Each restore raises that number.
+    The incarnation number identifies the cluster between two restores from a backup. Each restore raises it.
     """
 
 

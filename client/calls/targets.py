@@ -43,7 +43,7 @@ class TargetStanding(NamedTuple):
     """The target in its canonical form, or "" if the standing is `INVALID`."""
     standing: Standing
     problem: str = ""
-    """The reason why the standing is `INVALID`, and otherwise ""."""
+    """The reason why the target was classified as `INVALID`, and otherwise ""."""
 
 
 class Inspection(list[TargetStanding]):

@@ -64,7 +64,7 @@ class BatchedCall(Generic[ResponseT]):
     Its second argument is the number of items.
     """
     feature_level: int = 0
-    """The feature level that the cluster needs before these calls can be batched."""
+    """The lowest feature level (version of the cluster) at which these calls can be batched."""
 
 
 @dataclass(slots=True)

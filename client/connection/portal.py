@@ -321,7 +321,7 @@ class Portal:
     def _submit(self, jobs: list[_Job[Any]]) -> ClientThread:
         """Schedule the jobs on the client's thread, and return that thread.
 
-        Raises `RuntimeError` if the portal is closed.
+        Raises `RuntimeError` if this `Portal` is closed.
         """
         is_forked()  # Only the side effect is needed: a forked child gets a new `PROCESS.lock`.
         with PROCESS.lock:
@@ -352,7 +352,10 @@ class Portal:
 
 
 def may_wait_for_block_exit(error: BaseException | None) -> bool:
-    """Return True if the current thread may wait for the exit of a synchronous block whose body raised `error`."""
+    """Return True if the current thread may wait while a synchronous `with` block is being exited.
+
+    `error` is the exception that the block's body raised, if any.
+    """
     return may_block_this_thread() and not isinstance(error, GeneratorExit)
 
 

@@ -250,7 +250,7 @@ class NodeStatus:
     memory_limit_bytes: int = 0
     """The memory that the node may use, or 0 if not reported."""
     spaces: tuple[Space, ...] = ()
-    """The disk usage of up to 100 stores of the node's handlers. It needs a grant on all namespaces."""
+    """The disk usage of up to 100 stores of the node's handlers. Only callers with a grant on all namespaces get it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -315,7 +315,7 @@ class Notice:
     severity: str = ""
     """The severity: "critical" (act now, even at night), "warning" or "info". It is "" before version 0.5."""
     keep_all: str = ""
-    """A shell pipeline that makes permanent every resource that may have been permanent before a restore from a backup.
+    """A shell pipeline that keeps every resource whose keep may have been lost in a restore from a backup.
 
     It is "" unless the notice is about such resources.
     """
@@ -460,7 +460,10 @@ class ClusterStatus:
 
     cluster_id: str
     healthy: bool
-    """True if there is a leader, and all nodes are reachable, up to date, and agree on digest and feature level."""
+    """True if there is a leader, and all nodes are reachable and up to date.
+
+    The nodes must also agree on the hash of their state, and on the feature level (version of what they can read).
+    """
     leader_id: str
     """The id of the leader, or "" if no leader is known."""
     term: int
@@ -520,7 +523,7 @@ class Member:
     http: str
     """The address of the node's HTTP port, as "host:port"."""
     disk_id: str
-    """The id of the node's data folder, or "" until the node has joined. Any other folder is refused."""
+    """The id of the node's data folder, or "" until the node has joined. The node cannot rejoin with another folder."""
     peer: str = ""
     """The address to which other nodes forward calls when this node is the leader, as "host:port"."""
     role: MemberRole = MemberRole.UNKNOWN

@@ -66,8 +66,8 @@ class Scratch:
         self.end: Callable[[], None] = lambda: None
         """A callback that deletes the file or folder, or releases its lease.
 
-        The last `with` block that stops using the file calls it, unless that block holds the lease and so releases it
-        anyway.
+        It is called when the last `with` block that uses the file ends. It is skipped if that block holds the lease,
+        because the block then releases the lease anyway.
         """
         self._pid = os.getpid()
         self._blocks = 1

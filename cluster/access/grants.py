@@ -121,7 +121,10 @@ class Grant:
         )
 
     def may_scan(self, target: str) -> bool:
-        """Return True if the grant may inspect the target, because it covers the whole cluster or may clean it."""
+        """Return True if the grant may inspect the target.
+
+        The grant must either cover the whole cluster, or be allowed to clean that target.
+        """
         return self.covers("") or self.may_clean(target)
 
     def owns(self, namespace: str, holder: str) -> bool:
@@ -235,7 +238,8 @@ def parse_grants(content: bytes) -> Grants:
 def find_holder_overlaps(grants: Grants) -> Iterator[str]:
     """Yield a warning for each pair of grants that can use the same holder names in a namespace.
 
-    There is no warning if an admin's holder names include another grant's, because an admin can end its leases anyway.
+    There is no warning if an admin grant's holder names include those of the other grant, because an admin can end the
+    other grant's leases anyway.
     """
     leasing = [each for each in grants.by_name.values() if each.can(LEASE)]
     by_pattern: defaultdict[str, list[Grant]] = defaultdict(list)

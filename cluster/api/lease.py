@@ -1,4 +1,4 @@
-"""Station 1 of a write: LeaseService and SessionService turn requests into operations.
+"""The first stage of a write: LeaseService and SessionService turn requests into operations for the Raft log.
 
 `acquire` shows the steps that a write takes: build the operation, check it, submit it (`replication/submit.py`),
 and convert the outcome to a response. `errors.py` converts refusals and errors to a gRPC status.
@@ -347,8 +347,8 @@ def _require_operator(call: Call, action: str) -> None:
 
 
 def _is_revocation(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
-    """Return True if someone other than the holder is ending the lease, and the cluster's feature level can record
-    that.
+    """Return True if someone other than the holder is ending the lease, and all nodes are new enough to record that
+    fact.
 
     The cleanup must then wait for the lease's deadline, because the holder may still be using the resource.
     """

@@ -1,4 +1,4 @@
-"""Serves `AttachSession`: while a session's stream is open, this node renews the session if its heartbeats are overdue.
+"""Serves `AttachSession`: while a session's stream is open, this node renews the session if its heartbeats are late.
 
 `machine/overdue.py` decides what such a renewal does, and `stream_closes.py` decides what it means when the stream
 closes. While the heartbeats are on time, an open stream adds nothing to the Raft log.
@@ -28,17 +28,17 @@ A proxy closes a stream that is idle for long, often after 30 s, so each stream 
 one stream stays between `QUIET_S_MIN` and `QUIET_S_MAX`.
 """
 AGE_MS_MAX = 1_000
-"""The most time that is added to the last entry's cluster time to estimate the current cluster time.
+"""The limit on the elapsed time that a node adds to its last log entry's time, to estimate the current cluster time.
 
-A follower's clock advances only with log entries. An older last entry suggests an outage, during which cluster time
-stops.
+A follower must estimate, because its clock advances only with log entries. If the last entry is older than this limit,
+an outage is likely, and cluster time stops during an outage.
 """
 LATE_S_MAX = 2.0
-"""The allowance for a late keep-alive response, which is added to the `valid_for_ms` of the response before it."""
+"""How late a keep-alive response may be. Each response adds this margin for the next one to its `valid_for_ms`."""
 PROBE_S = 0.1
 """The delay between sending a response on a session's stream and renewing the session.
 
-If the client is dead, a proxy notices that when it forwards the response. The delay gives it time to close the stream.
+If the client is dead, a proxy notices when it forwards the response. The delay lets the proxy close the stream first.
 """
 PROBE_EVERY_S = 1.0
 """The shortest interval between the probe responses that test whether a client is alive before its session is renewed.

@@ -42,7 +42,7 @@ class _BrokenDriver:
 
 
 def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *, who: str) -> Storage | None:
-    """Create the cluster's storage without entering it, or return None if none is configured.
+    """Create the cluster's `Storage`, a context manager for the caller to enter. Return None if none is configured.
 
     `executor` runs the directory backend's blocking calls. `who` becomes part of PostgreSQL's `application_name`.
     Raises StorageNotInstalled.

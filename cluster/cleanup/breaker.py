@@ -58,7 +58,7 @@ class FailureWatch:
 
     def record_attempt(self, handler: str, report: ReportCleanup) -> None:
         """Record the result of an attempt if it reflects the handler's health."""
-        # `last` marks a retryable failure that became permanent only because the attempts were used up.
+        # `report.last` marks a failure that would have been retried, had the cleanup not used up its attempts.
         failed = report.result is ReportResult.FAILED or report.last
         if (failed or report.result in _SUCCESSES) and not report.of_target:
             self._windows[handler].add(self._monotonic_ns(), failed=failed)

@@ -79,7 +79,7 @@ class _Leadership:
     opening: set[str] = field(default_factory=set)
     """The handlers for which a proposal to open the circuit breaker is in flight."""
     batches: set[asyncio.Task[None]] = field(default_factory=set)
-    """The tasks that run the pipeline's batches. Each running attempt belongs to one of these tasks."""
+    """The tasks that each run one batch of cleanup attempts. Every running attempt belongs to one of these tasks."""
     backlogs: dict[str, Backlog] = field(default_factory=dict)
     """The throttling state of each handler that has more than `SMALL_STEP` cleanups waiting."""
 
@@ -132,7 +132,7 @@ class CleanupExecutor:
         self._changed: set[str] = set()
         """The handlers for which an attempt has started or ended in this iteration of the event loop."""
         self._paces: dict[str, Pace] = {}
-        """The measured speed of each built-in `file` or `s3` handler that has no configured slots.
+        """The measured speed of each built-in `file` or `s3` handler whose concurrency is not configured.
 
         A fast one may exceed its normal concurrency limit.
         """

@@ -26,7 +26,7 @@ No real configuration has this many handlers. Beyond the limit, a failing handle
 PAUSE_MS_MIN = 100
 PAUSE_MS_MAX = 86_400_000
 SUCCESSFUL_RESULTS = frozenset({ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON})
-"""The results that close a handler's circuit breaker when its trial cleanup reports one of them."""
+"""The results that close an open circuit breaker, if the one cleanup that it allows as a test reports them."""
 
 
 def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused:
@@ -110,7 +110,7 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
             EventType.BREAKER_OPENED, detail=sentences.describe_trial_failed(handler, changed.failed_trials, pause_ms)
         )
     else:
-        # The trial was inconclusive, for example because the handler did not run, so allow another trial.
+        # This test of the handler was inconclusive, for example because the handler did not run, so allow another.
         state.breakers.put(handler, replace(breaker, trial_token=0))
 
 

@@ -995,10 +995,10 @@ def _refuse_not_dead_letter(resource: Resource) -> Refused:
 
 
 def _mark_done_or_abandoned(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
-    """Mark a cleanup as DONE or ABANDONED. If an attempt is running, defer this until the attempt's claim ends.
+    """Mark a cleanup as DONE or ABANDONED. If an attempt is running, defer the marking until the attempt's claim ends.
 
     The response reports the state CLAIMED as long as any attempt may still take effect, even an attempt that was
-    reported as failed. The exception is a verdict that makes a further cleanup due at once: the state is then DUE.
+    reported as failed. However, if the marking makes the resource's next cleanup due at once, the response reports DUE.
     """
     if refusal := _check_operator_may_finish(state, resource):
         return refusal

@@ -1,7 +1,7 @@
-"""Migrates the existing state when the cluster begins to use a higher feature level. Each step runs once.
+"""Migrates the existing state when the cluster moves to a higher feature level (version of what all nodes can read).
 
-An upgrade never frees a cleanup that an engaged brake holds back. Where an older level did not record a fact, a
-migration assumes the safer value.
+Each migration runs once. An upgrade never lets a cleanup start that an engaged brake has paused. Where an older level
+did not record a fact, a migration assumes the safer value.
 """
 
 from msgspec.structs import replace
@@ -69,7 +69,10 @@ def _start_brake_time_limits(state: State) -> None:
 
 
 def _apply_minimum_grace_to_orphans(state: State) -> None:
-    """Apply each namespace's current minimum grace to its existing orphans, which older levels did not do."""
+    """Apply each namespace's current minimum grace to its existing orphans.
+
+    Before this upgrade, the cluster did not.
+    """
     for name in state.namespaces:
         resources.apply_new_minimum_grace(state, Retiming(name))
 
@@ -110,10 +113,10 @@ def _put_restored_resources_in_doubt(state: State) -> None:
 
 
 def _record_promised_deadlines(state: State) -> None:
-    """Record the current deadline of each overdue session as promised to its holder (I1).
+    """For each session whose heartbeats are late, record its current deadline as promised to its holder (I1).
 
-    An open stream extends the deadline of an overdue session. At older feature levels, the response to a repeated
-    acquire reported that extended deadline, so the holder may rely on it.
+    An open stream extends the deadline of such a session. Before this upgrade, the response to a repeated acquire
+    reported the extended deadline, so the holder may rely on it.
     """
     for each in list(state.overdue.values()):
         state.overdue.put(each.id, replace(each, promised_ms=state.sessions[each.id].deadline_ms))

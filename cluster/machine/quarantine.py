@@ -1,11 +1,11 @@
 """The quarantine: the wait after a restore, in which holders can re-register leases that the backup lacks (I9).
 
 - The wait starts when an operator first resumes cleanups. Before that, holders may not know that the cluster is back.
-- Every namespace waits for the cluster's longest heartbeat TTL, and for every open claim. A namespace that has a longer
-  timer or ticket waits for that instead. An operator can shorten either wait: see `end_wait_early`.
-- The wait covers more than the restored orphans. A lost lease may be on a resource that has other holders, or on a
-  target that a later resource names. Only a resource whose random name was generated after the restore is exempt,
-  because it cannot have had such a lease.
+- Every namespace waits for the cluster's longest heartbeat TTL, and for every open claim. If a namespace has a timer or
+  ticket that lasts longer, it waits that long instead. An operator can shorten either wait: see `end_wait_early`.
+- The wait does not apply only to the orphans in the backup. A lease that the backup lacks may be on a resource that has
+  other holders, or on the target of a resource that is created later.
+- A resource is exempt only if its random name was generated after the restore, so that it cannot have had such a lease.
 - A second restore does not shorten an unfinished wait.
 """
 

@@ -148,7 +148,7 @@ def check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def _duplicate_database_warnings(settings: NodeSettings) -> Iterator[str]:
-    """Yield a warning for each pair of `sql` handlers that use different names for the same database in their
+    """Yield a warning for each pair of `sql` handlers that use the same database, but name it differently in
     targets.
     """
     stores = list_configured_stores({name: each for name, each in settings.handlers.items() if each.kind == "sql"})

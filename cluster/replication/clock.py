@@ -27,9 +27,9 @@ from garbagetruck.base.units import NS_PER_MS
 
 PPM = 1_000_000
 LATE_STEPS = 4
-"""A probe (the leader's test that renewals get through) is late if it takes longer than this many `clock.step`s.
+"""The number of `clock.step` intervals after which a probe (the leader's test that renewals get through) is late.
 
-Such a delay indicates a stall or an overload rather than network latency, so cluster time must not keep up with it.
+Such a delay indicates a stall or an overload rather than network latency, so cluster time must not count all of it.
 """
 RECENT_PROBES = 8
 """How many of the leader's recent probes (tests that renewals get through) are used to estimate the round-trip time."""
@@ -62,7 +62,7 @@ class ClusterClock:
         The response's arrival time would not prove leadership, because this process may have been paused in between.
         """
         self._recent_round_trips_ns = deque([0], maxlen=RECENT_PROBES)
-        """The round-trip times of the most recent probes. A late probe is recorded as 0."""
+        """The round-trip times of the leader's latest tests that renewals get through. A late test counts as 0."""
         self._grant_ns = self._step_ns
 
     @property

@@ -12,7 +12,10 @@ class WarningReason(StrEnum):
     """A handler is disabled, for a reason that has no more specific code."""
     ROOT_NOT_WRITABLE = "root_not_writable"
     ROOT_NOT_MARKED = "root_not_marked"
-    """A root folder of the `file` handler is empty, and this node is waiting for another node's marker file."""
+    """A root folder of the `file` handler is empty, so it may be a mount point without its disk.
+
+    This node is waiting to see the marker file that another node leaves in each root.
+    """
     ROOT_LOCKED = "root_locked"
     """A stopped or dead node holds the lock of a root folder. A different leader would be blocked by that lock too."""
     STORE_CHANGED = "store_changed"

@@ -167,7 +167,7 @@ def _track_block(program: Program, held: AsyncTemporary, asked_ns: int) -> Itera
 async def _work_on_temporary_object(
     program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool = False
 ) -> None:
-    """Keep or hand over the object up to twice, at random, and then simulate the job's work."""
+    """Up to twice, at random, keep the temporary object or hand it over. Then simulate the job's work."""
     for _ in range(program.chance.randrange(3)):
         await asyncio.sleep(program.chance.choice(STEP_S))
         if block.things[0] not in program.store.objects:

@@ -32,7 +32,7 @@ import msgspec
 from garbagetruck.cluster.raft.wire import Natural
 
 FORMAT = 1
-"""The format version that is written into every segment. A segment with any other version is refused."""
+"""The format version that is written into every journal file. A file with any other version is refused."""
 
 HEADER_BYTES = 4_096
 GROUP_MAGIC = b"\xf3GTgrp\r\n"
@@ -105,7 +105,10 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
     sequence: Natural
     """The segment's number. A journal's segments are numbered consecutively, starting at 1."""
     first_index: Natural
-    """The log's next index when the segment was created. After a truncation, a later segment may have a lower value."""
+    """The index that the next log entry would get when this segment (journal file) was created.
+
+    After the log is truncated, a later segment may have a lower value.
+    """
     previous_term: Natural
     """The term of the entry before `first_index`, or 0 if there is no such entry."""
     previous_end: Natural
