@@ -32,9 +32,9 @@ SETUP_TIMEOUT_S = 60.0
 
 
 class FaultUnavailable(Exception):
-    """Raised to end a run as undecided, for example because a fault cannot be injected on this machine.
+    """Raised to end a run as neither passed nor failed, for example because this machine cannot inject a fault.
 
-    The reason is already in the history, as a fault that had no effect.
+    The run's history already records the reason, as a fault that had no effect.
     """
 
 
@@ -52,7 +52,10 @@ class Plan:
     nodes: int
     clients: int
     size: int
-    """The scale of the scenario, such as its number of leases. The scenario's summary marks it with `--size`."""
+    """The scale of the scenario, such as its number of leases.
+
+    The scenario's summary writes `--size` next to the quantity that this sets.
+    """
 
 
 class Stage:
@@ -208,9 +211,12 @@ class Stage:
     def check_timing(self, what: str, *, holds: bool, stalled_ms: int | None = None) -> None:
         """Record the result of a check that depends on timing, and could therefore fail just because the machine froze.
 
-        If the check fails after such a freeze, the run is undecided instead of failed. Only freezes since the first
-        fault after the previous timing checks count. If the scenario's own load freezes this process, pass `stalled_ms`
-        as measured by another process.
+        If the check fails after such a freeze, the run is undecided instead of failed. A freeze counts only if it falls
+        in the period being timed. That period starts at the first fault that was injected after the previous timing
+        checks.
+
+        If the scenario's own load freezes this process, have another process measure the freezes, and pass the result
+        as `stalled_ms`.
         """
         now_ns = self._now_ns()
         self._starts_timing = True

@@ -70,14 +70,17 @@ SCALED_IN = "other holders still renew, as after a scale-in, so only the missing
 DEAD_LETTERS_READ_MAX = 8
 SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
-"""How full the table of kept targets must be before `status` checks whether it remembers them for long enough."""
+"""The fill level of the table of kept targets at which `status` starts to check how long the table remembers a keep.
+
+The check is whether keeps are remembered for long enough.
+"""
 KEEPS_REACH_MS_MIN = 2 * DAY_MS
 """How long a full table of kept targets should at least remember each target. Below this, `status` warns."""
 FREE_SHARE_MIN = 0.1
 PURGED_INODES_SHARE_MIN = 0.025
-"""The share of free inodes below which a store counts as full, if its trash is purged automatically.
+"""A store whose trash is purged automatically counts as full if less than this share of its inodes is free.
 
-This is half of the share that the purging tries to keep free.
+The automatic purge tries to keep twice this share free.
 """
 # The alerts in deploy/prometheus use the same values as the next four thresholds.
 BACKLOG_MS_MAX = 5 * MINUTE_MS
@@ -312,10 +315,12 @@ def critical_warnings(statuses: Collection[NodeStatus], leader_id: str) -> Itera
 
 
 def digest_mismatch_warnings(noted: DigestNote | None, statuses: Mapping[str, NodeStatus]) -> dict[str, str]:
-    """Return warnings about nodes whose state digests differ (I3), each mapped to its suggested command or "".
+    """Return warnings about nodes whose states have different hashes (I3).
 
-    This includes a mismatch that a node has detected, but that is not in the log yet. That node already starts no
-    cleanups, although the cluster has not paused them.
+    Each warning is mapped to the command that it suggests, or to "".
+
+    A mismatch that a node has detected is reported even before it is in the log. Such a node has already stopped
+    starting cleanups, although the cluster has not paused them.
     """
     if noted is None:
         waits = "detected that the nodes' states differ, and starts no cleanup until that is resolved"

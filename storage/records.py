@@ -1,7 +1,7 @@
 """The records that every storage backend stores, and their size limits.
 
-Records are immutable. An index and a term have meaning only within one incarnation of one cluster. This module does not
-depend on any backend, and reads no clock.
+Records are immutable. A log index or a Raft term has meaning only within one cluster, and only until that cluster's
+next restore. This module does not depend on any backend, and reads no clock.
 """
 
 import re

@@ -46,8 +46,9 @@ class ArchiveCheck:
     def __post_init__(self) -> None:
         self._incarnation = 1
         self._compared = 0
-        """The last archived log index that has been compared with the log. It refers to the log since the latest
-        restore.
+        """The index of the last archived entry that has been compared with the committed log.
+
+        After a restore, this is an index in the restored cluster's log.
         """
         self.history = HistoryCheck(self.storage.history, self.fail)
         self.restores = 0
@@ -72,8 +73,9 @@ class ArchiveCheck:
         RestoreCheck(state, succession, self.fail).run()
 
     def on_cluster_restored(self, incarnation: int, index: int) -> None:
-        """Record that the cluster was restored from a backup. Its new log, number `incarnation`, continues after
-        `index`.
+        """Record that the cluster was restored from a backup.
+
+        `incarnation` is the number that the restore gave the cluster. The new log continues after `index`.
         """
         self._incarnation = incarnation
         self._compared = index

@@ -20,7 +20,7 @@ NEEDS_HANDLER = f'--cleanup as JSON needs a "handler", as in {CLEANUP_JSON}'
 _ANOTHER_PARAMETER = re.compile(r",\s*(path|root|bucket|key|prefix|upload_id)=")
 """Matches a second parameter that was typed into a value by mistake, as in `s3:bucket=media,key=a`.
 
-The `sql` handler's parameters are not listed: all of them are required, so such a mistake is rejected anyway.
+The pattern omits the `sql` handler's parameters. All of them are required, so such a mistake is rejected anyway.
 """
 
 
@@ -115,8 +115,8 @@ def get_record_cleanups(record: Resource | PendingCleanup | None) -> list[Cleanu
 def cleanups_blocked_by_keep(story: Story) -> list[Cleanup]:
     """Return the resource's cleanups if they are blocked because their target was kept. Otherwise return [].
 
-    Cleanups that are not blocked are left out, because the resource's name may have been reused. They could then name a
-    different file than the one that was kept.
+    Cleanups that are not blocked may belong to a later reuse of the resource's name, and so may refer to a different
+    file than the one that was kept.
     """
     is_blocked_by_keep = any(each.kind in (Wait.KEPT, Wait.CONTAINS_KEPT) for each in story.obstacles)
     return get_record_cleanups(story.resource) if is_blocked_by_keep else []

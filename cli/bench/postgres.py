@@ -92,7 +92,10 @@ async def _measure_lifecycle_with_standbys(run: Run, standbys: int) -> list[Row]
 
 
 async def _skip_connection_reset(_: asyncpg.Connection) -> None:
-    """Do nothing. This replaces the pool's reset of a connection after each use, which doubles the round trips."""
+    """Do nothing, in place of the pool's default reset of a connection after each use.
+
+    That reset would double the number of round trips.
+    """
 
 
 def serve(folder: str, standbys: int = 0) -> None:

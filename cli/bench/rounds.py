@@ -25,7 +25,10 @@ from garbagetruck.client.connection.endpoints import parse_endpoints
 
 ROUNDS_IN_TURNS = 3
 TARGETS = ("self", "etcd", "postgres", "closed")
-"""The named values of --target. Any other value is the path of a checkout or a Python with another version."""
+"""The named values of --target.
+
+Any other value is a path to another version of GarbageTruck: a checkout, or a Python that has it installed.
+"""
 
 
 def select_scenarios(names: list[str], target: str, endpoints: str | None) -> list[str]:

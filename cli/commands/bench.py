@@ -119,7 +119,7 @@ def _run_benchmarks(runs: Sequence[Run], endpoints: str | None, rounds: int | No
 # -- The table ---------------------------------------------------------------------------------------------------------
 
 DECIMALS_BELOW = 1_000
-"""The value from which numbers are shown without decimals, because the decimals would only be noise."""
+"""Numbers of this size or larger are shown without decimals, which would only be noise."""
 
 
 def format_table(rows: Sequence[Mapping[str, object]]) -> str:

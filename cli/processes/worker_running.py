@@ -1,8 +1,8 @@
 """Runs `garbagetruck worker` until it receives a signal, or its root folder disappears.
 
-The root's host id is verified before each cleanup (by the client), after each cleanup, and every second. If the id is
-gone, the worker exits, so that its supervisor restarts it on whatever folder is now at that path. Cleanups for the old
-id stay pending.
+The root folder contains a *host id*, a random id that tells this host's files from those of other hosts. The id is
+verified before each cleanup (by the client), after each cleanup, and every second. If the id is gone, the worker exits,
+so that its supervisor restarts it on whatever folder is now at that path. Cleanups for the old id stay pending.
 """
 
 import asyncio

@@ -58,12 +58,12 @@ FIND_ENDED_SHARE = 0.2
 RELEASE_UNUSED_SHARE = 0.1
 """The fraction of the session's TTL that a heartbeat may spend on releasing leases that the program no longer uses.
 
-This fraction and `FIND_ENDED_SHARE` together last until the next heartbeat is due.
+This fraction plus `FIND_ENDED_SHARE` equals the time until the next heartbeat is due.
 """
 OVERDUE_CALL_SHARE = 0.5
 """The timeout of a heartbeat's call once the session's deadline has passed, as a fraction of the TTL.
 
-The delays between the call's attempts are shorter than this.
+The delays between retries of the call are shorter than this timeout.
 """
 
 logger = get_client_logger("registration")
@@ -93,8 +93,9 @@ class Registration:
         """The pending calls that heartbeats retry until they succeed. Each takes a timeout in seconds."""
         self._recovery = self._create_recovery("")
         self._last_synced = ("", UNKNOWN_INCARNATION)
-        """The session id and the cluster's `Incarnation` when the cluster was last known to have all the session's
-        leases.
+        """The session id and the cluster's `Incarnation` (which changes with each restore from a backup).
+
+        Both date from the last time that the cluster was known to have all the session's leases.
         """
         self._released: deque[tuple[str, bool]] = deque(maxlen=RELEASES_REMEMBERED_MAX)
         """The recent releases, as (lease id, True if the release kept the resource)."""
@@ -205,7 +206,8 @@ class Registration:
         """
         if isinstance(error, SessionEnded):
             return error.metadata.get("end_reason") == "expired"
-        # The session ended so long ago that the cluster forgot it. The recovery finds out how its leases ended.
+        # The session ended so long ago that the cluster forgot it. How its leases ended is found out later,
+        # when the client tries to acquire them again.
         return incarnation_from_error(error) == self._last_synced[1]
 
     def _may_replace_session(self, error: SessionEnded | SessionNotFound) -> bool:
@@ -327,8 +329,9 @@ class Registration:
 
     @contextmanager
     def _tracking_lease_change(self) -> Iterator[None]:
-        """Wrap an acquire or a release, so that a concurrent heartbeat can tell that its lease count may be
-        outdated.
+        """Mark an acquire or a release as in progress.
+
+        This tells a concurrent heartbeat that its count of the session's leases may be outdated.
         """
         self._changes_begun += 1
         try:
@@ -438,7 +441,8 @@ class Registration:
             recovery is not self._recovery or answer.message.lease.end_reason == SESSION_EXPIRED
         ):
             message = f"session {recovery.session_id} expired before the acquire was answered"
-            # The cluster has already applied `unkeep`. If a retry were refused, its error would wrongly suggest that
+            # The cluster has already applied `unkeep`, which makes the resource temporary again. So do not retry:
+            # if the retry were refused, its error would wrongly suggest that
             # nothing has changed.
             if tracked.asked.unkeep:
                 raise OutcomeUnknown(f"{message}, so the resource's keep may have been undone and it may be erased")
@@ -477,7 +481,10 @@ class Registration:
     async def _send_release(
         self, tracked: TrackedLease, timeout: float | None, *, is_first: bool, keep_resource: bool
     ) -> None:
-        """Send the release, and send it again whenever a recovery has given the lease a new id."""
+        """Send the release.
+
+        If the lease was meanwhile acquired again under a new id, repeat the release with that id.
+        """
         while True:
             lease_id = tracked.lease.id
             try:

@@ -76,7 +76,10 @@ The search does not run on a thread, because it would then wait for the GIL afte
 """
 MODE_MAX = 0o7777
 END_UNDELIVERED_TICKET_S = 1.0
-"""How long leaving a block waits to end the ticket of a failed `hand_over`. Later heartbeats keep trying."""
+"""After a failed `hand_over`, how long the block's exit waits for the cluster to end the undelivered ticket.
+
+If the ticket has not ended by then, later heartbeats keep trying.
+"""
 CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
 USED_BEFORE = (
@@ -760,7 +763,8 @@ class Temporary(ShortTracebacks, ABC):
         connection = self._leasing.caller.connection
         if self._block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire
             logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
-        # In a simulated outage, the next heartbeat ends the ticket, because a test's clock triggers only heartbeats.
+        # If a test is simulating the outage, leave it to the next heartbeat to end the ticket. The test's fake clock
+        # triggers only heartbeats, and not postponed calls.
         if connection.outage.fail_fast and not connection.observer.outage:
             connection.postponed.add(self._end_postponed_ticket, ticket=self._ticket)
         else:
@@ -1100,7 +1104,7 @@ class New(Temporary):
         if self._fallback:
             await self._create_with_fallback(location)
             return
-        if not self._is_kept_as:  # the copy for `keep_as` saves finished work, so it ignores `fail_fast`
+        if not self._is_kept_as:  # `keep_as` saves finished work, so its copy is tried even during an outage
             self._leasing.caller.connection.outage.raise_if_down()
         await self._create_in_root(location)
 
@@ -1250,10 +1254,10 @@ class Existing(Temporary):
             self._held.append(Held(asked, is_part))
 
     async def _lease_owning_resource(self, asked: Place | None) -> None:
-        """Find the resource whose cleanup would delete the location `asked`, and lease it. None means the ticket's
-        file.
+        """Find the resource whose cleanup would delete the file at `asked`, and lease that resource.
 
-        If there is no such resource, the file is permanent and gets no lease. Raises `Gone` if it does not exist.
+        If `asked` is None, use the file that the ticket protects. If there is no such resource, the file is permanent
+        and gets no lease. Raises `Gone` if the file does not exist.
         """
         held_before = len(self._held)
         asked = asked and await self._rebase_on_outermost_root(asked)

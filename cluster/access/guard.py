@@ -322,7 +322,7 @@ class Access:
         return list(islice(self._spellings.with_resolved_symlinks(grants).warnings(grants), WARNINGS_MAX))
 
     def _log_grant_warnings(self) -> None:
-        """Log each `cleanups` entry that allows nothing, unless the previous check has already reported it."""
+        """Log each entry in a grant's `cleanups` list that allows nothing, unless the previous check reported it."""
         grants = self.grants
         warnings = list(islice(self._spellings.warnings(grants), WARNINGS_MAX))
         for each in (each for each in warnings if each not in self._warned[1]):

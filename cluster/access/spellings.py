@@ -158,8 +158,9 @@ def _target_under_root(path: str, store: StoreRecord) -> str:
 
 
 def _target_in_store(entry: str, path: str, store: StoreRecord) -> str:
-    """Return the canonical target that an entry of a grant's `cleanups` names in this store, or "" if it names none
-    there.
+    """Convert an entry of a grant's `cleanups` list to a canonical target in this store.
+
+    Return "" if the entry refers to nothing in this store.
     """
     if entry.startswith(BUCKET_SCHEME):
         bucket, slash, key = entry.removeprefix(BUCKET_SCHEME).partition("/")

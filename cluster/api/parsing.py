@@ -60,7 +60,10 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
 def is_repeated(field: Any) -> bool:
-    """Return True if the field is repeated. Older protobuf versions have only `label`, and 7 has only `is_repeated`."""
+    """Return True if the protobuf field is repeated.
+
+    Protobuf 7 offers only the attribute `is_repeated`, while older versions offer only `label`.
+    """
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == FieldDescriptor.LABEL_REPEATED)
 
 

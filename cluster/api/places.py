@@ -234,11 +234,16 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
 
 
 async def require_no_missing_bucket_handler(call: Call, place: temporary_pb2.Place, *, to_keep: bool = False) -> str:
-    """Raise `CallError` if an object's key matches no handler on this node, but a missing handler might delete it.
+    """Raise `CallError` if no handler on this node matches an object's key, but one that this node lacks might delete
+    it.
 
-    Return "" if no missing handler could delete the object. Return a warning instead of raising if no node has the
-    handler, and the key has no generated temporary name, because an operator may have removed the handler permanently.
-    A keep in that handler's recorded bucket is refused even then, because the handler may be added again.
+    Return "" if no such missing handler could delete the object.
+
+    If no node has the handler, an operator may have removed it permanently. In that case, return a warning instead of
+    raising, with two exceptions that still raise:
+
+    - The key contains a generated temporary name.
+    - The call is a keep in the bucket that is recorded for that handler, because the handler may be added again.
     """
     doubt = ""
     if any(root.location == place.root for _, root in _temporary_roots(call)):
@@ -422,7 +427,10 @@ def format_usable_folders(call: Call, *, for_folders: bool = False, handler: str
 
 
 def invalid_place_error(call: Call, problem: str, *, for_folders: bool = False) -> CallError:
-    """Return an INVALID_ARGUMENT error for a place. Its message ends with the folders that the caller may use."""
+    """Return an INVALID_ARGUMENT error for a requested location.
+
+    The message lists the folders that the caller may use.
+    """
     found = format_usable_folders(call, for_folders=for_folders)
     remedy = f"you may use: {found}" if found else "there is no root that you may use; ask the operator for one"
     return errors.from_reason("INVALID_ARGUMENT", f"{problem}; {remedy}", field="place")

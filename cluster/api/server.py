@@ -466,7 +466,10 @@ class ApiServer:
         raise Draining(DRAINED)
 
     async def _await_unless_drained(self, work: Awaitable[Any]) -> Any:
-        """Await `work` and return its result. If the server drains first, cancel it and raise `Draining`."""
+        """Await `work` and return its result.
+
+        If the server stops serving calls (drains) before `work` is done, cancel `work` and raise `Draining`.
+        """
         drained = asyncio.timeout(None)
         try:
             async with drained:

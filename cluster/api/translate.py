@@ -477,7 +477,9 @@ HOLDERS_NAMED_MAX = 3
 
 
 def build_explain_response(story: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
-    """Build the `Explain` response from the resource's story: its record, leases, obstacles and events."""
+    """Build the `Explain` response from a resource's record, leases and events, and the reasons why it is not
+    cleaned.
+    """
     machine = view.machine
     leases = [lease_message(each, machine) for each in story.leases]
     return resource_pb2.ExplainResponse(

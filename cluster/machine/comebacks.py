@@ -88,7 +88,7 @@ def find_expired_lease_id(state: State, key: ResourceKey, generation: int, holde
 
 
 def _expired_sessions_with_leases(state: State, namespace: str, holder: str) -> set[str]:
-    """Return the ids of the holder's expired sessions whose leases the sweep has not finished ending."""
+    """Return the ids of the holder's expired sessions whose leases have not all been ended yet."""
     expired = (each for each in state.draining.values() if each.reason is EndReason.EXPIRED)
     return {each.id for each in expired if (each.namespace, each.holder) == (namespace, holder)}
 

@@ -1,6 +1,6 @@
 """Applies an operator's changes to namespaces and limits, and pauses and resumes cleanups.
 
-A resume can also release a brake, or end a namespace's wait after a restore.
+Resuming can also release a brake, or end the waiting period that delays a namespace's cleanups after a restore.
 """
 
 from typing import TypeVar

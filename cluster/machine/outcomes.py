@@ -119,7 +119,8 @@ class LeaseView(Wire, frozen=True):
     kind: LeaseKind | None = None
     """Whether the lease is a heartbeat, a timer or a ticket.
 
-    None in the response of an older leader, and for some leases that ended at an older feature level.
+    None if the leader that responded runs an older version. Also None for some leases that ended while the cluster used
+    an older data format (feature level).
     """
 
 

@@ -73,7 +73,7 @@ class Header(msgspec.Struct, frozen=True):
     """
 
     format: int
-    """The feature level that a node must support to read this snapshot."""
+    """The feature level (the data format version) that a node must support to read this snapshot."""
     cluster_id: str
     incarnation: int
     applied_index: int
@@ -239,7 +239,7 @@ def decode_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
 
 
 def _require_supported_format(raw: msgspec.Raw, level: int) -> None:
-    """Raise `FormatTooNew` if an encoded header needs a feature level above `level`."""
+    """Raise `FormatTooNew` if an encoded header needs a feature level (a data format version) above `level`."""
     for header in msgspec.msgpack.decode(raw, type=list[dict[str, Any]]):
         written = header.get("format")
         if isinstance(written, int) and written > level:
@@ -522,8 +522,9 @@ class Loader:
             self.state.index_session(row)
 
     def _load_resources(self, rows: list[msgspec.Raw]) -> None:
-        """Load and index a chunk of resources. The rows stay encoded, because the table stores the same bytes as a
-        snapshot.
+        """Load and index a chunk of resources.
+
+        The rows stay encoded, because the in-memory table of resources uses the same encoding as a snapshot.
         """
         state = self.state
         intern = self._texts.setdefault
@@ -626,8 +627,9 @@ def _intern_lease_times(leases: Sequence[Lease]) -> None:
 
 
 def _index_leases(state: State, leases: Sequence[Lease]) -> None:
-    """Add many leases to the indexes that `State.add_lease` maintains, with one lookup per holder, session and
-    deadline.
+    """Add many leases to the state's indexes, as `State.add_lease` does for one lease.
+
+    The leases are grouped first, so that each holder, session and deadline is looked up only once.
     """
     by_holder: dict[HolderKey, list[str]] = {}
     by_session: dict[str, list[str]] = {}
@@ -693,9 +695,9 @@ def _require_increasing_numbers(last: int, numbers: list[int]) -> None:
 NON_TABLE_KINDS = frozenset(
     {ChunkKind.EVENTS, ChunkKind.EXPIRED_HOLDERS, ChunkKind.BRAKE_MISSING, ChunkKind.FLEET_MISSING, ChunkKind.RENEWERS}
 )
-"""The kinds of chunks that an `Inspection` must keep in memory until the end.
+"""The kinds of chunks that must stay in memory until an `Inspection` has read the whole snapshot.
 
-Their share of the state's digest cannot be computed row by row, as that of table rows can.
+Their contribution to the state's hash cannot be computed row by row, unlike that of a table.
 """
 
 

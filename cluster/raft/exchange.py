@@ -206,7 +206,9 @@ class _PendingTransfer:
 
 
 class Exchange:
-    """Queues the main loop's requests, and collects the results for it."""
+    """The link between the Raft thread and the node's main loop. It queues the loop's requests and collects the
+    results.
+    """
 
     def __init__(
         self,
@@ -366,7 +368,7 @@ class Exchange:
             transport.send_now(node_id, wire.Probe(echo_round.term, echo_round.sequence))
 
     def on_echo(self, node_id: str, echo: wire.Echo) -> None:
-        """Count a peer's response to a leadership probe, and record whether that peer is low on disk space."""
+        """Count a peer's confirmation that this node still leads, and record whether that peer is low on disk space."""
         if echo.space_low:
             self._low_on_space.add(node_id)
         else:

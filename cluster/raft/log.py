@@ -153,10 +153,11 @@ class ReplicatedLog(Protocol):
         """
 
     def propose(self, payload: bytes, *, term: int) -> None:
-        """Queue `payload` for appending. It is silently dropped unless this node is still the leader of `term` then.
+        """Queue `payload` to be appended to the log. This never blocks.
 
-        The payload is also dropped during a leadership transfer, and when the queue is full. This never blocks.
-        Proposals of one term are appended in the order of the calls.
+        The payload is silently dropped if this node is not the leader of `term` when the payload's turn comes. It is
+        also dropped during a leadership transfer, and when the queue is full. Proposals of one term are appended in the
+        order of the calls.
 
         Raises `ProposalTooLarge`, and `LogStopped` if the log is not running.
         """

@@ -96,14 +96,12 @@ GATHER_STEPS_MAX = 6
 A log entry costs as much as several calls. So under load, the next batch stays open as long as new calls keep arriving.
 """
 LATE_S = 0.0005
-"""While a batch is kept open for more calls, its timer counts as late if it fires more than this many seconds
-overdue.
-"""
+"""The delay beyond which the timer that keeps a batch open for more calls counts as having fired late."""
 LATE_STEP_REFUND = 0.5
-"""The fraction of a waiting step that is not counted against `GATHER_STEPS_MAX` if the step's timer fired late.
+"""The fraction of a timer step that is not counted against `GATHER_STEPS_MAX` if the timer fired late.
 
-A batch is kept open for more calls in such steps. A late timer means that the event loop is busy, so the callers would
-have had to wait anyway.
+The queue keeps a batch open for more calls for up to `GATHER_STEPS_MAX` timer steps. A late timer means that the event
+loop is busy, so the callers would have had to wait anyway.
 """
 GATHERED_MIN = 8
 """A batch with fewer calls than this counts as small, which means that waiting for more calls did not pay off."""
@@ -113,9 +111,9 @@ SMALL_BATCHES_MAX = 4
 With only a few callers, that would just make them wait for each other.
 """
 GATHER_TRIAL_BATCHES = 16
-"""How often the queue tests whether keeping a batch open for more calls pays off again.
+"""How often the queue tries again to keep a batch open for more calls, after that had stopped paying off.
 
-The test is made after this many batches that contained concurrent calls.
+It tries after this many batches that contained concurrent calls.
 """
 OWN_ENTRY_OPERATIONS_MIN = 16
 """A call with at least this many operations is large enough to be worth a log entry by itself.
@@ -345,7 +343,8 @@ class CommitQueue:
     def on_applied(self, applied: Applied, epoch: int) -> None:
         """Return the outcomes to the waiting callers, if the applied batch was proposed by this process.
 
-        `epoch` is the state machine's epoch after the batch. Pending batches of earlier epochs fail with `NotLeader`.
+        `epoch` is the leader's Raft term, as the state machine has it after the batch. Pending batches of earlier terms
+        fail with `NotLeader`.
         """
         self._sweep_behind = applied.sweep_behind
         if applied.proposer == self._proposer.id:
@@ -364,7 +363,7 @@ class CommitQueue:
         self._schedule_next_batch()
 
     def fail_pending_after_snapshot(self) -> None:
-        """Fail all proposed operations with `OutcomeUnknown`, after a snapshot that may include them was installed."""
+        """Fail all proposed operations with `OutcomeUnknown`, because a newly installed snapshot may include them."""
         assert not self._in_flight, "a leader's log is never replaced"
         unknown = self._outcome_unknown
         self._outcome_unknown = {}
@@ -398,8 +397,9 @@ class CommitQueue:
                 )
 
     def _schedule_next_batch(self) -> None:
-        """Schedule the next batch to run after the event loop's ready callbacks, so that their calls can still join
-        it.
+        """Schedule the next batch to run after the event loop's ready callbacks.
+
+        Calls that those callbacks make can then still join the batch.
         """
         if not self._batch_scheduled and self._can_propose_batch():
             self._batch_scheduled = True

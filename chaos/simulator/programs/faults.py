@@ -28,7 +28,10 @@ SILENT = 1 / 2
 
 
 class ProgramFaults:
-    """Injects random faults of the given `kinds` into programs. `programs` has the latest process of each, by name."""
+    """Injects random faults of the given `kinds` into programs.
+
+    `programs` maps each program's name to its latest process.
+    """
 
     def __init__(
         self,

@@ -66,7 +66,7 @@ class Host:
         self._damaged: list[Damage] = []
         """Every corruption that was ever injected into this host's disk."""
         self.refuses = False
-        """True if the node refuses to run: its disk is damaged, or its peers know its name with a different disk id."""
+        """True if the node refuses to run: its disk is damaged, or is not the disk that its peers know it to have."""
         world = cluster.world
         self._chance = world.random(f"host-{name}" if generation == 1 else f"host-{name}-{generation}")
         self.disk = self._make_empty_disk()

@@ -168,7 +168,8 @@ class StorageService:
         if not self._open:
             return
         await self._run_with_timeout(timeout_s, self._copy_snapshot_and_wait_for_archive(), "not_archived_at_the_end")
-        # Flush after the snapshot, because after a restart only cleanup results after the snapshot are recomputed.
+        # Flush the history after taking the snapshot. A restart recomputes only the cleanup results that are newer
+        # than the snapshot, so the older ones must be stored now.
         if self.recorder is not None:
             await self._run_with_timeout(min(timeout_s, FLUSH_S_MAX), self.recorder.flush(), "not_recorded_at_the_end")
 
@@ -262,7 +263,7 @@ class StorageService:
             except (StorageError, OSError, ValueError) as error:
                 self._archiver.progress.failure = f"the storage cannot be opened: {error}"
                 _log.error("storage_not_opened", reason=str(error))  # an operator must correct the settings
-                await self._archiver.sample_applied_index()  # `status` and the alert are based on the lag
+                await self._archiver.sample_applied_index()  # lets `status` and the alert see the archive's lag
             finally:
                 self._open = False
             await asyncio.sleep(RETRY_S_MAX)

@@ -160,10 +160,11 @@ class Restored(Generic[SourceT]):
     data_dir: Path
     source: SourceT
     holds: Holdings
-    """The counts of leases, resources and so on in the state, before the restore cancelled the running cleanups.
+    """The counts of leases, resources and so on in the restored state.
 
-    Each cancelled cleanup counts as an attempt. For a restore from the storage, the counts cover only the snapshot, if
-    there is one, and not the archived entries after it.
+    They are taken before the restore cancels the running cleanups, which adds one attempt to each of those cleanups.
+    For a restore from the storage, the counts cover only the snapshot, if there is one, and not the archived entries
+    after it.
     """
     wait_ms: int | None
     """The longest time that cleanups wait after an operator resumes them. None if unknown until the node starts."""
@@ -197,7 +198,8 @@ def restore(
         # The source has no record of later restores, but `cluster.incarnation` in the configuration may reflect them.
         next_number = max(highest, settings.cluster.incarnation) + 1
         number = choose_incarnation(incarnation or next_number, highest)
-        # At a lower feature level the id stays empty, and the first leader that has a storage generates it later.
+        # If the feature level (the data format version) is too low for an incarnation id, the id stays empty.
+        # The first leader that has a storage then generates it later.
         supports_ids = features.for_level(settings.node.feature_level).incarnation_ids
         incarnation_id = random.randbytes(ID_BYTES).hex() if supports_ids else ""
         new = Incarnation(number, incarnation_id)
@@ -223,8 +225,8 @@ def build_identity_and_restore_record(
 ) -> tuple[NodeIdentity, Succession]:
     """Return the identity of the restored cluster's first node, and the `Succession` record that describes the restore.
 
-    `new` is the restored cluster's incarnation, and `origin` describes the source. `left_out` maps each
-    namespace to the longest TTL among the leases that the restore omits.
+    `new` identifies the restored cluster, as distinct from the cluster before the restore. `origin` describes what it
+    is restored from. `left_out` maps each namespace to the longest TTL among the leases that the restore omits.
     """
     identity = NodeIdentity(
         cluster_id=settings.cluster.id,
@@ -242,7 +244,7 @@ def build_identity_and_restore_record(
 
 
 def require_feature_level(settings: NodeSettings, needed: int) -> None:
-    """Raise RecoveryError if the node's configured feature level is below `needed`."""
+    """Raise RecoveryError if the node's configured feature level (its data format version) is below `needed`."""
     if settings.node.feature_level < needed:
         raise RecoveryError(
             f"node.feature_level is {settings.node.feature_level}, and a restored state needs {needed}: set it to"
@@ -268,7 +270,7 @@ def choose_incarnation(wanted: int | None, highest: int) -> int:
 def _build_founder_record(settings: NodeSettings, identity: NodeIdentity) -> MemberRecord:
     """Build the member record of the restored cluster's first node, as that node will report it when it starts.
 
-    The disk id in the record is what admits the node to the cluster.
+    The cluster admits the node because the record has the node's disk id (the random id of its data folder).
     """
     own = settings.member
     level = settings.node.feature_level

@@ -6,8 +6,9 @@ scans all resources, one page each second. `machine/absent_hosts.py` decides whi
 Invariants:
 
 - A host's absence starts when the leader notices it, and is never backdated.
-- Any Poll from a host ends its absence, even a Poll that is refused (I12). The end is committed before the Poll is
-  answered, whatever options this leader has, so that no later leader keeps counting from the old record.
+- Any Poll (a worker's request for work) ends its host's absence, even if the Poll is refused (I12). Whatever options
+  this leader has, it commits the end of the absence before it answers the Poll. Otherwise a later leader could keep
+  counting the absence from the old record.
 - A new leader discards nothing until workers have had time to reconnect.
 """
 

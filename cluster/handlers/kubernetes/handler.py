@@ -81,7 +81,8 @@ class KubernetesHandler(Handler):
         """Return the Kubernetes cluster's UID as the store's id.
 
         If the UID is not readable and a kubeconfig is used, return the server's address instead. The handler's options
-        then name only the kubeconfig file, which could be edited to point at another cluster.
+        alone would not identify the cluster: they name only the kubeconfig file, which could be edited to point at
+        another cluster.
         """
         if uid := await self._api.identify_cluster():
             return {"": uid}
