@@ -84,7 +84,10 @@ class NodeStatus:
     """The highest index that the node knows to be committed."""
     version: str
     digest: int
-    """The 64-bit hash of the state at `applied_index`. It is 0 for metrics and probes, which avoid computing it."""
+    """The 64-bit hash of the state at `applied_index`.
+
+    It is 0 in a status that is built for metrics or health probes, to avoid computing the hash.
+    """
     clock_ms: int
     """The cluster time: the running clock on the leader, and the state machine's clock on other nodes."""
     storage_low: bool = False
@@ -94,9 +97,9 @@ class NodeStatus:
     archive_waits: str = ""
     """A sentence that explains why archiving the log is stalled. Only the leader sets it."""
     cleanups_held: bool = False
-    """True if the node has detected a mismatch of state digests, or has received a report of one.
+    """True if the node has detected, or been told, that the hashes (digests) of the nodes' states do not match.
 
-    It then starts no cleanups, even if they are not paused.
+    The node then starts no cleanups, even if cleanups are not paused.
     """
     leader_id: str | None = None
     """The id of the leader, which may be this node. Empty if no leader is known; None if the node did not report it."""

@@ -49,9 +49,9 @@ class IncarnationTaken(StorageRefused):
 
 
 class ArchiveMoved(StorageRefused):
-    """The appended entries do not directly follow the archive's last entry.
+    """The appended log entries do not directly follow the last entry in the archive (the storage's copy of the log).
 
-    `next_index` is the index that the archive expects, or None if it has no span yet.
+    `next_index` is the index that the archive expects, or None if the archive has no range of entries yet.
     """
 
     def __init__(self, first_index: int, next_index: int | None) -> None:
@@ -91,9 +91,10 @@ class SnapshotTaken(StorageRefused):
 
 
 class HistoryMoved(StorageRefused):
-    """An append to the history was refused, because another append came first. The writer must read the extent again.
+    """An append to the history was refused, because another append came first.
 
-    The other append may be the same writer's earlier call, whose response was lost.
+    The writer must read again how far the history reaches. The other append may be the same writer's earlier call,
+    whose response was lost.
     """
 
     def __init__(self) -> None:

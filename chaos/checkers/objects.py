@@ -141,10 +141,10 @@ def _list_lease_ends(promises: Promises, key: str, *, before_ns: int) -> list[tu
 
 
 def _min_lateness_ns(ends_ns: Sequence[tuple[int, int]], at_ns: int, faults: Sequence[_Span]) -> int:
-    """Return how long at least all of an object's leases had been over at the time `at_ns`.
+    """Return a lower bound for the time between the end of an object's last lease and `at_ns`.
 
-    Faults may delay a cleanup. So if the result would exceed `LATENESS_MS_MAX`, the time spent under faults since each
-    lease's last call is subtracted.
+    Injected faults may delay a cleanup. So if the result would exceed `LATENESS_MS_MAX`, it is reduced: for each lease,
+    the time during which faults were active after the last call for that lease is subtracted.
     """
     late_ns = at_ns - max((until_ns for _, until_ns in ends_ns), default=0)
     if late_ns <= LATENESS_MS_MAX * NS_PER_MS:

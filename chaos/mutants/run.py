@@ -16,7 +16,10 @@ from garbagetruck.chaos.mutants.mutant import Mutant
 from garbagetruck.chaos.mutants.trial import Trial, TrialOutcome
 
 TRIAL_S_MAX = 900.0
-"""The timeout for testing one mutant. It is twice the time that running all seeds takes on an idle machine."""
+"""The timeout for testing whether the simulator catches one deliberate bug (a mutant).
+
+It is twice the time that running all seeds takes on an idle machine.
+"""
 
 
 @dataclass(frozen=True, slots=True)

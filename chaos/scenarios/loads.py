@@ -30,7 +30,7 @@ from garbagetruck.client.truck import connect
 RENEWAL_BATCHES_P99_MAX = 6
 """The p99 latency of renewals under load may be this many times the duration of a batch acquire on an idle cluster."""
 TTL_BATCHES = 50
-"""The sessions' TTL is this many times the duration of one batch acquire, but at least `sessions.TTL_S`."""
+"""The sessions' TTL, as a multiple of the time that one batch acquire takes. The TTL is at least `sessions.TTL_S`."""
 OPENING_BATCHES = 10
 """The idle connections are opened gradually, over this many times the duration of one batch acquire.
 
@@ -177,8 +177,9 @@ class LoadTest:
             await run_load_until_done_or_stuck(self.stage, Batches(1, total=leases))
 
     async def fill_memory_and_restart_nodes(self, fill: MemoryFill, node_ids: Sequence[str]) -> None:
-        """Fill nodes that have a memory limit, restart them one at a time, and check that the leases can be
-        released.
+        """Fill the memory of nodes that have a memory limit, and restart them one at a time.
+
+        Then check that the leases can be released.
         """
         stage = self.stage
         cluster = self.stage.cluster

@@ -25,7 +25,8 @@ SHORT_MS_MIN = 10_000
 RENEWING_SHARE = 0.5
 """The time allowed for renewing all leases, as a fraction of the time that acquiring them took.
 
-A lease that is renewed later than that expires after the common deadline.
+The renewals are meant to give all leases the same deadline. A lease that is renewed after the allowed time misses that
+deadline, and expires later.
 """
 CALL_S = 20.0
 TAKE_S = 120.0

@@ -170,7 +170,8 @@ async def run_worker_fault_rounds(stage: Stage, program: str, steps: Sequence[St
 async def _run_worker_fault_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
     """Inject a fault into each worker at `step`, start replacement workers, and wait until the test files are cleaned.
 
-    Return how many test files (`probes`) were cleaned, and had their name requested again, while the fault lasted.
+    Return the number of test files (`probes`) for which two things happened while the fault lasted: the file was
+    cleaned, and a new lease on its name was requested.
     """
     await stage.run_workload(LOAD_S)
     victims = [Victim(each.site.worker, each.site.mishap, each.key, each.release) for each in probes]

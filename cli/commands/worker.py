@@ -27,7 +27,10 @@ from garbagetruck.v1 import worker_pb2
 app = typer.Typer()
 
 FILE_CONCURRENCY_DEFAULT = CONCURRENCY_MAX
-"""The default concurrency of a worker that deletes files itself. These cleanups share a few threads."""
+"""The default number of concurrent cleanups for a worker that deletes files itself, instead of running a command.
+
+Its concurrent cleanups share a few threads.
+"""
 OUTCOMES = {
     worker_pb2.TASK_OUTCOME_DONE: "deleted",
     worker_pb2.TASK_OUTCOME_ALREADY_GONE: "already_gone",

@@ -11,7 +11,7 @@ class Row(NamedTuple):
     line: int
     """The line number, counted from 1 and increasing. Each JSON entry or NUL-terminated name counts as one line.
 
-    It is 0 in a row that `scan` makes itself, such as for a file in a folder.
+    It is 0 if the row was not read from a listing but created by `scan`, for example for a file in a folder.
     """
     name: str
     """The listed name, such as a path or a key, which is never empty.

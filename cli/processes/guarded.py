@@ -24,13 +24,13 @@ class Command:
         self._socket = control_socket
 
     def send_order(self, order: Order, number: int = 0) -> None:
-        with suppress(OSError):  # the guardian has already exited
+        with suppress(OSError):  # the process that supervises the command has already exited
             self._socket.send(guardian.MESSAGE.pack(order, number))
 
     async def next_report(self) -> tuple[GuardianReport, int] | None:
-        """Wait for the guardian's next report, and return it with its argument.
+        """Wait for the next report from the process that supervises the command (the guardian).
 
-        Return None if the guardian has exited.
+        Return the report with its argument, or None if that process has exited.
         """
         with suppress(ConnectionError):
             if message := await asyncio.get_running_loop().sock_recv(self._socket, guardian.MESSAGE.size):

@@ -55,7 +55,7 @@ class Folder(Store):
         The scan does not ask the cluster about these links, so it assumes that all of them are in use.
         """
         self._unreadable = ""
-        """Describes the first path that could not be read. It may hide a symbolic link to one of the scanned files."""
+        """Describes the first unreadable path. Such a path matters because it may hide a symlink to a scanned file."""
         self._real_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(os.path.realpath)
 
     @override

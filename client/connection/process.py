@@ -127,8 +127,8 @@ class ClientThread(threading.Thread):
     def describe_if_stuck(self) -> str:
         """Return an error message if the thread is stuck, or "" if the caller should keep waiting.
 
-        Call this at least every `CHECK_S` while waiting. A long gap between two calls does not count as time spent
-        stuck. Such a gap can mean that native code held the GIL, which stalls the callers as well as this thread.
+        Call this method at least every `CHECK_S` while waiting. A long gap between two such calls does not count as
+        time spent stuck. The gap can mean that native code held the GIL, which stalls all threads, not only this one.
         """
         now_s = monotonic_s()
         if now_s - self._checked_s >= CHECK_S / 2:
@@ -181,9 +181,9 @@ def _describe_program_frame(thread: threading.Thread) -> str | None:
 
 
 def may_block_this_thread() -> bool:
-    """Return True if the current thread may block until a call finishes.
+    """Return True if the current thread may block until a call to the cluster finishes.
 
-    The client's thread and gRPC's poller must not, because they execute the calls.
+    The client's background thread and gRPC's polling thread must not block, because they execute those calls.
     """
     name = threading.current_thread().name
     return name != CLIENT_THREAD and GRPC_POLLER not in name
@@ -370,10 +370,10 @@ def _grpc_is_running() -> bool:
 
 
 def _is_grpc_poller_missing() -> bool:
-    """Return True if gRPC's poller thread was lost in a fork for which the client's hooks did not run.
+    """Return True if gRPC's polling thread was lost in a fork for which the client's fork hooks did not run.
 
-    After a fork from C, Python still lists the thread although it is gone. After a fork from Python, the thread is only
-    in the private set `threading._dangling`.
+    If C code made the fork, Python still lists the lost thread as running. If Python code made it, the lost thread
+    appears only in the private set `threading._dangling`.
     """
     if PROC_TASK_FOLDER.exists() and any(
         not (PROC_TASK_FOLDER / str(each.native_id)).exists() for each in _grpc_poller_threads()

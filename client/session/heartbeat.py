@@ -14,7 +14,7 @@ from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
 BEAT_SHARE_MIN = 0.28
 """The shortest interval between heartbeats, as a fraction of the TTL. Each interval is chosen at random.
 
-With `resume`, a long TTL counts as shorter, so that no interval exceeds `HEARTBEAT_S_MAX`.
+If the `resume` option is set, the TTL in this calculation is capped, so that no interval exceeds `HEARTBEAT_S_MAX`.
 """
 BEAT_SHARE_MAX = 1 / 3
 """The longest interval between heartbeats, as a fraction of the TTL.

@@ -21,7 +21,11 @@ class Wish(Enum):
     KEEP = auto()
     """Retry the request that makes the lease's resource permanent, until the cluster responds."""
     RELEASE = auto()
-    """Release the lease. The program is done with it, but its release has failed or was left to the heartbeat."""
+    """Release the lease in the background.
+
+    The program is done with the lease. Either its own release call has failed, or it left the release to the session's
+    heartbeat task.
+    """
     ABANDON = auto()
     """Release the lease on behalf of its holder.
 

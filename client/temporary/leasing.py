@@ -241,9 +241,10 @@ class Leasing:
         return answer
 
     async def keep_if_possible(self, place: Place, ticket: str, timeout: float | None) -> None:
-        """Record a path as permanent.
+        """Ask the cluster to record a path as permanent.
 
-        If the cluster refuses, raise only if a lease may delete the path, and else warn.
+        If the cluster refuses, and the end of a lease may cause the path to be deleted, raise the error. After any
+        other refusal, only warn.
         """
         try:
             await self.keep(place, ticket, timeout)

@@ -191,10 +191,10 @@ async def _find_snapshot_member(call: Call, member_id: str) -> MemberRecord | No
 
 
 async def _require_quorum_after_removal(call: Call, member_id: str, members: tuple[MemberRecord, ...]) -> None:
-    """Raise `CallError` if, without this member, a majority of the remaining voters would not be reachable.
+    """Raise `CallError` if removing this member would leave no reachable majority among the remaining voters.
 
-    Only the removal of a voter is checked. A retried request finds the member already leaving or removed, so it passes
-    this check, and the state machine answers it.
+    Only the removal of a voter is checked. If the request is a retry, the member is already leaving or removed. The
+    check then passes, and the state machine answers the request.
     """
     voters = [member for member in members if member.role is MemberRole.VOTER]
     remaining = [member for member in voters if member.id != member_id]

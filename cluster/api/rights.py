@@ -59,7 +59,10 @@ class Right(NamedTuple):
     Holders call such methods instead of a renewal, or before one. See `access.authorize`.
     """
     waits: bool = False
-    """True if the method is a long poll. It counts toward the limit on streams, and ends when the server drains."""
+    """True if the method is a long poll.
+
+    Such a call counts toward the limit on streams, and ends when the server begins to shut down.
+    """
     reads: bool = False
     """True if the method changes nothing, so that its calls are not written to the audit log."""
     routine: bool = False
@@ -72,7 +75,8 @@ class Right(NamedTuple):
 class Rights:
     """The access checks for one call.
 
-    A failed check raises `CallError` only if access is enforced, except that a reserved holder name is always refused.
+    A failed check raises `CallError` only if access control is enforced. The exception is the use of a reserved holder
+    name, which is always refused.
     """
 
     __slots__ = (

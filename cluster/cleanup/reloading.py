@@ -213,8 +213,8 @@ class HandlerReloader:
     async def _require_existing_cleanups_unaffected(self, wanted: HandlerRegistry) -> None:
         """Raise `InUseError` if switching to `wanted` would break or redirect the cleanup of an existing resource.
 
-        Nothing is awaited after the last page of resources, so the caller can swap the handlers before the state
-        changes.
+        The resources are checked page by page. Nothing is awaited after the last page, so the caller can swap the
+        handlers before the state changes again.
         """
         changes = dict(_find_risky_changes(self._registry, wanted))
         if not changes:
@@ -250,7 +250,7 @@ def _describe_reload_error(error: Exception) -> str:
     if isinstance(error, SettingsError | HandlerSettingsError):
         return "; ".join(str(error).splitlines())
     if isinstance(error, OperatingError):
-        # The `send` of version 0.6 looks for the first three words.
+        # Keep the first three words of this message, because the `send` of version 0.6 searches for them.
         return "no leader confirms which resources still use the changed handlers; the node will try again"
     return f"it cannot be read: {type(error).__name__}"
 

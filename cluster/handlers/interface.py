@@ -40,7 +40,7 @@ ABSENT = ""
 """The identity that `observe` returns for a target that does not exist."""
 
 NOT_OBSERVED = "not-observed"
-"""The identity that `observe` returns if the handler has no read-only way to inspect its target."""
+"""What `observe` returns if the handler has no read-only way to inspect its target."""
 
 ERROR_CHARACTERS_MAX = 512
 """The maximum length of `CleanupResult.error`. Longer texts are truncated."""
@@ -348,7 +348,10 @@ class CleanupCall:
     It differs between steps, generations, resources and cluster ids.
     """
     identity: str
-    """The identity that `observe` returned before the claim was committed. `ABSENT` if the target did not exist."""
+    """A value that changes when the target is replaced, as `observe` returned it before the claim was committed.
+
+    It is `ABSENT` if the target did not exist.
+    """
     attempt: int
     """The number of this attempt, starting at 1."""
     remaining_s: Callable[[], float]
@@ -367,8 +370,9 @@ class CleanupCall:
     within_kept: str = ""
     """The nearest enclosing target, such as a parent folder, that has been made permanent (kept), or "" if none has.
 
-    That enclosing target must not be deleted, even if this cleanup leaves it empty. If the record of what was kept has
-    been lost with an earlier cluster of the same id, this field names the target's parent folder.
+    That enclosing target must not be deleted, even if this cleanup leaves it empty. There is one special case: an
+    earlier cluster with the same id may have kept things, and its records of them are lost. In that case this field
+    names the target's parent folder.
     """
     founded_ms: int = 0
     """When the cluster was founded, in milliseconds since 1970, or 0 if unknown.

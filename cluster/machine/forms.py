@@ -33,7 +33,7 @@ class Form:
     def __init__(self, tag: int, level: int, kind: type[Entry], last: str | None, **implied: object) -> None:
         self.tag = tag
         self.level = level
-        """The feature level that a node needs in order to read this format."""
+        """The lowest feature level (version of the log's format) that a node must support to read this format."""
         self.kind = kind
         fields = msgspec.structs.fields(kind)
         names = [each.name for each in fields]
@@ -202,9 +202,9 @@ def array_types_for(operations: object) -> Any:
 
 
 def to_short_verdict_form(verdict: op.SettleCleanup) -> op.SettleCleanup:
-    """Mark an operator's plain retry or discard to be written in the short wire format of feature level 1.
+    """If the operation is an operator's plain retry or discard of a cleanup, return it with `short=True`.
 
-    Return the operation with `short=True` in that case. Return any other operation unchanged.
+    It is then written to the log in the original, short format (feature level 1). Return any other operation unchanged.
     """
     short = msgspec.structs.replace(verdict, short=True)
     fits = any(form.omitted_of(astuple(short)) == form.omitted_values for form in _OF_KIND[op.SettleCleanup])

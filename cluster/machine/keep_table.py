@@ -23,9 +23,9 @@ from garbagetruck.cluster.machine.tables import DigestSum, Table
 
 FINGERPRINT_BYTES = 8
 NOTHING = bytes(FINGERPRINT_BYTES)
-"""The all-zero placeholder for a hash (fingerprint).
+"""An all-zero value that is stored where there is nothing to hash.
 
-It stands for the target of a resource that has no cleanup, and for the parent of a top-level folder.
+It replaces the target's hash if a resource has no cleanup, and the parent's hash for a top-level folder.
 """
 KEEP = struct.Struct(">8s8s8sI")
 """The packed layout of a `Keep`: the 8-byte hashes of its name, target and folder, and its time in seconds."""
@@ -45,10 +45,10 @@ REPEATS_SOUGHT_MAX = 8
 If the search misses the earlier record, the resulting duplicate only wastes some memory.
 """
 TARGETS_READ_MAX = 32
-"""The most permanent targets that one reader's lease protects from being made temporary again.
+"""The most permanent targets that one lease protects from being made temporary again.
 
-A lease on a kept name protects the targets that were kept under that name. If there are more targets than this, only
-the most recently kept ones are protected.
+While a program holds a lease on a resource name, the targets that were made permanent under that name stay permanent.
+If that name has more targets than this limit, only the most recently kept ones are protected.
 """
 
 

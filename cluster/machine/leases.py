@@ -155,7 +155,11 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
 
 
 def _mark_expired_lease_as_replaced(state: State, lease: Lease, resource: Resource) -> None:
-    """Mark the expired lease that the new `lease` replaces as used, so that it exempts only one acquire from quotas."""
+    """Record that the new `lease` has replaced its holder's expired lease.
+
+    An acquire that replaces an expired lease is exempt from quotas. The record ensures that each expired lease gives
+    this exemption only once.
+    """
     expired_id = comebacks.find_expired_lease_id(state, resource.key, resource.generation, lease.holder)
     if expired_id in state.leases:
         end_lease_of_ended_session(state, state.leases[expired_id])
@@ -219,13 +223,14 @@ def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None
 def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
     """Forget outdated resources that a restore brought back, and whose cleanups would delete this holder's data (I9).
 
-    The holder had a lease on a newer generation (`lost_generation`), which the restore lost. That generation owned this
-    name and these targets, so the resources that own them in the backup had already been removed. They are forgotten
-    even if the acquire is then refused (I12). This is possible only while cleanups are still suspended after the
-    restore.
+    Before the restore, the holder had a lease on a newer generation (`lost_generation`), which the backup lacks. That
+    generation owned the requested name and targets. So any resource that owns them in the backup is outdated: it had
+    already been removed. Such resources are forgotten even if the acquire is then refused (I12). They can be forgotten
+    only while cleanups are still suspended after the restore.
 
-    A resource is not forgotten if it has been leased more recently, has a hold, or is in another namespace. If such a
-    resource has a different name, the holder's lease cannot protect its target, so the resource gets a hold.
+    A resource is not forgotten if it has been leased more recently, has a hold, or is in another namespace. If a
+    resource that stays has a different name than the requested one, the holder's lease cannot protect its target. That
+    resource therefore gets a hold.
     """
     generation = operation.lost_generation
     key = (operation.namespace, operation.resource)
@@ -299,7 +304,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
             remaining.append(answer)
             continue
         ttl_ms = operation.ttl_ms or lease.ttl_ms
-        if ttl_ms != latest_ttl_ms:  # leases that are renewed together share one integer
+        if ttl_ms != latest_ttl_ms:  # leases with the same TTL reuse one `int` object as their deadline
             latest_ttl_ms = ttl_ms
             deadline_ms = clock_ms + ttl_ms
         if deadline_ms < lease.deadline_ms:
@@ -577,8 +582,8 @@ def _check_repeated_release(state: State, ended: EndedLease, *, keep: bool) -> R
         return None
     key = (ended.namespace, ended.resource)
     record = state.resources.get(key) or state.tombstones.get(key)
-    # Older feature levels did not record whether the release kept the resource. Assume that it did if neither the
-    # resource nor a tombstone of that generation remains.
+    # Older versions did not record whether the release made the resource permanent. Assume that it did if neither
+    # the resource nor a record of its cleanup (a tombstone) remains for that generation.
     if not ended.created_ms and (record is None or record.generation > ended.token):
         return None
     return Refused(
@@ -655,7 +660,8 @@ def renew_session(state: State, session: Session, caller: Caller | None) -> Sess
     if session.id in state.streams.rows:
         departures.record_if_heartbeat_late(state, session)
     if state.overdue.rows and state.overdue.discard(session.id):
-        # An overdue session's timer may be set to the end of the long wait for silent holders, which is too late.
+        # The session had outlived its TTL, so its timer may be set to the end of the long wait for silent holders.
+        # That would be too late for the new deadline.
         state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
     if deadline_ms == session.deadline_ms:
         return session
@@ -821,7 +827,7 @@ def _build_ended_lease(state: State, lease: Lease, reason: EndReason, ended_ms: 
 
 
 def build_ended_lease_from_session(state: State, lease: Lease) -> EndedLease:
-    """Build the `EndedLease` record for a lease whose session has ended, but which the sweep has not removed yet."""
+    """Build the `EndedLease` record for a lease that is still stored although its session has ended."""
     session = state.draining[lease.session_id]
     reason = EndReason.SESSION_EXPIRED if session.reason is EndReason.EXPIRED else EndReason.SESSION_CLOSED
     return _build_ended_lease(state, lease, reason, session.ended_ms)

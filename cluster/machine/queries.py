@@ -138,7 +138,10 @@ class NamespaceUsage:
     refused_keeps: int = 0
     """How many resources without a lease have a hold because access control refused a request to keep them."""
     refused_leases: int = 0
-    """How many resources without a lease have a hold because access control kept their holder from renewing."""
+    """The number of resources that have no lease, but are protected by a hold after a refused renewal.
+
+    The hold was placed because the cluster's access control prevented the holder from renewing.
+    """
     refused_holds: int = 0
     """How many resources without a lease have a hold because their holder was refused.
 
@@ -226,7 +229,7 @@ HOLDER_SAMPLE_MAX = 8
 SCANNED_ROWS_MAX = 2_000
 """The most rows that one call scans, so that a list with few matches does not block the event loop."""
 PARTS_PER_ROW = 4
-"""In a search, this many leases and labels of a resource count as one scanned row towards `SCANNED_ROWS_MAX`."""
+"""How many of a resource's leases and labels a search can read for the cost of one row of `SCANNED_ROWS_MAX`."""
 LEASES_LISTED_MAX = 3
 """The most leases that are shown with each resource in a list."""
 
@@ -276,7 +279,10 @@ def round_robin(lists: Iterable[Iterator[K]]) -> Iterator[K]:
 
 
 def _claimable_namespaces(state: State) -> Iterator[str]:
-    """Iterate over the namespaces with a ready cleanup that needs no specific host, and that no stop blocks."""
+    """Iterate over the namespaces that have a cleanup which is ready to start and needs no specific host.
+
+    A namespace is left out if all its cleanups are stopped, for example by a pause.
+    """
     if sweep.blocks_all_claims(state):
         return iter(())
     return (name for name in state.ready.namespaces() if obstacles.find_claimable_queues(state, name))
@@ -388,7 +394,10 @@ class Queries:
 
     @property
     def features(self) -> Features:
-        """The features that are in effect for operations. The members may already be able to read a higher level."""
+        """The features that the state machine currently uses when it applies operations.
+
+        They may be older than the newest features that all members already support.
+        """
         return self._state.features
 
     @property
@@ -418,7 +427,10 @@ class Queries:
         return unix_ms if needs_time_of_day(self._state, at_ms, unix_ms) else 0
 
     def voters(self) -> frozenset[str]:
-        """Return the ids of the members whose digests count towards a majority: all members except learners."""
+        """Return the ids of all members except learners.
+
+        When the nodes compare hashes of their state, only these members count towards a majority.
+        """
         return frozenset(each.id for each in self._state.members.values() if each.role is not MemberRole.LEARNER)
 
     def check_feature_level(self, operations: Sequence[Operation]) -> Refused | None:
@@ -482,9 +494,7 @@ class Queries:
     def count_missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
         """Count the silent and the exited holders that a namespace's brake is waiting for.
 
-        By default, count those of the cluster-wide brake.
-
-        This reads every missing holder.
+        Without a namespace, count those of the cluster-wide brake. The call reads the record of every such holder.
         """
         return brake_status.count_missing(self._state, namespace)
 
@@ -528,10 +538,10 @@ class Queries:
         return idle_holders.awaited_until_ms(self._state, loss)
 
     def count_silent_together(self) -> dict[str, int]:
-        """Return how many holders went silent together, for each namespace where that suggests a network cut.
+        """Return, by namespace, how many holders went silent together, if that suggests a network failure.
 
-        The key "" has the count for the whole cluster, which may include the same holders again. A holder whose stream
-        is still open is not cut off, so it is not counted.
+        The key "" has the count for the whole cluster, which may include the same holders again. A holder that still
+        has an open stream to a node is not cut off from the network, so it is not counted.
         """
         unreachable = (self._state.overdue[each.session_id] for each in self.silent_sessions() if not each.has_stream)
         return cuts.count_silent_by_scope(self._state, unreachable)
@@ -548,9 +558,10 @@ class Queries:
         return witnesses.required_unchanged_ms(self._state, resource)
 
     def orphaned_for_ms(self, resource: Resource) -> int:
-        """Return how long ago a temporary resource's last lease ended, so that its handler can check for later writes.
+        """Return how long ago a temporary resource's last lease ended.
 
-        Return 0 if no such check is needed: see `witnesses`.
+        The handler uses the result to check whether the target was written to after that. Return 0 if no such check is
+        needed: see the module `witnesses`.
         """
         return witnesses.orphaned_for_ms(self._state, resource)
 
@@ -597,7 +608,7 @@ class Queries:
         return self._state.timers.earliest_ms()
 
     def has_sweep_backlog(self) -> bool:
-        """Return True if the sweep has work that is due but not done yet, such as expiring leases."""
+        """Return True if the state machine has timed work that is due but not done yet, such as expiring leases."""
         return sweep.has_backlog(self._state) or bool(self._state.retimings.rows) or keeps.has_sweep_work(self._state)
 
     def digest(self) -> int:
@@ -819,7 +830,10 @@ class Queries:
         return target_keeps.was_keep_lost_in_restore(self._state, token, self.lease(lease_id, self.clock_ms), key)
 
     def is_in_doubt(self, resource: Resource) -> bool:
-        """Return True if a restore may have lost a keep of this resource, so that its cleanup waits for an operator."""
+        """Return True if a restore may have lost the record that this resource was made permanent.
+
+        The cleanup of such a resource waits for an operator.
+        """
         return doubts.is_in_doubt(self._state, resource)
 
     def count_in_doubt(self) -> dict[str, int]:
@@ -837,9 +851,9 @@ class Queries:
 
     @property
     def founded_unix_ms(self) -> int:
-        """The Unix time in ms at which this cluster was founded, or 0 if that was before feature level 12.
+        """The Unix time in ms at which this cluster was founded. A restore does not change this time.
 
-        A restore does not change this time.
+        It is 0 if the cluster was founded by a version that did not record the time (before feature level 12).
         """
         for founding in self._state.founding_times.rows.values():
             return founding.unix_ms
@@ -879,7 +893,10 @@ class Queries:
         return self._state.answers.get(resource.key)
 
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
-        """Return how many batches of rows the resource's cleanup has committed, or None if none can have committed."""
+        """Return how many batches of database rows the resource's `sql` cleanup has committed.
+
+        Return None if it is certain that no batch has been committed.
+        """
         return self._state.batch_progress.rows.get((resource.namespace, resource.name))
 
     def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
@@ -932,9 +949,10 @@ class Queries:
         return obstacles.first_lasting_obstacle(self._state, resource, until_ms)
 
     def expected_end(self, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
-        """Return the obstacle that decides when the resource will be cleaned, if nobody touches the resource again.
+        """Return the reason for waiting (`Obstacle`) that decides when the resource will be cleaned.
 
-        `of_node` is an additional obstacle that only this node knows about, such as a missing worker.
+        The result assumes that nobody touches the resource again. `of_node` is an additional reason that only this node
+        knows about, such as a missing worker.
         """
         return expectations.expected_end(self._state, resource, of_node)
 

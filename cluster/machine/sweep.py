@@ -150,7 +150,8 @@ def has_backlog(state: State) -> bool:
 def blocks_all_claims(state: State) -> bool:
     """Return True if no cleanup may be claimed until the backlog of due timers has been processed.
 
-    With the `fair_sweep` feature the result is always False, and `brakes.may_engage` decides which claims wait.
+    If the `fair_sweep` feature is on, a backlog never blocks all claims, so the result is always False. In that case
+    `brakes.may_engage` decides which claims must wait.
     """
     return not state.features.fair_sweep and has_backlog(state)
 

@@ -181,7 +181,7 @@ class Node(NodeParts):
         if self.storage is not None:
             await self.storage.drain(min(timeout_s, STORAGE_DRAIN_S))
         self.forward_handler.drain()
-        with contextlib.suppress(TimeoutError):  # if the address book is outdated, peers supply the addresses
+        with contextlib.suppress(TimeoutError):  # if the saved member addresses stay outdated, peers supply them
             async with asyncio.timeout_at(deadline_s):
                 await self.core.directory.stored.wait()
 

@@ -44,14 +44,14 @@ _log = structlog.get_logger(__name__)
 NO_LONGER = "no longer a member"
 """The reason for refusing a connection from a node that was removed from the cluster.
 
-These refusals are logged separately for each node id, which is safe because there are few former members.
+These refusals are logged separately for each node id. There are few former members, so this cannot flood the log.
 """
 JOINED_AS_ANOTHER = "joined under the name of another disk"
 """The refusal reason for a node that joined with an empty data folder under the name of an existing voter."""
 FOUNDED_ANEW = "bootstrapped in the place of another disk"
-"""The refusal reason for an initial voter that was bootstrapped again on a new disk.
+"""The reason for refusing one of the cluster's initial voters that was bootstrapped again on a new disk.
 
-Only a node that has a log sends it. The refused node then exits (`Origin.on_duplicate_bootstrap`).
+Only a node that has a Raft log refuses for this reason. The refused node then exits (`Origin.on_duplicate_bootstrap`).
 """
 FOUNDED_APART = "founded apart: this is another log of the same cluster"
 """The refusal reason for a node whose log comes from a separate bootstrap.
@@ -130,23 +130,27 @@ class Admission:
         )
 
     def should_keep_incoming_connection(self, hello: Hello) -> bool:
-        """Return True if the sender's connection is kept when two nodes dial each other concurrently. The greater id
-        wins.
+        """When two nodes dial each other at once, return True if the connection that the sender opened is kept.
+
+        The connection from the node with the greater id is kept.
         """
         return hello.node_id > self._identity.node_id
 
     def should_count_responses(self, hello: Hello) -> bool:
-        """Return True if the sender is a known peer with an acceptable disk, so that its votes and acknowledgements
-        count.
+        """Return True if the sender's votes and acknowledgements count.
 
-        This may read or write the record of the peers' disks, and propagates any error from doing so.
+        They count if the sender is a known peer, and the id of its data folder is acceptable. The check may read or
+        write this node's record of those ids, and propagates any error from doing so.
         """
         if hello.node_id not in self._peer_ids and not self._is_voter(hello):
             return False
         return self._disks.accepts_disk(hello.node_id, hello.disk_id, is_founder=hello.founding != "")
 
     def is_allowed_sender(self, hello: Hello) -> bool:
-        """Return True if the sender is a peer or a voter, or claims a promotion that this node has not applied yet."""
+        """Return True if the sender is a peer or a voter.
+
+        Also return True if the sender says that it became a voter in a log entry that this node has not applied yet.
+        """
         if hello.node_id == self._identity.node_id:
             return False
         return hello.node_id in self._peer_ids or self._is_voter(hello) or self._claims_unapplied_promotion(hello)
@@ -178,7 +182,10 @@ class Admission:
         return self._find_disk_or_log_mismatch(hello)
 
     def _find_disk_or_log_mismatch(self, hello: Hello) -> str | None:
-        """Return the refusal reason if the sender has an unexpected disk id or a different log, and otherwise None."""
+        """Return a refusal reason if the sender's data folder has an unexpected id, or its log is a different one.
+
+        Otherwise return None.
+        """
         origin = self._origin
         is_different_log = origin is not None and origin.is_different_log(hello.origin)
         if is_different_log and not self._disks.has_different_disk(hello.node_id, hello.disk_id):
@@ -217,7 +224,10 @@ class Admission:
 
 
 GUESTS_MAX = VOTERS_MAX
-"""The maximum number of admitted nodes that are not known members. There cannot be more voters than this."""
+"""The most nodes that may be connected without being known members.
+
+The limit equals the largest possible number of voters.
+"""
 
 
 class PeerConnection:
@@ -567,10 +577,11 @@ class Peering:
     Call `start` first, and at the end `stop_connecting` and `close`.
 
     `members` are all nodes, voters or not, including this one. A member whose address is unsafe without TLS is left out
-    and logged. `make_admission` builds the admission for a set of peers. `on_bug` receives unexpected exceptions.
+    and logged. Given a set of peers, `make_admission` builds the object that decides which connections to accept.
+    `on_bug` receives unexpected exceptions.
 
-    The node with the greater id dials first. The other node dials too after `fallback_dial_delay_ms`, because its
-    peer may have a wrong address for it, or none.
+    Of two nodes, the one with the greater id dials first. That node may have a wrong address for the other, or none, so
+    the other node dials too after `fallback_dial_delay_ms`.
     """
 
     def __init__(

@@ -29,10 +29,13 @@ _log = structlog.get_logger(__name__)
 
 
 class Membership:
-    """Tracks the voters (set by the log), the members to connect to (set by the main loop), and their disk ids.
+    """Tracks the voters, the members to connect to, and the ids of their data folders.
 
-    The constructor opens the data folder, and must run before the journal is opened. It raises StorageRefused,
-    FoundedTwice, DiskFailed and OSError. `founders` are the initial voters of a new log, or None for a joining node.
+    The voters come from the Raft log, and the members from the main loop. `founders` are the initial voters of a new
+    log, or None for a joining node.
+
+    The constructor opens the data folder, and must run before the log on disk (the journal) is opened. It raises
+    StorageRefused, FoundedTwice, DiskFailed and OSError.
     """
 
     def __init__(
@@ -93,7 +96,7 @@ class Membership:
     def on_change(self, index: int, change: VoterChange) -> None:
         """Update the voters after a voter change was applied, and recheck the connections.
 
-        Log it if the voters differ.
+        If the set of voters is now different, write a log message.
         """
         former = self.voters.ids
         self.voters.apply(index, change)
@@ -263,8 +266,9 @@ def _has_unapplied_voter_change(consensus: Consensus) -> bool:
 def _check_promotion(
     change: AddVoter, disks: Mapping[str, str], consensus: Consensus, transport: GuardedTransport
 ) -> None:
-    """Raise ChangeRefused unless the learner can be promoted: connected with the expected disk, and nearly caught
-    up.
+    """Raise ChangeRefused unless the learner can become a voter.
+
+    It must be connected, have the data folder with the expected id, and have nearly caught up with the log.
     """
     node_id = change.node_id
     if node_id in disks:

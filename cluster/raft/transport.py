@@ -309,8 +309,8 @@ class GuardedTransport(StockTransport):
     def _send_queued_heartbeats(self) -> None:
         """Send the queued heartbeats and commit index updates.
 
-        A busy leader delays them until they are marked as due, because the next entries usually carry the commit index
-        sooner.
+        A busy leader holds these messages back until they are marked as due. Usually it sends new log entries before
+        then, and those carry the commit index anyway.
         """
         consensus = self._consensus
         are_due = self._are_notices_due

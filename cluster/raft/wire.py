@@ -26,7 +26,10 @@ FORMAT = 1
 Each node announces the newest that it reads (`RaftSettings.entry_format`).
 """
 MEMBERSHIP_FORMAT = 2
-"""The first entry format that supports voter changes. A change is proposed only if all connected nodes support it."""
+"""The first version of the log entry format that supports voter changes.
+
+A voter change is proposed only if all connected nodes support this version.
+"""
 
 REGULAR, NO_OP, MEMBERSHIP = 0, 1, 2
 """The kinds of log command, stored in its first byte: a payload, a new leader's no-op, or a voter change."""
@@ -177,8 +180,9 @@ class Echo(msgspec.Struct, frozen=True, array_like=True, tag="echo"):
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag="alive"):
     """A keep-alive message for an idle connection, which is also used for health checks.
 
-    If `asks` is a non-zero check number, the receiver returns that number in `answers`. `padding` is used only on probe
-    connections, to test large messages.
+    To request a health check, the sender puts a non-zero number in `asks`. The receiver returns that number in
+    `answers`. `padding` makes the message large, and is used only on test connections that check whether large messages
+    arrive.
     """
 
     asks: Natural = 0

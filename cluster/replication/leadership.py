@@ -44,9 +44,9 @@ from garbagetruck.cluster.replication.commit_queue import CommitQueue, Proposer
 # -- Leadership --------------------------------------------------------------------------------------------------------
 
 SILENT_PROBES_MAX = 3
-"""The leader stops accepting calls if no majority has responded for this many probe intervals, plus two round trips.
+"""How long the leader accepts calls without a response from a majority, in intervals between its periodic probes.
 
-A batch that was proposed in that situation would most likely have an unknown outcome.
+Two round trips are added to that time. A write that was proposed any later would most likely have an unknown outcome.
 """
 STUCK_S_MAX = 10.0
 """The timeout of a clock probe (the leader's test that renewals get through).
@@ -185,7 +185,7 @@ class Leadership(ApplyListener):
     async def confirm(self) -> Confirmed:
         """Confirm with a majority that this node still leads, and return the commit index for a linearizable read.
 
-        A majority must respond, in this node's epoch, to a message that was sent after the read arrived. Every write
+        A majority must respond, in this leader's term, to a message that was sent after the read arrived. Every write
         that was acknowledged before the read is then at or below the commit index. So reads rely on no clock, and need
         no log entry.
 
@@ -312,7 +312,10 @@ class Leadership(ApplyListener):
         self._entering = (term, sequence)
 
     def _start_leading(self, applied: Applied) -> None:
-        """Start the leader's work after its `EnterEpoch` batch was applied, unless leadership was lost meanwhile."""
+        """Start the leader's work once the first entry of its term (`EnterEpoch`) has been applied.
+
+        Do not start it if leadership was lost meanwhile.
+        """
         self._entering = (applied.epoch, 0)
         status = self._log.status
         is_still_leader = status.role is Role.LEADER and status.term == applied.epoch
@@ -385,7 +388,7 @@ class Leadership(ApplyListener):
             async with asyncio.timeout(STUCK_S_MAX):
                 _, confirmation = await asyncio.gather(self._queue.probe(), self._log.confirm())
         except (OperatingError, RaftError):
-            pass  # a renewal would have failed too, so cluster time must not advance
+            pass  # a client's renewal would have failed like this probe, so cluster time must not advance
         except TimeoutError:
             self._restart_epoch()
         else:

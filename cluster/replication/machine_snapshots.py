@@ -104,7 +104,8 @@ class MachineSnapshots(StateMachine):
 def decode_state(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
     """Decode and verify a snapshot from its pieces, and return the state.
 
-    Raise `SnapshotUnfit` if the snapshot is invalid, and `StateTooNew` if it needs a feature level above `level`.
+    Raise `SnapshotUnfit` if the snapshot is invalid, and `StateTooNew` if it needs a newer format version (feature
+    level) than `level`.
     """
     with _translate_decoding_errors():
         return restoring.read(reassemble_chunks(chunks), level)

@@ -18,9 +18,9 @@ Durations are never formatted in weeks, because they appear in stored messages, 
 them.
 """
 _DIGITS_MAX = 17
-"""The number of digits that are parsed.
+"""How many digits of a number in a duration are parsed.
 
-A number this long exceeds the maximum in any unit, so the rest can be ignored.
+A number this long already exceeds the longest allowed duration in any unit, so further digits can be ignored.
 """
 _PATTERN = re.compile("".join(rf"(?:(?P<{unit}>[0-9]+(?:\.[0-9]{{1,9}})?){unit})?" for unit in reversed(_READ_UNIT_MS)))
 

@@ -1,11 +1,12 @@
-"""Flips one bit in a stopped node's journal, newest snapshot or metadata files.
+"""Flips one bit in a stopped node's journal (its Raft log on disk), newest snapshot or metadata files.
 
-A node must refuse to start with a damaged journal. The last group of records in a journal segment is never damaged
-here. In the newest segment, such damage looks like a torn write (decision 14). In an older segment, that group is the
-record that marks the segment as complete, which is not needed once the next segment exists.
+A node must refuse to start with a damaged journal. The last group of records in each journal file is an exception, so
+this module never damages that group. In the newest file, the damage would look like a write that a crash interrupted
+(decision 14). In an older file, the group only marks the file as complete, which is not needed once the next file
+exists.
 
-Other damage may be tolerated. A node can start without a damaged snapshot if its log goes back far enough, and some
-bytes have no meaning.
+A node may tolerate damage outside the journal. It can start without a damaged snapshot if its log goes back far enough,
+and some bytes have no meaning.
 """
 
 from dataclasses import dataclass

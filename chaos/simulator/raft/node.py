@@ -1,7 +1,7 @@
 """A simulated Raft node: the real `Replica` on two simulated event loops, for the main thread and the Raft thread.
 
-A `RaftNode` runs only the replicated log, and reports to the oracle. `chaos.simulator.nodes` extends it to a whole
-node.
+A `RaftNode` runs only the replicated log, and reports to the simulator's invariant checker (the oracle).
+`chaos.simulator.nodes` extends it to a whole node.
 """
 
 import asyncio

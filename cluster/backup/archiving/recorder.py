@@ -1,14 +1,15 @@
 """Writes how each cleanup ended to the storage's history (docs/decisions/0040-any-node-writes-the-history.md).
 
-The history's *position* is the last log entry that it covers. Every node computes the same endings (cleanup results),
-and buffers them until the position has passed them. Normally the leader writes them. A follower takes over if the
-position stops advancing.
+The history's *position* is the last log entry that it covers. Every node computes the same cleanup results (*endings*)
+from the log, and buffers them until the position has passed them. Normally the leader writes the results. A follower
+takes over if the position stops advancing.
 
 Invariants:
 
-- Each ending is either in the history exactly once, or within a recorded gap. The storage refuses an append if the
-  position has moved.
-- A node that lacks entries records a gap only after any other nodes have had time to continue the history without one.
+- Each result is in the history exactly once, or falls in a period that the history marks as incomplete (a *gap*).
+  The storage refuses an append if the position has moved since the writer read it.
+- A node that lacks the next entries does not record a gap at once. It first gives any other nodes time to continue
+  the history without a gap.
 - A node calls the storage only while it has applied entries that may not be in the history yet.
 - Nothing in the cluster waits for the history (I10). Every failure to write, even a bug, is logged and retried.
 """
@@ -260,8 +261,9 @@ class Recorder(ApplyListener):
         return self._stalled_ns is not None and self.monotonic_ns() - self._stalled_ns >= wait_s * NS_PER_S
 
     def _should_accept_gap(self, seen: Position) -> bool:
-        """Return True if this node should stop waiting for another node to supply the entries that its backlog
-        lacks.
+        """Return True if this node should accept a gap in the history.
+
+        The node lacks the entries for that gap, and until then it waits for another node to supply them.
         """
         if self.is_leading() and len(self.machine.members()) == 1:
             return True
@@ -304,7 +306,8 @@ class Recorder(ApplyListener):
     def _to_wall_ms(self, clock_ms: int) -> int:
         """Convert a cluster time to wall-clock time.
 
-        This uses the replicated mapping, which is the same on every node. If there is none, it uses this node's clock.
+        The conversion uses the mapping between the two clocks in the replicated state, so every node gets the same
+        result. If the state has no such mapping, this node's clock is used.
         """
         return clamp_time_ms(self.machine.time_of_day(clock_ms) or self.wall_ms() - (self.machine.clock_ms - clock_ms))
 
