@@ -72,7 +72,7 @@ class Gateway(Protocol):
     def header(self) -> Header: ...
 
     def entered_ms(self) -> int:
-        """Return the cluster time of the last applied entry, with which a new operation is stamped (`entered_ms`).
+        """Return the cluster time of the last applied log entry. A new operation gets this time as its `entered_ms`.
 
         The result is never ahead of the leader's clock.
         """

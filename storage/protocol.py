@@ -45,8 +45,8 @@ class SnapshotSink(Protocol):
     async def write(self, chunk: bytes) -> None:
         """Add the next chunk, which has 1 to CHUNK_BYTES_MAX bytes. The backend may buffer several chunks.
 
-        Raises Fenced if the incarnation was superseded, and SnapshotUnknown if the snapshot was deleted meanwhile. A
-        backend may not notice either until a later `write`, or until `finish`.
+        Raises Fenced if a restored cluster has superseded the writing one, and SnapshotUnknown if the snapshot was
+        deleted meanwhile. A backend may not notice either until a later `write`, or until `finish`.
         """
 
     async def finish(self) -> StoredSnapshot:
@@ -74,7 +74,10 @@ class SnapshotStorage(Protocol):
         """
 
     async def list_complete(self) -> Sequence[StoredSnapshot]:
-        """List the complete snapshots, newest first, ordered by incarnation and then by log index."""
+        """List the complete snapshots, newest first.
+
+        They are ordered by incarnation (a number that each restore increases), and then by log index.
+        """
 
     def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
         """Yield a snapshot's chunks in order, verifying each chunk first and the whole snapshot at the end.
@@ -100,9 +103,10 @@ class SnapshotStorage(Protocol):
 
 
 class ArchiveStorage(Protocol):
-    """Stores each incarnation's committed log entries, in contiguous ranges called spans.
+    """Stores the committed log entries, in contiguous ranges called spans.
 
-    Each entry is stored exactly once, in order, and never changes. Only the last span of the highest incarnation grows.
+    Each incarnation (the cluster from its founding or a restore until the next restore) has its own spans. Each entry
+    is stored exactly once, in order, and never changes. Only the last span of the newest incarnation grows.
     """
 
     async def resume(self, writer: Writer) -> Span | None:
@@ -121,11 +125,14 @@ class ArchiveStorage(Protocol):
         """
 
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
-        """Atomically append consecutive entries to the last span, and return the extended span.
+        """Atomically append consecutive log entries to the last span (an unbroken range of entries), and return that
+        span.
 
-        One call takes at most RUN_ENTRIES_MAX entries and RUN_BYTES_MAX bytes. The entries' terms must not decrease, or
-        exceed the writer's term. Raises Fenced. Raises ArchiveMoved unless the entries directly follow the last span,
-        even if the call is a retry of one that succeeded.
+        One call takes at most RUN_ENTRIES_MAX entries and RUN_BYTES_MAX bytes. The entries' Raft terms must not
+        decrease, and must not exceed the writer's term.
+
+        Raises Fenced if the writer has been superseded. Raises ArchiveMoved unless the entries directly follow the last
+        span, even if the call is a retry of one that succeeded.
         """
 
     async def spans(self, incarnation: int) -> Sequence[Span]:
@@ -151,11 +158,15 @@ class ArchiveStorage(Protocol):
 
 
 class HistoryStorage(Protocol):
-    """Stores how each cleanup ended, across all incarnations. Any node may write, and each row is stored once.
+    """Stores how each cleanup ended, across all restores of the cluster. Any node may write, and each row is stored
+    once.
 
-    The history never delays snapshots or the archive: it uses separate locks, and leaves threads and connections free
-    for them. Its writes do not count as `activity`. Reserving an incarnation does not wait for a running append. That
-    append may therefore still succeed, but never after an append of the new incarnation.
+    The history never delays snapshots or the archived log: it uses separate locks, and leaves threads and connections
+    free for them. Writes to the history do not change the marker that `activity` returns.
+
+    Each restore starts a new *incarnation* of the cluster, which reserves its number in the storage. That reservation
+    does not wait for a running append to the history. The append may therefore still succeed, but never after an append
+    of the new incarnation.
     """
 
     async def extent(self) -> Extent | None:
@@ -208,15 +219,17 @@ class IncarnationStorage(Protocol):
         """
 
     async def list_reservations(self) -> Sequence[Reservation]:
-        """List all reservations in ascending order.
+        """List the reserved incarnation numbers in ascending order. A cluster reserves one when it is founded or
+        restored.
 
-        A cluster that finds a higher incarnation than its own pauses its cleanups (I10).
+        A cluster that finds a higher number than its own pauses its cleanups (I10).
         """
 
     async def activity(self) -> Activity:
-        """Return a marker that changes with each reservation, each write to the archive, and each stored snapshot.
+        """Return a marker that changes when a cluster writes to the storage. See `watch_for_writes`.
 
-        Writes to the history do not change it, and deleting a snapshot need not. See `watch_for_writes`.
+        It changes when a new or restored cluster reserves its number, when log entries are archived, and when a
+        snapshot is stored. Writes to the history do not change it. Deleting a snapshot may or may not change it.
         """
 
 

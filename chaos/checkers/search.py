@@ -230,8 +230,9 @@ class _Search:
 
     @staticmethod
     def _can_all_have_happened_by(since_ns: Mapping[str, int], leases: frozenset[str], horizon_ns: int) -> bool:
-        """Return True if each lease can have started (or ended) by `horizon_ns`. `since_ns` has each one's earliest
-        time.
+        """Return True if an event, such as the start or the end, can have happened to each lease by `horizon_ns`.
+
+        `since_ns` maps each lease to the earliest possible time of that event.
         """
         return all(lease in since_ns and since_ns[lease] <= horizon_ns for lease in leases)
 

@@ -1,7 +1,10 @@
-"""Mutants that the Raft simulator must catch. The hazards are numbered in cluster/raft/README.md.
+"""Mutants (deliberate bugs that each switch off one safety check) that the Raft simulator must catch.
 
-Not every guard has a mutant. Two cannot have one, because no seed triggers them: the guard against acknowledgements
-from an earlier term (hazard 8), and the guard against a vote from the wrong disk. They are tested in tests/unit/raft.
+The hazard numbers refer to the list of unsafe behaviours of pysyncobj in cluster/raft/README.md.
+
+Not every safety check has a mutant. Two cannot have one, because no simulated run triggers them. One rejects
+acknowledgements from an earlier term (hazard 8). The other rejects a vote from a node whose disk is not the one on
+record for it. Both are tested in tests/unit/raft.
 """
 
 from operator import itemgetter

@@ -32,7 +32,10 @@ It is longer than the time between their first and last expiry.
 BEGINS_S = (1.5, 4.0)
 CUT_S = (7.0, 10.0)
 LATEST_S = 10
-"""The latest time at which the holders are cut off. If not all have had a recent heartbeat by then, none is cut off."""
+"""The latest time at which the simulation disconnects all holders from the cluster.
+
+It does so only when every holder has had a recent heartbeat. If that has not happened by this time, all stay connected.
+"""
 POLL_S = 0.1
 LATE_MEMBERS = 2
 LATE_S = 7.0
@@ -117,7 +120,7 @@ class Fleet:
     def _reconnect_all_but_late_holders(self) -> None:
         """Reconnect all holders except the late ones, and schedule the late holders' return."""
         if not all(self._leases[name].id in self._oracle.ended for name in MEMBERS if name not in self._resuming):
-            # Some leases have not expired, because cluster time stood still, so no brake has engaged. Without a brake,
+            # Cluster time stood still, so some leases have not expired, and no brake has engaged. Without a brake,
             # a holder that returned late would be treated as crashed.
             self._reconnect_all()
             return

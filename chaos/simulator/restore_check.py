@@ -26,7 +26,10 @@ PAGE = 1_000
 
 
 class RestoreCheck:
-    """Checks a cluster state that was restored from a backup, and modifies that state. `fail` gets each violation."""
+    """Checks a cluster state that was restored from a backup, and calls `fail` for each violation.
+
+    Running the check modifies the state.
+    """
 
     def __init__(self, state: State, succession: Succession, fail: Callable[[str], None]) -> None:
         self._fail = fail

@@ -216,10 +216,10 @@ class Comparison:
         return f"{OUTSIDE}{target}"
 
     def finish_matching(self) -> None:
-        """Finish matching the references to the scanned things.
+        """Finish matching the application's references to the things that the scan found.
 
-        References to folders and links are applied to their contents, the store is checked again unless it is a
-        `ListedStore`, and the unmatched references are counted.
+        A reference to a folder or a link is extended to its contents. Then the store is checked again, unless it is a
+        `ListedStore`. Finally, the references that matched nothing are counted.
         """
         inventory = self.inventory
         store = self.store

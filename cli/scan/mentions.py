@@ -71,9 +71,10 @@ class Mentions:
         This is a fast filter, which rules out most words of the text with one lookup.
         """
         self._cell_tails: set[str] = set()
-        """The last three characters of each path suffix and folder name that is searched for as a table cell.
+        """A fast filter, which rules out most cells of tabular input with one lookup.
 
-        This is a fast filter, which rules out most cells with one lookup.
+        The cells are compared with path suffixes and folder names. This set has the last three characters of each of
+        those.
         """
         self._used: set[int] = set()
         """The hashes of the names that are already known to be referenced. Each name is split into words before

@@ -93,10 +93,10 @@ def _run_command(argv: Sequence[str], environment: Mapping[str, str], stack: Exi
 
 
 def _wrap_psql(argv: Sequence[str], folder: str) -> Sequence[str]:
-    """Return the command line to run, arranging that a psql that it finds on the `PATH` goes through the wrapper.
+    """Return the command line to run. If the command looks up psql on the `PATH`, it will run this package's wrapper.
 
-    Unless the command is psql itself, this writes a `psql` script into `folder`, which the caller puts on the `PATH`.
-    Nothing is wrapped on Windows.
+    To that end, a script named `psql` is written into `folder`, which the caller puts on the `PATH`. No script is
+    written if the command is psql itself. Nothing is wrapped on Windows.
     """
     if os.name != "posix":
         return argv

@@ -172,7 +172,7 @@ class Incarnation:
 
     cluster_id: str
     number: int
-    """The incarnation's number, which starts at 1 and increases with each restore. 0 means unknown."""
+    """A number that starts at 1, and increases each time the cluster is restored from a backup. 0 means unknown."""
 
     def follows(self, earlier: "Incarnation") -> bool:
         """Return True if this is the same cluster as `earlier`, but restored since.
@@ -227,7 +227,7 @@ class LatestIncarnation:
         return self._incarnation.number
 
     def is_other_cluster(self, incarnation: Incarnation) -> bool:
-        """Return True if `incarnation` belongs to a different cluster than the one that answered first."""
+        """Return True if the cluster id in `incarnation` differs from that of the first cluster that answered."""
         return bool(self._incarnation.cluster_id) and incarnation.cluster_id not in ("", self._incarnation.cluster_id)
 
     def is_response_outdated_else_record(self, response: object) -> bool:
@@ -382,7 +382,10 @@ class Connection:
         self.worker_cluster_id = ""
         """The id of the cluster that has accepted a worker of this client, or "" if none has."""
         self.feature_level: int | None = None
-        """The cluster's feature level according to the latest response, or None before the first response."""
+        """The version of the log format and operations that all nodes support, according to the latest response.
+
+        It is None before the first response.
+        """
         self.closers: set[Callable[[], Awaitable[object]]] = set()
         """The callbacks that are awaited before the connection closes.
 

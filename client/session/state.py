@@ -32,7 +32,8 @@ class Phase(Enum):
     CRASHED = auto()
     """A test has simulated a crash of the holder, or the client has dropped an idle session during an outage.
 
-    Leaving a `with` block then sends no request. It raises only if the block should have made its resource permanent.
+    In this phase, leaving a `with` block sends no request. Leaving raises an error only if the block should have made
+    its resource permanent.
     """
 
 

@@ -134,10 +134,10 @@ class Task:
     The value is 0 if the time is unknown, or if the task is passed to the worker's `observe` function.
     """
     orphaned_for_ms: int = field(default=0, repr=False)
-    """The milliseconds since the last lease on a temporary target ended, or 0 if no check is needed.
+    """The milliseconds since the last lease on a temporary target ended.
 
-    The worker's `observe` function, which checks the target before the cleanup, should call `not_yet` if the target is
-    a folder that has changed since then.
+    If the target is a folder that has changed within that time, the worker's `observe` function (which inspects the
+    target before the cleanup) should call `not_yet`. A value of 0 means that this check is not needed.
     """
 
     @property

@@ -58,10 +58,12 @@ PLACE_FIELDS = frozenset(f"cleanup.parameters[{each}]" for each in ("path", "roo
 async def authorize(call: Call, request: Any) -> None:
     """Check the caller's access to the method, and its rate limit. Raise `CallError` if the call is refused.
 
-    A refused call can show that its holder is still running. So before some calls are refused, they are recorded as
-    signs of life, which prevents the deletion of the holder's resources. These calls are renewals, releases with
-    `keep_resource`, and the other calls that a holder uses to stay alive. Calls under the holder name that is reserved
-    for tickets are never recorded, because that name does not belong to a running program.
+    Even a refused call can show that its holder is still running. So for some calls, the cluster records that the
+    holder is alive before it refuses the call. The record prevents the deletion of the holder's resources. It is made
+    for renewals, releases with `keep_resource`, and the other calls that a holder uses to stay alive.
+
+    No record is made for the holder name that is reserved for tickets, because that name does not belong to a running
+    program.
     """
     rights = call.rights
     try:
@@ -341,10 +343,11 @@ def refuse_releases_of_other_holders(call: Call, ids: tuple[str, ...], positions
 def refuse_unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
     """Return a "not found" refusal, by position, for each lease id that this node does not know.
 
-    Call `find_positions_of_other_holders` first, which catches up with the leader. An unknown id must not be sent to
-    the state machine, because this node could not check who holds the lease. Lease ids can be computed in advance, so
-    another holder could acquire that lease just before the release is applied. The result is empty unless access is
-    enforced.
+    This node cannot check who holds an unknown lease, so a release with that id must not reach the state machine. Lease
+    ids can be computed in advance, and another holder could acquire the lease just before the release is applied.
+
+    Call `find_positions_of_other_holders` first, because it makes this node catch up with the leader. If access control
+    is not enforced, the result is empty.
     """
     if not call.rights.enforced:
         return {}

@@ -108,7 +108,7 @@ class ApiLimits:
     connections_max: int = 1_000_000
     """The most connections on each port. Further connections are closed, so their clients try another node."""
     handshake_ms_max: int = 5_000
-    """The timeout for a new connection to begin HTTP/2, so that idle connections cannot use up the limit."""
+    """The timeout for a new connection to begin HTTP/2, so that idle connections cannot use up the connection limit."""
     items_per_request_max: int = 1_000
     watch_idle_ms_max: int = 5_000
     """An idle watch sends an empty response after this long."""
@@ -326,9 +326,11 @@ class Call:
         return items
 
     def fill_header(self, header: header_pb2.ResponseHeader, node: Header) -> None:
-        """Fill in the response header. If the call only read, its index and time are those of the last view.
+        """Fill in the response header.
 
-        If the view's age is unknown, the whole elapsed cluster time is reported as its age.
+        If the call wrote nothing, the header's log index and time come from the view of the state that the call last
+        read. If the age of that view is unknown, the header reports all the cluster time that has ever elapsed as the
+        age.
         """
         view = None if self.wrote else self._view
         header.cluster_id = node.cluster_id

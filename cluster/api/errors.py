@@ -1,12 +1,12 @@
-"""Station 9 of a write: converts every refusal and error to a gRPC status.
+"""Converts every refusal and error to a gRPC status. This is station 9 on a write's path (see ARCHITECTURE.md).
 
 The tables map each failure to a gRPC code and a published reason (`garbagetruck.v1.ErrorReason`). `CallError` packs
 these and the error's details into `google.rpc` messages. A test compares the tables with the enum, and the manual's
 list of errors is generated from both.
 
 Invariants:
-- The error for a refused operation gives the reason. The operation has changed nothing, except that a keep is recorded
-  despite `places.root_conflict_refusal`.
+- The error for a refused operation gives the reason, and the operation has changed nothing. The one exception is a
+  keep that is answered with `places.root_conflict_refusal`: that keep is still recorded.
 - An unknown outcome is reported as unknown. Its code is UNAVAILABLE, which clients retry, only if a retry is safe.
 - Every UNAVAILABLE error includes a retry delay.
 - The details stay well below gRPC's limit for metadata (8 KiB), however long the names are.

@@ -344,8 +344,8 @@ async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallE
 async def _may_have_lost_ticket(call: Call, thing: _Thing) -> bool:
     """Return True if a restore may have lost the ticket for this file, while the file itself may still exist.
 
-    Anybody can forge an unknown ticket, so the result must not reveal whether a file exists. It is therefore always
-    True, unless the caller may inspect the file, or the file has a randomly generated name.
+    Anybody can forge an unknown ticket, so the result must not reveal whether a file exists. The file is therefore
+    assumed to exist, unless the caller may inspect it, or it has a randomly generated name.
     """
     machine = call.node.machine
     found = thing.ownership
@@ -566,7 +566,8 @@ async def _require_outside_all_roots(
 ) -> None:
     """Raise `CallError` if a path that matched no root on this node might still be inside a root.
 
-    No keep is recorded for a path outside all roots, so such a file could still be deleted.
+    The cluster records no keep for a path that it takes to be outside all roots. If the path were inside a root after
+    all, the file could be deleted although the caller had kept it.
     """
     if places.is_in_bucket(place):
         await places.require_no_missing_bucket_handler(call, place, to_keep=True)

@@ -62,7 +62,10 @@ class Ledger(Protocol):
         """Return the handler's count from `waiting_counts`, split by host (`CleanupSpec.host`)."""
 
     def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
-        """Return the count of this handler and host from `waiting_by_host`, split by namespace."""
+        """Return, for each namespace, how many cleanups are waiting for this handler on this host.
+
+        The numbers add up to the count that `waiting_by_host` reports.
+        """
 
     def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
         """Return the claimable resources of a handler and a host, by namespace, with the longest overdue first.

@@ -56,8 +56,8 @@ A leader that has not updated the file for this long therefore starts no more cl
 RIVAL_STOPPED_AFTER_S = 60.0
 """How long a rival cluster must leave a root's progress file unchanged before that cluster counts as stopped.
 
-A rival is another incarnation of this cluster, such as the original that still runs after a restore. After a shorter
-pause, it may only be restarting.
+A rival is another copy of this cluster, such as the original that still runs after a restore. If the file has been
+unchanged for less time, the rival may only be restarting.
 """
 
 PROBLEMS = {
@@ -135,11 +135,10 @@ class RootWatch:
         root's id is used.
         """
         self._unlogged: dict[str, RootConflict | None] = {}
-        """The root conflicts (signs of lost writes) that this node has found, but that are not recorded in the Raft
-        log.
+        """The signs of lost writes that this node has found in roots, but that are not recorded in the Raft log.
 
-        For example, a cluster below feature level 11 cannot record them. They are keyed by `_Root.key`, because a
-        root's path can change.
+        For example, they cannot be recorded until all nodes are new enough to read such a record (feature level 11).
+        The key is `_Root.key` rather than the root's path, because the path can change.
         """
         self._first_index = 0
         """The applied index at which this node became leader. No earlier leader of this log has applied that entry."""
@@ -360,8 +359,9 @@ class RootWatch:
         return None if kind is None else RootConflict(root.key, kind, found.incarnation)
 
     def _classify_conflict(self, found: Progress, before: Progress | None) -> Conflict | None:
-        """Return the kind of conflict that the progress file shows, or None. `before` is its content at the previous
-        check.
+        """Return the kind of conflict (a sign of writes that this cluster lacks) in a root's progress file, or None.
+
+        `found` is the file's content now, and `before` is its content at the previous check.
         """
         if found.incarnation > self.machine.incarnation:
             return Conflict.SUPERSEDED
@@ -403,16 +403,16 @@ class RootWatch:
     def _is_from_earlier_cluster(self, found: Progress) -> bool:
         """Return True if an earlier cluster with the same id wrote the progress file.
 
-        It is not enough that the file is older than this cluster's recorded founding time, because this cluster's own
-        first writes are too.
+        A file that is older than this cluster's recorded founding time does not prove this by itself, because this
+        cluster's own first writes also predate that time.
         """
         is_from_this_log = self._is_from_this_incarnation(found) and self._is_progress_in_log(found)
         return found.predates(self.machine.founded_unix_ms) and not is_from_this_log
 
     def _is_from_later_cluster(self, found: Progress) -> bool:
-        """Return True if the progress file comes from a cluster that was founded while this one was down.
+        """Return True if the root's progress file was written by another cluster, founded while this cluster was down.
 
-        Such a file is disregarded only if this cluster was restored after the other one was founded.
+        Such a file counts as a conflict, unless this cluster was restored after the other cluster was founded.
         """
         return found.founded_ms != self.machine.founded_unix_ms and self.machine.was_running_before(found.founded_ms)
 
@@ -436,11 +436,13 @@ class RootWatch:
         return is_reused
 
     async def _forget_unconfigured_roots(self, roots: list[_Root]) -> None:
-        """For each root that has left the configuration, clear the record that an earlier cluster has used it.
+        """For each root that is no longer configured, clear the record that an earlier cluster has used the root.
 
-        An operator normally clears that record by deleting the root's progress file, which does not work for such a
-        root. All configured roots must have been read first, because an unread root may be the same root under a new
-        path.
+        An operator normally clears that record by deleting the root's progress file, but that works only for a
+        configured root.
+
+        Nothing is cleared until all configured roots have been read, because an unread root may be the missing root
+        under a new path.
         """
         dropped = set(self.machine.reused_roots()) - {str(each.file.path) for each in roots}
         are_all_read = all(each.file.root_id and each.clear_until_s > self._now_s() for each in roots)

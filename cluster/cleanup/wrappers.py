@@ -333,8 +333,10 @@ class Retirable(_Wrapper, BatchHandler):
 
     @contextlib.contextmanager
     def _use_current_handler(self) -> Iterator[Handler]:
-        """Provide the handler for one call: the successor if there is one, or else the wrapped handler, counted as
-        busy.
+        """Provide the handler for one call.
+
+        If the wrapped handler has been replaced, provide its successor. Otherwise provide the wrapped handler, and
+        count it as busy during the call.
         """
         if self.successor is not None:
             yield self.successor

@@ -29,7 +29,10 @@ class BreakerSettings:
     """The breaker opens only if more than this fraction of the attempts within the window have failed."""
     window_ms: int = 60_000
     pause_ms: int = 5_000
-    """The cluster time from the breaker's opening to its first trial attempt. It doubles after each failed trial."""
+    """How long a breaker pauses its handler before it allows one trial attempt, in cluster time.
+
+    The pause doubles after each failed trial.
+    """
     pause_ms_max: int = 300_000
 
 
@@ -54,10 +57,10 @@ class ExecutorSettings:
     rest_ms: int = 250
     """The delay before a cleanup is tried again after its claim was refused or lost."""
     resting_max: int = 1_000
-    """The number of cleanups waiting to retry a refused or lost claim at which the executor stops starting new
-    cleanups.
+    """The limit on cleanups that are waiting to retry a refused or lost claim.
 
-    So many failed claims show that the cluster is not granting any at the moment.
+    At this limit, the executor stops starting new cleanups, because so many failed claims show that the cluster is not
+    granting any at the moment.
     """
     idle_pause_ms: int = 50
     """How long the executor sleeps before it looks for work again, when none of the due cleanups could be started."""

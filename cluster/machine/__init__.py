@@ -2,6 +2,6 @@
 
 It is deterministic: it reads no clock, uses no randomness and performs no I/O.
 
-Unless they name a feature level, the comments in this package describe the newest one. Older levels may behave
-differently: see `features`.
+The machine's behaviour has numbered versions, called feature levels: see `features`. The comments in this package
+describe the newest level, unless they name another. Older levels may behave differently.
 """

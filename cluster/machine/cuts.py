@@ -41,7 +41,10 @@ class _Silent(NamedTuple):
 
     heard_ms: int
     session_id: str
-    """The id of the overdue session. It is empty for a holder without leases, whose session has already expired."""
+    """The id of the session whose heartbeats have stopped.
+
+    It is empty for a holder without leases, because such a holder's session has already expired.
+    """
     namespace: str
     holder: str
 
@@ -52,8 +55,9 @@ class _Silent(NamedTuple):
 def evaluate_session_silence(state: State, session: Session) -> None:
     """Record whether this session stopped renewing as part of a network failure.
 
-    Call this when the session's TTL has passed and the cluster starts to wait for the silent holder. This reads every
-    overdue session, and records the same result for all holders that went silent at about the same time.
+    Call this function when the session's TTL has passed and the cluster starts to wait for the silent holder. The
+    function reads every session that has outlived its TTL, and records the same result for all holders that went silent
+    at about the same time.
     """
     is_judged = (
         _get_network_failure_verdict(state, _silent_holder_from_session(state.overdue[session.id])).in_namespace
@@ -64,9 +68,9 @@ def evaluate_session_silence(state: State, session: Session) -> None:
 
 
 def evaluate_idle_silences(state: State, name: str) -> None:
-    """Record whether a network failure silenced the namespace's holders that had no leases.
+    """Record whether a network failure is the reason why holders without leases went silent in this namespace.
 
-    This concerns the holders whose sessions the current sweep has expired.
+    This covers the holders whose sessions have just expired, in the current pass over the due timers.
     """
     for loss in reversed(state.idle_losses.rows.values()):
         if loss.lost_ms < state.clock_ms:
@@ -92,7 +96,10 @@ def _classify_silences_around_time(state: State, name: str, heard_ms: int) -> No
 
 
 def _record_network_failure_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) -> None:
-    """Store whether this silent holder is part of a network failure in `scope`. A stored "yes" is never changed."""
+    """Store whether this holder went silent because of a network failure. A stored "yes" is never changed.
+
+    The answer is stored for `scope`, which is one namespace or the whole cluster.
+    """
     verdict = _get_network_failure_verdict(state, silent)
     if verdict.known_holders(scope):
         return
@@ -136,7 +143,10 @@ def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str
 
 
 def has_ongoing_network_failure(state: State, scope: str) -> bool:
-    """Return True if the scope has holders that went silent in a network failure, and are still being waited for."""
+    """Return True if the cluster is still waiting for holders that went silent in a network failure.
+
+    Only the holders in `scope` count, which is one namespace or the whole cluster.
+    """
     in_scope = (each for each in _iter_silent_holders(state) if scope in (FLEET, each.namespace))
     verdicts = (_get_network_failure_verdict(state, each) for each in in_scope)
     return any(each.in_namespace or each.in_fleet for each in verdicts)
@@ -201,7 +211,7 @@ def _holders_with_leases(silent: Iterable[_Silent]) -> set[HolderKey]:
 
 
 def _iter_silent_holders(state: State) -> Iterator[_Silent]:
-    """Yield the overdue sessions that have leases, and then the silent holders that have none."""
+    """Yield all silent holders: first those with leases, whose sessions have outlived their TTL, then those without."""
     yield from (
         _silent_holder_from_session(each) for each in state.overdue.values() if each.id in state.leases_by_session
     )
@@ -221,7 +231,7 @@ def _iter_silent_idle_holders(state: State) -> Iterator[_Silent]:
 def _group_by_scope(state: State, silent: Iterable[_Silent]) -> dict[str, list[_Silent]]:
     """Group silent holders by namespace, ordered by their last heartbeat.
 
-    Holders in namespaces whose brake is enabled are also listed under `FLEET`.
+    An extra group, `FLEET`, stands for the whole cluster. It has the holders of all namespaces whose brake is enabled.
     """
     scopes = defaultdict(list)
     for each in sorted(silent):

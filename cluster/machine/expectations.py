@@ -21,11 +21,12 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     """Return the obstacle that determines when the resource will be cleaned.
 
     An obstacle is a reason why the resource is not cleaned now, such as a lease or a hold. The result is the first
-    obstacle that has no end time, or otherwise the obstacle that ends last. `of_node` is an additional obstacle that
-    only this node knows about, such as a missing worker.
+    obstacle that has no end time. If all have one, it is the obstacle that ends last. The kinds of obstacle in
+    `PASSING` are ignored. `of_node` is an additional obstacle that only this node knows about, such as a missing
+    worker.
 
-    A running claim takes precedence, unless the resource has a hold or a pending verdict. The obstacles in `PASSING`
-    are ignored.
+    If the cleanup is already running, its claim is returned instead. This does not apply if the resource has a hold, or
+    if an operator's decision on the cleanup is waiting to be applied.
     """
     if resource.claim is not None and not resource.holds and resource.key not in state.pending_verdicts.rows:
         return Obstacle(Wait.CLAIM, "it is being cleaned", max(1, resource.due_ms))

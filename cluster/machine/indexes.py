@@ -132,7 +132,10 @@ class SortedSets(Generic[K, S]):
 
     def __init__(self) -> None:
         self._sets: dict[K, tuple[list[S], list[MutableSequence[S]]]] = {}
-        """For each key, (the lower bounds of all blocks except the first, the blocks). No block is empty."""
+        """For each key, its sorted values, split into non-empty blocks.
+
+        Each entry is a pair: the lower bounds of all blocks except the first, and the blocks themselves.
+        """
         self._unsorted: dict[K, set[S]] = defaultdict(set)
         self._unsorted_count = 0
         self.counts: dict[K, int] = {}
@@ -351,7 +354,10 @@ class Overlap(NamedTuple):
     owner: int | None
     """The generation of the resource that owns `container`, or None if there is no container."""
     within: int
-    """The number of owned targets inside the requested target. The index cannot list their owners."""
+    """The number of targets that are inside the requested target and belong to a resource.
+
+    The index cannot list those resources.
+    """
 
 
 class TargetIndex:
@@ -846,8 +852,9 @@ class Timers:
         self._old = Agenda()
         """The timer queues from before the running compaction. Entries that are still needed are moved to `_agenda`."""
         self._moved: dict[TimerKind, set[TimerKey]] = {}
-        """The keys that the current compaction has already moved to `_agenda`, so that duplicate entries can be
-        dropped.
+        """The keys of the timers that the running compaction has already moved to the new queues (`_agenda`).
+
+        They are remembered so that duplicate timers can be dropped.
         """
         self._is_compacting = False
         self._added = 0
@@ -986,7 +993,10 @@ class Timers:
         return self._fronts
 
     def _agenda_with_earliest_entry(self, lane: Lane) -> Agenda:
-        """Return `_agenda` or `_old` (the queues that are being compacted), whichever has the lane's earliest timer."""
+        """Return the collection of timer queues that has the earliest timer of the queue `lane`.
+
+        The result is either `_agenda`, or `_old`, which has the queues that are being compacted.
+        """
         if not self._is_compacting or (old := self._old.first(lane)) is None:
             return self._agenda
         new = self._agenda.first(lane)

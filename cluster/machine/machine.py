@@ -82,7 +82,7 @@ SKIPPED_MAX = 64
 class Machine(Queries):
     """The state machine of one replica. It is not thread-safe: apply entries and run queries on the same event loop.
 
-    `level` is the highest feature level that this node can read: see `features`.
+    `level` is the highest feature level (version of the log's operations) that this node can read: see `features`.
     """
 
     def __init__(self, state: State | None = None, *, level: int = features.LEVEL_NEWEST) -> None:

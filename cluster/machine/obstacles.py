@@ -133,7 +133,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     if stops := find_stops(state, resource):
         return _refuse_blocked_claim(state, resource, stops)
     if sweep_behind:
-        # The brakes have not counted all expiries yet, so this orphan may still turn out to be part of a mass loss.
+        # The brakes have not counted all expiries yet, so a brake may still engage and protect this orphan.
         return Refused(Reason.SWEEP_BEHIND, "the cluster is still processing expired leases", retry_after_ms=0)
     claim_ms_max = LONG_CLAIM_MS_MAX if state.features.long_claims else state.bounds.claim_ms_max
     if not 0 < operation.duration_ms <= claim_ms_max:
@@ -191,10 +191,10 @@ def may_commit_row_batch(state: State, key: ResourceKey, token: int) -> bool:
 
 
 def find_claimable_queues(state: State, name: str, host: str = "") -> list[Queue]:
-    """Return the namespace's queues of ready cleanups whose first cleanup is not blocked by a pause, brake or other
-    stop.
+    """Return the namespace's queues of ready cleanups in which the first cleanup is not blocked.
 
-    The caller must still check the sweep and the circuit breakers.
+    Only namespace-wide blocks count, such as a pause or a brake. The caller must still check the breakers, and whether
+    the cluster is behind with processing expiries.
     """
     queues = state.ready.queues(name, host)
     namespace = state.namespaces[name]
@@ -269,7 +269,7 @@ def explain_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -
 
 def first_lasting_obstacle(state: State, resource: Resource, until_ms: int) -> Obstacle | None:
     """Return the first obstacle that would still block the resource's cleanup after `until_ms`, or None."""
-    found = find_obstacles(state, resource, sweep_behind=False)  # This is for previews, which ignore the sweep.
+    found = find_obstacles(state, resource, sweep_behind=False)  # Previews ignore any backlog of expiries.
     for obstacle in found:
         ends_in_time = 0 < obstacle.ends_ms <= until_ms
         if obstacle.kind not in PASSING and not ends_in_time:
@@ -303,9 +303,9 @@ def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obsta
 
 
 def _build_hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstacle:
-    """Return the obstacle for a hold.
+    """Return the obstacle (a reason why the resource is not cleaned now) that describes a hold.
 
-    For a hold with an end time, the obstacle lasts until the following grace ends.
+    If the hold has an end time, the obstacle lasts until the end of the grace that follows the hold.
     """
     name = f"hold {hold.id!r} by {hold.actor}" if hold.actor else f"hold {hold.id!r}"
     reason = hold.reason or "no reason given"
@@ -317,10 +317,10 @@ def _build_hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstac
 
 
 def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
-    """Yield the obstacle, if any, that results from earlier keeps at or inside the resource's targets.
+    """Yield the reason, if any, why earlier keeps at or inside the resource's targets block its cleanup.
 
-    Permanent targets are an obstacle only if all remaining targets are permanent. Otherwise their cleanups are skipped,
-    and the other cleanups run.
+    Permanent targets block the cleanup only if all remaining targets are permanent. If only some are, the steps for
+    those targets are skipped, and the other steps run.
     """
     is_unkeeping = resource.key in state.unkeepings.rows
     if keeps.targets_contain_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):

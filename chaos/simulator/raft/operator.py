@@ -271,9 +271,9 @@ class Operator:
             self._request_change_at(leader, node, task)
 
     def _request_change_at(self, leader: Host, node: RaftNode, task: MemberChange) -> None:
-        """Ask one leader for the next step of a change.
+        """Ask one leader to carry out the next step of a membership change.
 
-        A leader that is to be removed first hands over its leadership.
+        If the change removes that leader itself, the leader first hands over its leadership.
         """
         host = task.host
         if host.is_voter(self._electorate.newest.disks) is task.wanted:

@@ -29,11 +29,17 @@ FIVE = ("n1", "n2", "n3", "n4", "n5")
 LATE_SHARE = 0.2
 """The probability that one founding member starts late. It applies to runs with three nodes and membership changes."""
 AGAIN_SHARE = 0.2
-"""The probability that a founder is bootstrapped twice, in a run with three nodes and membership changes."""
+"""The probability that one of the cluster's initial nodes is bootstrapped a second time.
+
+It applies to runs with three nodes and membership changes.
+"""
 FAULTS_MS = 12_000
 """The simulated time at which all faults end."""
 RECOVERED_MS = 15_000
-"""The simulated time by which the cluster must have recovered. Some later proposal must be acknowledged."""
+"""The simulated time by which the cluster must have recovered.
+
+As proof of recovery, the cluster must acknowledge at least one proposal that is made after this time.
+"""
 QUIT_MS = 16_500
 """The simulated time at which clients stop proposing entries."""
 END_MS = 18_500
@@ -45,10 +51,15 @@ SEGMENT_BYTES = 64 * 1024
 class RaftSimulation:
     """One simulated run of the replicated log. Call `run` only once.
 
-    `faults` limits the kinds of faults, and allows all kinds if it is empty. Five kinds are caused by an operator.
-    `members` adds and removes nodes. `latecomer` starts one of three founders after another has lost its disk.
-    `corrupt` damages disks and replaces their nodes. `refounded` bootstraps a founder again on a new disk. These four
-    also occur at random if `faults` is empty. `absentee` replaces all other members while one node is down.
+    `faults` limits the kinds of faults, and allows all kinds if it is empty. A simulated operator causes five kinds:
+
+    - `members` adds and removes nodes.
+    - `latecomer` starts one of the three initial nodes only after another has lost its disk.
+    - `corrupt` damages disks and replaces their nodes.
+    - `refounded` bootstraps one of the initial nodes again on a new disk.
+    - `absentee` replaces all other members while one node is down.
+
+    If `faults` is empty, the first four of these occur at random.
     """
 
     def __init__(self, seed: int, faults: Sequence[str] = ()) -> None:

@@ -110,7 +110,10 @@ TURN_S_MAX = 0.5
 The time is also limited to a quarter of the attempt's remaining time.
 """
 IN_PLACE_MAX = 100
-"""The most entries to remove before releasing the lock, when a full disk prevents renaming their directory first."""
+"""The most entries that are removed from a directory under its original name before the lock is released.
+
+A directory is normally renamed before it is emptied. This limit applies when a full disk prevents the rename.
+"""
 NOT_TRASHED = "the trash had no room"
 REPLACED = "the target was replaced while it was being removed"
 _TARGET_SPECIFIC_ERRNOS = frozenset(
@@ -343,7 +346,8 @@ class Removal:
             table.admit_token(self.place.target, self.call.fencing_token)
             self._is_in_trash(batch, None, table)
         else:
-            # Only a directory is checked for mounts. If one has replaced a claimed file, the identity check rejects it.
+            # Only a claimed directory is checked for mounts. If a file was claimed and a directory has replaced it,
+            # the identity check rejects that directory.
             if self._directories and not is_file_identity(self.call.identity):
                 batch.unlock()
                 self._reject_nested_mounts(parent)
@@ -540,11 +544,13 @@ class Removal:
         self._renamed = True
 
     def _build_partial_deletion_mark(self, status: os.stat_result | None = None) -> bytes:
-        """Return a value which records that this cleanup may have deleted a part of the target directory.
+        """Return a mark which records that this cleanup may have deleted a part of the target directory.
 
-        The value is stored in the lock file, in place of the directory's fingerprint. With `status`, which is passed
-        only before a rename, it matches only that directory. Without `status`, it also matches a copy of the directory,
-        as after the root was moved to another disk.
+        The mark is stored in the lock file, where it replaces the hash that identifies the directory.
+
+        The caller passes `status` only before it renames the directory. The mark then matches only that very directory.
+        Without `status`, the mark also matches a copy of the directory, for example after the root was moved to another
+        disk.
         """
         suffix = b"" if status is None else fingerprint(status)
         return hashlib.blake2b(self._tombstone + suffix, digest_size=FINGERPRINT_BYTES).digest()
@@ -606,9 +612,11 @@ class Removal:
     def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> bool:
         """Move the target to the trash, verify that the right file was moved, and return True.
 
-        Returns False if the trash has no room and a minimum free space is configured. The caller then deletes the
-        target instead. If the move fails for lack of room, the disk counts as below that minimum whatever its
-        statistics show, because they ignore quotas and may have changed since the failure.
+        If the trash has no room and a minimum free space is configured, return False. The caller then deletes the
+        target instead.
+
+        A move that fails for lack of room is taken as proof that the disk is below that minimum. The disk's statistics
+        cannot overrule the failure, because they ignore quotas and may have changed since.
         """
         key = self.call.idempotency_key
         note = None
@@ -679,10 +687,13 @@ class Removal:
         )
 
     def _is_in_trash(self, batch: Batch, parent: int | None, table: FenceTable) -> bool:
-        """Return True if an earlier attempt moved the target to the trash. Raises `Keep` if it has been restored since.
+        """Return True if an earlier attempt moved the target to the trash.
 
-        If the target is in the trash, this also updates the attempt's state to report or to erase the trash entry.
-        True may also mean that the parent folder came from the cache, so that the caller has to check again.
+        If the target is in the trash, also prepare this attempt to report or to erase the trash entry. Raises `Keep` if
+        the target has since been restored from the trash.
+
+        If the parent folder was opened from the cache, a result of True is not final, and the caller has to check
+        again.
         """
         key = self.call.idempotency_key
         folders = batch.folders

@@ -65,15 +65,19 @@ class RestorePlan:
     dry_run: bool
     entries: list[Entry] = field(default_factory=list)
     outdated: list[tuple[Entry, Entry]] = field(default_factory=list)
-    """The trash entries that are skipped because a selected folder contains a newer version, as (entry, that
-    folder).
+    """The trash entries that are not restored, because a selected folder contains a newer version of them.
+
+    Each item is (the skipped entry, the folder's entry).
     """
     rivals: dict[str, list[Entry]] = field(default_factory=dict)
     """For each entry name, the selected folders that contain another version of that entry's path."""
     restored: set[str] = field(default_factory=set)
 
     def restore(self, entry: Entry) -> None:
-        """Restore one entry, or in a dry run only check that it can be restored. Raises `TrashError` in both cases."""
+        """Restore one trash entry. In a dry run, only check that it can be restored.
+
+        Raises `TrashError` if the entry cannot be restored, even in a dry run.
+        """
         older = next((each for each in self.rivals[entry.name] if each.name in self.restored), None)
         if older:
             raise TrashError(

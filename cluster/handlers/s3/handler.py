@@ -149,8 +149,8 @@ class S3Handler(BatchHandler):
     async def probe(self) -> None:
         """Raise `ValueError` if a bucket does not support the configured `fence` option, or if no bucket is usable.
 
-        One missing or forbidden bucket does not disable the others. That is safe, because `clean` checks the fence of a
-        bucket before it deletes there.
+        One missing or forbidden bucket does not disable the others. It is safe to leave that bucket untested, because
+        `clean` checks that a bucket supports the option before it deletes there.
         """
         buckets = self._options.buckets
         errors = await asyncio.gather(

@@ -37,8 +37,8 @@ HELD_BACK = "a pause, a hold or a brake stopped the cleanup before its next batc
 class BatchedAttempt:
     """One cleanup attempt that deletes rows in a series of transactions (batches). It runs on the node's event loop.
 
-    The call's `tally` says how many batches each step may commit. If there is no tally, as when the handler is tested
-    alone, each step may commit one batch.
+    `call.tally`, the batch counter of the cleanup's claim, says how many batches each step may commit. If there is no
+    such counter, as when the handler is tested alone, each step may commit one batch.
     """
 
     def __init__(self, connections: Connections, statement: Statement, call: CleanupCall) -> None:

@@ -20,7 +20,10 @@ if TYPE_CHECKING:
 CONFLICTS_MAX = 50
 """The maximum number of retries of a transaction after a serialization failure, a deadlock or a table rewrite."""
 REPEATS_S_MAX = 0.5
-"""The total time that failed retries may spend changing rows before the transaction is no longer retried."""
+"""The limit on the time that a transaction may waste in retries.
+
+The time that each failed retry spent changing rows is added up. Once the sum reaches this limit, retrying stops.
+"""
 LARGE_ROWS_MIN = 10_000
 LARGE_REPEATS_S_MAX = 0.1
 """A lower value of `REPEATS_S_MAX`, the time that failed retries may waste, for statements that change many rows.

@@ -91,8 +91,9 @@ class SnapshotSchedule:
     def request_snapshot(self, answer: "Future[SnapshotHeader | None] | None" = None) -> None:
         """Request a snapshot, because the newest one is damaged or a caller needs one.
 
-        It is taken as soon as any entry after the newest snapshot has been applied. The optional future `answer`
-        receives the newest snapshot's header afterwards, or at the next tick if that snapshot is already up to date.
+        The snapshot is taken as soon as the node has applied a log entry that the newest snapshot lacks. The optional
+        future `answer` then receives the newest snapshot's header. If the existing snapshot is already up to date,
+        `answer` receives its header at the next tick.
         """
         self._wanted = True
         if answer is not None:
