@@ -69,8 +69,8 @@ async def _sample_status(cluster: Cluster, node: Node, history: History, now_ns:
     if status is None:
         return False
     for each in status.nodes:
-        # A node reads its role first and its clock last. If the term changed in between, the clock value comes from
-        # another leader, so the sample is skipped.
+        # To build its status, a node reads its role first and the cluster time last. If the Raft term changed in
+        # between, the time comes from another leader, so the sample is skipped.
         if each.id == node.id and each.role in ROLES and each.term == status.term:
             history.add(
                 StatusSample(

@@ -19,7 +19,7 @@ class Observer:
     addresses: frozenset[str] = frozenset()
     """The addresses to observe. The observer applies to each client that has one of them among its endpoints."""
     redirect: Callable[[], str] | None = None
-    """A function that returns the endpoints for `connect` to use instead of its defaults, without a token or TLS."""
+    """A function that returns endpoints to replace the defaults of `connect`. They are used without a token or TLS."""
     outage: str = ""
     """The reason for a simulated outage, or "". While it is set, calls fail without waiting for their timeout."""
 

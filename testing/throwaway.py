@@ -11,8 +11,9 @@ from garbagetruck.cluster.raft.settings import RaftMember
 
 
 class UnsyncedFile:
-    """A `DiskFile` that never syncs. It opens the file anew for each call, as Windows cannot rename or remove open
-    files.
+    """A `DiskFile` that never syncs to disk.
+
+    It opens the file anew for each call, because Windows cannot rename or remove open files.
     """
 
     def __init__(self, path: Path) -> None:

@@ -14,7 +14,7 @@ class Patcher(Protocol):
 
 
 def plant_stale_proposal_bug(patch: Patcher) -> list[bytes]:
-    """Plant the bug in all simulated nodes.
+    """Give all simulated nodes a deliberate bug, which makes them append stale proposals to the log.
 
     Return a list that collects the payloads of the wrongly appended proposals.
     """

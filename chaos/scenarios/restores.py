@@ -90,7 +90,7 @@ async def _check_old_cluster_deletes_nothing(stage: Stage, keys: list[str]) -> N
     async with stage.with_fault(Kill([await stage.leader()]), recovers=False):
         await stage.leader()
     await _wait_until_paused(stage, "the old cluster is still paused under its next leader")
-    await asyncio.sleep(RESUMED_S)  # This lets the new leader reach its longest interval for polling PostgreSQL.
+    await asyncio.sleep(RESUMED_S)  # Wait until the new leader has slowed its polling of PostgreSQL to the slowest.
     await operating.resume_cleanups(stage.cluster)
     await asyncio.sleep(RESUMED_S)
     await _wait_until_paused(stage, "the old cluster pauses again after an operator resumed its cleanups")

@@ -166,8 +166,9 @@ class SimulatedNode(RaftNode):
         return self._cluster.world.now_ns + (BEGAN_MS + self._host.wall_ahead_ms) * NS_PER_MS
 
     def _build_initial_operations(self) -> Sequence[Operation]:
-        """Return the operation that configures this run's limits if the next batch is a new cluster's first, or else
-        nothing.
+        """If the next log entry is a new cluster's first, return the operation that configures this run's limits.
+
+        Otherwise return no operations.
         """
         if self.machine.cluster_id or self.parts.identity.joined:
             return ()

@@ -124,7 +124,7 @@ async def _fetch_status_with_quorum(truck: Truck) -> ClusterStatus:
 
 
 def _expand_notice_commands(notice: shapes.Fields, invocation: Invocation) -> None:
-    """Add the current endpoints, credentials and namespace to the commands that a notice suggests, in place."""
+    """Add the current endpoints, credentials and namespace to the commands that a status message suggests, in place."""
     there = replace(invocation, namespace=notice["namespace"] or invocation.namespace)
     notice["description"] = expand_commands(there, notice["description"] or "")
     for key in ("look", "go_on"):

@@ -121,7 +121,7 @@ REMEDY_OF_REASON = {
 }
 """The advice that is appended to an error message, by the error's reason. Its commands are expanded before printing."""
 REMEDY_OF_RESOURCE = {"CLEANUP_NOT_FOUND": "shows who holds it", "HOLD_NOT_FOUND": "shows its holds"}
-"""Maps an error's reason to a phrase on what `resource get` would show, for the hint that suggests that command."""
+"""For errors whose hint suggests running `resource get`, the words that say what it shows, by error reason."""
 
 
 def describe_error(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> list[str]:

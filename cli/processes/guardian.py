@@ -34,7 +34,7 @@ FROM_THE_TERMINAL = frozenset({signal.SIGINT, signal.SIGQUIT})
 STOP_REQUESTS = FROM_THE_TERMINAL | {signal.SIGTERM, signal.SIGHUP}
 JOB_CONTROL = frozenset({signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT})
 PASSED_ON = frozenset(signal.valid_signals() - JOB_CONTROL - {signal.SIGKILL, signal.SIGCHLD})
-"""The signals that are forwarded to the command. The guardian starts with them blocked."""
+"""The signals that are forwarded to the command. The process that supervises it starts with them blocked."""
 FAULTS = frozenset({signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL})
 """The signals of hardware faults. They get no handler, because a real fault would then repeat forever."""
 MESSAGE = struct.Struct("!Bq")
@@ -104,7 +104,7 @@ class GuardianReport(IntEnum):
     OVERDUE = auto()
     """The deadline passed and was not extended in time, so the command is being terminated or was never started."""
     KILLED = auto()
-    """The command did not exit after SIGTERM, so the guardian is sending SIGKILL."""
+    """The command did not exit after SIGTERM, so the process that supervises it is sending SIGKILL."""
     SENT_TO_ALL = auto()
     """The guardian itself received the given signal.
 

@@ -1,7 +1,7 @@
 """Runs the command of `garbagetruck run` with a leased temporary folder as its TMPDIR.
 
 - The lease is held until the command's last process has exited (I15). The processes are killed only if the lease is
-  lost or `run` itself is killed, so their guardian process has no deadline.
+  lost or `run` itself is killed. So the guardian (the helper process that supervises them) is given no deadline.
 - A forked child holds the lease from outside the shell's job, so that Ctrl-Z and SIGSTOP do not stop the heartbeats.
   The parent forwards signals to the child, and the child dies if the parent is killed.
 - If there is a terminal, the command runs as part of the shell's job, even if its standard input is redirected.
@@ -48,7 +48,7 @@ The interval starts short and doubles, because servers usually switch users soon
 SILENT_WAIT_S = 1.0
 """How long to wait before printing a note about a process that outlives the command.
 
-Helpers often exit just after it.
+The wait avoids a note for helper processes, which often exit just after the command.
 """
 
 
@@ -195,7 +195,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
     def _forward_signal(self, command: Command, number: int, times: int, *, to_all: bool) -> None:
         if number in FROM_THE_TERMINAL - self.inherited.non_fatal_signals:
             self._was_interrupted = True
-            if self._has_exited:  # a shell's background processes ignore Ctrl-C
+            if self._has_exited:  # use SIGTERM, as a shell's background processes ignore Ctrl-C
                 number = signal.SIGTERM
                 times = 1
         elif number == signal.SIGTERM and not to_all:

@@ -724,7 +724,10 @@ class HeldLeases:
             raise
 
     def shorten_deadlines_after_unknown_renewal(self, lease_ids: Iterable[str], sent_ns: int, ttl_ms: int) -> None:
-        """Shorten the leases' deadlines in case a renewal with an unknown outcome has set the TTL to `ttl_ms`."""
+        """Shorten the leases' local deadlines after a renewal that may or may not have been applied.
+
+        If it was applied, it has changed the TTL to `ttl_ms`, so the leases may expire sooner than before.
+        """
         if not ttl_ms:
             return
         for lease_id in lease_ids:

@@ -22,7 +22,7 @@ from garbagetruck.client.errors import GarbageTruckError
 Send = Callable[[], Coroutine[Any, Any, object]]
 
 LAST_TRY_S = 3 * PROBE_EVERY_S
-"""How long a closing client waits for an outage to end. In that time the client polls three nodes."""
+"""How long a closing client waits for an outage to end. It is long enough to poll three nodes."""
 RETRY_S = 0.5
 
 

@@ -77,7 +77,7 @@ logger = get_client_logger("recovery")
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """Acquires a session's missing leases again under one session id.
+    """Acquires the leases that the cluster no longer has for a session again, all under one session id.
 
     Use it only on the connection's event loop, and never concurrently.
     """
@@ -256,8 +256,8 @@ async def was_cleaned(resources: Resources, lease: Lease, request: LeaseRequest,
 
     Sending `request` would then create a new resource of the same name, instead of protecting the old one.
     """
-    # `PermissionDenied` is safe to ignore. The cluster will refuse the acquire too, and then puts a hold on the
-    # resource, which prevents its cleanup.
+    # It is safe to ignore `PermissionDenied` from this lookup. The cluster will also refuse the acquire that follows,
+    # and will then put a hold on the resource, which prevents its cleanup.
     with suppress(ResourceNotFound, PermissionDenied):
         if not request.existing:
             found = await resources.get(lease.resource, timeout=timeout)

@@ -77,8 +77,8 @@ def split_into_root_and_path(location: str) -> Place:
     """Split a path or URL into its root and the path within that root. The root is empty if none is found.
 
     Only the last component of `location` may be a symbolic link. If the path is on a bind mount, the root is also
-    searched for under the other mounts of the same file system. Failing that, a mount that may hide a root is noted in
-    the result.
+    searched for under the other mounts of the same file system. If there is still no root, but a mount may be hiding
+    one, the result names that mount.
     """
     if location.startswith(BUCKET_SCHEME):
         bucket, _, key = location.removeprefix(BUCKET_SCHEME).partition("/")
@@ -132,7 +132,7 @@ async def rebase_on_outermost_root(place: Place, find_owner: Callable[[Place], A
 
 
 def place_of_destination(typed: Path) -> Place:
-    """Return the place that a rename to this path would replace. A link in the last component is not followed."""
+    """Return the root and path of what a rename to `typed` would replace. A final symbolic link is not followed."""
     if typed.name == "..":
         return split_into_root_and_path(os.path.realpath(typed))
     return split_into_root_and_path(str(typed.parent.resolve() / typed.name))
@@ -196,7 +196,10 @@ def _open_nonblocking(path: str, flags: int) -> int:
 
 
 def iter_traversed_places(typed: str) -> Iterator[Place]:
-    """Yield the possibly temporary places that a path passes through: its links, and the folders that `..` leaves."""
+    """Yield the locations that a path depends on and that may be temporary.
+
+    They are the symbolic links along the path, and each folder from which a `..` component steps back out.
+    """
     if typed.startswith(BUCKET_SCHEME):
         return
     for step in nfs.iter_path_lookups(Path(typed), Path()):
@@ -317,7 +320,8 @@ def describe_cluster_mismatch(place: Place, cluster_id: str) -> str:
 def describe_inaccessible_folder(location: str, choices: str, *, for_folders: bool, access: tuple[str, bool]) -> str:
     """Return an error message if this user cannot enter `location` or a folder above it, and else "".
 
-    Such a folder hides the root's marker files, so it is the real cause when the cluster refuses the location.
+    The client then cannot read the files that mark a root. So if the cluster refuses the location, the inaccessible
+    folder is the real cause.
     """
     if not location.startswith("/"):
         return ""
@@ -348,7 +352,8 @@ def describe_why_folder_cannot_be_cleaned(
 ) -> str:
     """Return an error message if the cluster could not delete what this process creates in the folder, and else "".
 
-    `owner` is the uid of new files. `access` is `Connection.access_summary`, from which a suggested command is built.
+    `owner` is the uid that will own new files. `access` is the value of `Connection.access_summary`, which is used to
+    build a command that the message suggests.
     """
     place = folder.place
     choices = f"your roots are: {folder.choices}"

@@ -28,7 +28,7 @@ from garbagetruck.cluster.machine.queries import LeaseFilter
 from garbagetruck.cluster.machine.validation import ITEMS_PER_OPERATION_MAX
 
 WAITING_IDS_MAX = 200_000
-"""The size limit of the queue of refused calls that wait to be recorded, counted in lease and session ids.
+"""The size limit, in lease and session ids, of the queue of records that a refused caller is still alive.
 
 Once the queue is a tenth full, it rejects records that would change nothing according to this node's state.
 """
@@ -144,8 +144,9 @@ class SignsOfLife:
         return not any(isinstance(each, Refused) and each.reason is Reason.REQUEST_TOO_OLD for each in outcomes)
 
     def _drop_ids_owned_by_caller(self, sign: NoteRefusal, owns: Owns) -> NoteRefusal:
-        """Return the `NoteRefusal` with only the ids of existing leases and sessions whose holder name the caller may
-        not use.
+        """Return the `NoteRefusal` with only the ids of leases and sessions that exist and belong to others.
+
+        A lease or session belongs to others if the caller is not permitted to use its holder's name.
         """
 
         def foreign_ids(ids: tuple[str, ...]) -> tuple[str, ...]:
@@ -181,8 +182,9 @@ class SignsOfLife:
         return known and not namespace.paused
 
     def _merge_signs(self, signs: list[NoteRefusal]) -> Iterator[NoteRefusal]:
-        """Merge `NoteRefusal` operations into as few as possible. Drop duplicate ids, and ids that would change
-        nothing.
+        """Merge `NoteRefusal` operations, which record that a refused caller is alive, into as few as possible.
+
+        Drop duplicate lease and session ids, and ids for which the record would change nothing.
         """
         groups: dict[tuple[str, str, bool, str], set[Any]] = {}
         for sign in signs:

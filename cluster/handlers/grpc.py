@@ -245,8 +245,8 @@ _PERMANENT_FAILURE_CODES = frozenset(
 _RETRY_LATER_CODES = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED})
 """The gRPC status codes with which a service can ask for a later retry, by attaching a `RetryInfo`.
 
-Without a `RetryInfo`, the status may come from gRPC itself, which uses the same codes for an outage and for a response
-that is too large.
+The `RetryInfo` is required because gRPC itself also produces these codes, for an outage and for a response that is too
+large.
 """
 _TARGET_SPECIFIC_CODES = frozenset({grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.ABORTED})
 

@@ -41,7 +41,7 @@ class Tally:
 
     def __init__(self, reserved: tuple[int, ...], is_held_back: Callable[[], bool] = lambda: False) -> None:
         self.reserved = reserved
-        """The number of batches that each step may commit. It is 0 for a step that has reached its `batches_max`."""
+        """For each SQL step, how many batches of rows it may commit. 0 if the step has reached its `batches_max`."""
         self.is_held_back = is_held_back
         """A callback that returns True if the cleanup has been blocked since its claim, for example by a pause or a
         hold.

@@ -10,8 +10,8 @@ namespaces, and missing holders whose leases have not expired yet because their 
 namespaces that lost holders. A *loss* is the expiry of a lease that its holder was expected to renew.
 
 Invariants:
-- A brake is evaluated in each sweep that expires a lease, and the fleet brake also in each sweep that ends a grace. So
-  the brakes are always evaluated before an orphan's cleanup can start.
+- A brake is evaluated in each sweep (pass over the due deadlines) that expires a lease. The fleet brake is also
+  evaluated in each sweep that ends a grace. So the brakes are always evaluated before an orphan's cleanup can start.
 - A loss after a long silence does not count if `cuts` found that the silence was not part of a network failure.
 - Replacement holders never release a brake that is waiting for a silent holder (one that may still be running).
 - A brake applies only to orphans on which a lease expired, or may have. A holder that released its lease no longer
@@ -57,7 +57,7 @@ K = TypeVar("K")
 RETURN_MS_MAX = 60_000
 """The longest time for which cleanups stay delayed after a brake is released, so that holders can return.
 
-The delay is based on the grace period, which could be as long as a month.
+This cap is needed because the delay is based on the grace period, which could be as long as a month.
 """
 REPLACED_CHECK_MS = 5_000
 """How often an engaged brake checks whether new holders have replaced its missing ones, in cluster time.
@@ -72,10 +72,10 @@ FLEET_CHECK_MS = 1_000
 
 
 def applies_to_orphan(state: State, orphan: Resource) -> bool:
-    """Return True if an engaged brake would delay this orphan's cleanup.
+    """Return True if an engaged brake would delay this orphan's cleanup. Whether a brake is engaged is not checked.
 
-    That is the case if one of the orphan's leases expired or may have, and the longest delay that brakes may impose on
-    it has not passed. This does not check whether any brake is currently engaged.
+    Two conditions must hold: one of the orphan's leases expired, or may have expired, and the longest delay that brakes
+    may impose on the orphan has not passed yet.
     """
     if not orphan.lost_a_lease:
         return False
@@ -166,7 +166,7 @@ def is_timer(state: State, lease: Lease) -> bool:
 def known_renewing_holders(state: State, namespace_name: str) -> Container[str] | None:
     """Return the namespace's holders that are known to renew their leases.
 
-    Return None if the cluster's feature level is too old to record them.
+    Return None if the cluster's feature level (the version that all nodes support) is too old to record such holders.
     """
     return state.renewers.get(namespace_name, ()) if state.features.renewers else None
 
@@ -176,7 +176,8 @@ def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
 
     The holder is not counted if it went silent on its own long ago, or if `_is_unrenewed_since_restore` applies.
 
-    The sweep calls `brakes.evaluate_namespace_brake` afterwards, once for all of its expiries.
+    This function does not engage a brake. The code that expires leases calls `brakes.evaluate_namespace_brake`
+    afterwards, once for the whole group of expiries.
     """
     if state.doubts.rows and _is_unrenewed_since_restore(state, lease):
         return
@@ -195,8 +196,8 @@ def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
 def _is_unrenewed_since_restore(state: State, lease: Lease) -> bool:
     """Return True if the lease was restored from a backup, and its holder has not renewed since the restore.
 
-    The brakes ignore the expiry of such a lease as long as the restored resources need an operator's approval to be
-    cleaned, because that already protects them.
+    While the cleanups of restored resources need an operator's approval, the brakes ignore the expiry of such a lease.
+    The need for approval already protects the resources.
     """
     doubt = state.doubts.get(lease.namespace)
     if doubt is None or not state.features.doubt_replaces_brakes:
@@ -290,7 +291,7 @@ def forget_namespace(state: State, name: str) -> None:
 def evaluate_namespace_brake(state: State, namespace_name: str) -> None:
     """Engage the namespace's brake if too many of its holders are missing.
 
-    This counts all recent expiries, so call it once per sweep and not once per expiry.
+    Each call counts all recent expiries, so call it once after expiring a group of leases, and not once per lease.
     """
     namespace = state.namespaces[namespace_name]
     _forget_old_expiries(state, namespace)
@@ -384,8 +385,8 @@ def _start_checking_for_scale_in(state: State, scope: str, loss: MassLoss) -> No
 def _was_silent_holder_overlooked(state: State, lease: Lease, heard_ms: int) -> bool:
     """Return True if the lease's holder had already stopped renewing, unnoticed, when a brake was released.
 
-    This concerns brakes that were released because new holders had replaced the missing ones. Such a brake can overlook
-    a holder whose long TTL has not expired yet. `heard_ms` is the time of the holder's last renewal.
+    Only brakes that were released because new holders had replaced the missing ones are considered. Such a brake can
+    overlook a holder whose long TTL has not expired yet. `heard_ms` is the time of the holder's last renewal.
     """
     replaced_ms = max(departures.get_loss_record(state, scope).replaced_ms for scope in (lease.namespace, FLEET))
     if not replaced_ms or heard_ms > replaced_ms:
@@ -397,7 +398,8 @@ def _was_silent_holder_overlooked(state: State, lease: Lease, heard_ms: int) -> 
 def _engage_for_overlooked_holder(state: State, name: str) -> None:
     """Engage a namespace's brake again, because a silent holder was overlooked when a brake was last released.
 
-    The total number of holders is not recorded, so the brake waits until every missing holder has returned.
+    The brake then waits until every missing holder has returned, because there is no recorded total of holders to
+    compare the missing ones with.
     """
     if not brake_scopes.can_brake_engage(state.namespaces[name]):
         return
@@ -577,9 +579,9 @@ def skip_fleet_release_delay(state: State, name: str) -> None:
 
 
 def migrate_loss_records(state: State) -> None:
-    """On upgrade, mark every namespace that may have lost holders as subject to the cluster-wide brake.
+    """On upgrade, mark every namespace in which holders may have gone missing as subject to the cluster-wide brake.
 
-    Older feature levels did not record which namespaces had lost holders.
+    Older versions of the cluster did not record in which namespaces holders had gone missing.
     """
     for name in state.namespaces:
         if _is_fleet_brake_active(state) or state.expired_holders.get(name):

@@ -30,7 +30,11 @@ This gives the alert for a network failure time to fire, even if the namespace's
 
 
 class IdleCount(NamedTuple):
-    """The holders without leases that went silent with the missing holders, and the number that are still renewing."""
+    """Two groups of holders that have no leases.
+
+    `silent` lists those that went silent at the same time as the holders that a brake counts as missing. Those that
+    still renew their sessions are only counted.
+    """
 
     silent: Sequence[HolderKey] = ()
     present: int = 0
@@ -122,9 +126,10 @@ def find_exited_if_nobody_renews(
 
 
 def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> IdleCount:
-    """Count the holders without leases that went silent with the missing holders, and those that still renew.
+    """Count two groups of holders that have no leases: those that went silent, and those that still send heartbeats.
 
-    `heard_times_ms` contains the times of the missing holders' last heartbeats.
+    The first group includes only holders that went silent at the same time as the holders that a brake counts as
+    missing. `heard_times_ms` contains the times of those missing holders' last heartbeats.
     """
     times_ms = sorted(heard_times_ms)
     if not times_ms or not _can_count_idle_holders(state, names):
@@ -176,8 +181,8 @@ def _is_idle(state: State, key: HolderKey) -> bool:
 def _renewed_after_others_went_silent(state: State, session: Session, silent_since_ms: int) -> bool:
     """Return True if the session's heartbeats are on time, and one arrived after the missing holders went silent.
 
-    `silent_since_ms` is the last heartbeat of the missing holders. They went silent at most half a TTL later, and at
-    least a full TTL has passed since that heartbeat. So they were certainly silent by the midpoint between
+    `silent_since_ms` is the time of the missing holders' last heartbeat. They went silent at most half a TTL after that
+    time, and at least a full TTL has passed since that time. So they were certainly silent by the midpoint between
     `silent_since_ms` and now.
     """
     began_by_ms = (silent_since_ms + state.clock_ms) // 2

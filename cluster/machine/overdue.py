@@ -12,7 +12,7 @@ Neither mechanism has any other effect of a heartbeat:
 
 - The brakes still count the holder as silent. Otherwise a few streams that survive a network cut would keep the brakes
   from engaging.
-- A recorded refusal of the holder is not cleared: see `lockouts`.
+- If the cluster has recorded that it refused the holder's calls, that record is not cleared: see `lockouts`.
 - The extra time is not promised to the holder, so an operator can end the wait immediately.
 
 Only a session with leases has a silence wait. A session stays overdue until its holder renews it, or until it ends.
@@ -39,10 +39,11 @@ POSTPONED_MS_MAX = 3_600_000
 
 
 def stream_renewal_due_in_ms(state: State, session: Session, clock_ms: int) -> int:
-    """Return the time until the session's open stream should renew the session. Zero or less means now.
+    """Return the time until a node should renew the session because its gRPC stream is open. Zero or less means now.
 
-    A client renews three times per TTL, so a heartbeat is overdue once only half of the TTL is left. If the stream must
-    not renew the session at present, the result is half of the TTL, after which the caller checks again.
+    A node does so when the client's heartbeat is late. A client renews three times per TTL, so its heartbeat is late
+    once only half of the TTL is left. If the node must not renew the session at present, the result is half of the TTL,
+    after which the caller checks again.
     """
     is_needed = session.id in state.leases_by_session or _is_idle(state, session)
     if not is_needed or session.deadline_ms >= _stream_renewal_limit_ms(state, session):
@@ -222,7 +223,11 @@ class Silence(NamedTuple):
     until_ms: int
     """When the cluster stops waiting for the silent holder."""
     has_stream: bool
-    """True if an open stream still renews the session, as during a native call. That can last beyond `until_ms`."""
+    """True if the session's open gRPC stream still keeps it alive, as when a native call blocks the holder's
+    heartbeats.
+
+    The stream can keep the session alive beyond `until_ms`.
+    """
 
     @property
     def advice(self) -> str:
@@ -236,7 +241,7 @@ class Silence(NamedTuple):
 
 
 def find_silence(state: State, session_id: str) -> Silence | None:
-    """Return the session's `Silence` if its TTL has passed and the cluster is waiting for it, and otherwise None."""
+    """Return the details of a silent session, or None if the cluster is not waiting for its holder past the TTL."""
     if session_id not in state.overdue.rows:
         return None
     session = state.sessions[session_id]

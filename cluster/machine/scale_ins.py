@@ -178,11 +178,11 @@ def _detect_scale_ins(state: State, review: BrakeReview) -> BrakeReview:
 def _confirm_reachable_namespaces(
     state: State, review: BrakeReview, renewing: dict[str, dict[str, int]]
 ) -> BrakeReview:
-    """Return a copy of `review` that also lists the namespaces whose holders have proved that they can reach the
-    cluster.
+    """Return a copy of `review` with more namespaces listed: those whose holders can provably reach the cluster.
 
-    The proof is a renewal, since the brake engaged, by a holder that was already there before the others went missing.
-    If new holders have replaced the missing ones, that counts as proof for all affected namespaces.
+    The proof is a renewal since the brake engaged. It must come from a holder that already existed before the other
+    holders went missing. If new holders have replaced the missing ones, the replacement counts as proof for all
+    affected namespaces.
     """
     scope = review.scope
     since_ms = brake_scopes.engaged_since_ms(state, scope)
@@ -238,7 +238,10 @@ def holders_possibly_still_working(state: State, review: BrakeReview) -> Suspect
 
 
 def _list_possibly_running_holders(state: State, scope: str, holders: Iterable[HolderKey]) -> Suspects:
-    """Return those of `holders` that the brake waits for and that have not exited, or None if there are too many."""
+    """Return those of `holders` that the brake waits for and that have not exited.
+
+    Return None if there are too many such holders.
+    """
     awaited = (key for key in holders if brake_scopes.is_waiting_for(state, scope, key))
     silent = (key for key in awaited if not departures.has_exited(state, key))
     return _sort_holders_unless_too_many(islice(silent, SUSPECTS_MAX + 1))
@@ -296,8 +299,10 @@ def sample_renewing_holders(state: State, name: str) -> dict[str, int]:
     """Return a sample of the namespace's holders that still renew, mapped to the time of each one's latest renewal.
 
     A renewal counts even if a node made it on behalf of a holder with an open stream, because the stream proves that
-    the holder can reach the cluster. A renewal from before holders last went missing does not count: the proxy that
-    carried it may have stopped since, and a lease with a long TTL would not show that.
+    the holder can reach the cluster.
+
+    Only renewals since the last time that holders went missing count. An earlier renewal may have come through a proxy
+    that has stopped since, and a lease with a long TTL would not have expired yet to reveal the failure.
     """
     latest_ms: dict[str, int] = {}
     renewed: list[Session | Lease] = [

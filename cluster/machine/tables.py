@@ -59,7 +59,7 @@ class CreationOrder(Generic[K]):
 
     def __init__(self) -> None:
         self._firsts: list[int] = []
-        """The number with which each block was started. All numbers in earlier blocks are lower."""
+        """For each block of keys, the first row number that was added to it. Earlier blocks have lower numbers."""
         self._numbers: list[array[int]] = []
         self._keys: list[list[K]] = []
         self._last = 0
@@ -216,7 +216,7 @@ class View(Protocol):
 
 
 class CopiedView:
-    """A view that copies the references to all of a table's rows up front. A million rows take about 10 ms."""
+    """A view of a table at one moment, made by copying the references to all rows. A million rows take about 10 ms."""
 
     def __init__(self, rows: Iterable[object]) -> None:
         self._rows = deque(rows)
@@ -318,7 +318,7 @@ class DigestSum:
     def __init__(self) -> None:
         self.total = 0
         self.lagging: set[BaseTable] = set()
-        """The tables that may have pending changes that are not yet included in `total`."""
+        """The tables whose latest changes may not yet be included in `total`, the hash of the state."""
 
     @property
     def value(self) -> int:
@@ -337,9 +337,10 @@ class DigestSum:
 
 
 class BaseTable(ABC):
-    """The base class of all tables.
+    """The base class of the tables that hold the cluster's replicated state.
 
-    A table has a number and a row type, contributes to the digest, and supports views.
+    A table has a number and a row type. It contributes to the digest (the hash of the state that nodes compare), and
+    supports views, which preserve its rows as they were at one moment.
     """
 
     ROWS_PER_PART_MAX: ClassVar[int | None] = None
@@ -398,7 +399,7 @@ class PlainTable(BaseTable, Generic[K, R]):
         self._added: list[R] = []
         """The records whose hashes have yet to be added to the digest."""
         self._removed: list[R] = []
-        """The records whose hashes have yet to be subtracted from the digest."""
+        """The old records whose hashes have yet to be subtracted from the digest (the hash of the whole state)."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -469,7 +470,7 @@ def _sum_of_hashes(rows: Iterable[bytes], salt: int) -> int:
 
 
 class Table(PlainTable[K, R]):
-    """A table whose rows also have increasing numbers, so that a paginated list or a view can resume after any row."""
+    """A table whose rows have increasing numbers, so that reading it in pages or parts can resume after any row."""
 
     def __init__(
         self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K], *, salt: int | None = None
@@ -1427,7 +1428,7 @@ class RequestTable(BaseTable):
 
     @override
     def flush_pending(self) -> None:
-        """Do nothing: this table updates the digest immediately, and so has no pending changes."""
+        """Do nothing: this table updates the state's hash on every change, and so has no pending changes."""
 
     flush_if_needed = flush_pending
 

@@ -58,7 +58,8 @@ class _Round:
 class Election:
     """One node's election timer and PreVote rounds. Only voters start rounds, and only voters' responses count.
 
-    `serves` returns whether this node is healthy enough to lead. While it is not, it votes but starts no election.
+    The callback `serves` returns whether this node is healthy enough to lead. An unhealthy node still votes, but starts
+    no election.
     """
 
     def __init__(

@@ -37,7 +37,7 @@ EVERY_ENTRIES = 32
 The number must be the same on all nodes.
 """
 OWN_DIGESTS_MAX = 1_024
-"""The number of its own digests that a node stores. When there are more, the oldest is dropped."""
+"""How many digests (hashes) of its own state a node stores. When there are more, the oldest is dropped."""
 NOTED_AFTER_ENTRIES = 1_024
 """The number of log entries after which the leader writes its next digest to the log."""
 NOTED_AFTER_MS = 30_000
@@ -103,11 +103,11 @@ class DigestWatch(ApplyListener):
         return self._mismatch_index is not None
 
     def on_forwarded_report(self, report: ReportDigest) -> None:
-        """Handle a follower's digest report on the leader, before the report is in the log.
+        """On the leader, handle a follower's report of its digest (state hash), before the report is in the log.
 
-        If the report shows a mismatch, the leader stops its own cleanups immediately, which needs no majority. The
-        sender may die before the report commits. The leader then proposes the report itself, so that all nodes pause
-        and an operator sees it.
+        If the digests differ, the leader stops its own cleanups immediately, which needs no majority. If the follower
+        dies before the report commits, the leader proposes the report itself, so that all nodes pause and an operator
+        sees the mismatch.
         """
         noted = next((each for each in self._machine.digest_notes() if each.index == report.index), None)
         if noted is not None and noted.digest != report.digest:
@@ -213,7 +213,7 @@ class DigestWatch(ApplyListener):
             self._paused_since_mismatch = False
 
     def _exit_if_diverged(self, noted: DigestNote, own: int) -> bool:
-        """End this node, and return True, if a majority of the voters agree on a digest that differs from `own`."""
+        """End this node, and return True, if a majority of the voters agree on a state hash that differs from `own`."""
         right = membership.majority_digest(noted, self._machine.voters())
         if right is None or right == own:
             return False
@@ -258,6 +258,8 @@ class DigestWatch(ApplyListener):
         return NoteDigest(index, self._own_digests[index])
 
     def _is_majority_digest_known(self) -> bool:
-        """Return True if there is an unresolved mismatch, and a majority of the voters agree on one digest for it."""
+        """Return True if the nodes' state hashes have an unresolved mismatch, but a majority of the voters agree on
+        one.
+        """
         noted = self._machine.latest_digest_mismatch()
         return noted is not None and membership.majority_digest(noted, self._machine.voters()) is not None

@@ -121,7 +121,8 @@ async def folder(program: Program) -> None:
 async def erase(program: Program) -> None:
     """Make a kept upload, album or blob temporary again.
 
-    For an album or blob, the unkeep uses `all`, which also ends the keeps that were made under other resource names.
+    For an album or blob, the job passes `unkeep="all"`, which also undoes any keep of the same thing under another
+    resource name.
     """
     kind, unkeep = program.chance.choice((("uploads", True), ("albums", "all"), ("blobs", "all")))
     thing = program.pick_shared_name(kind)

@@ -22,8 +22,8 @@ LENGTH_BYTES = 4
 class RaftOracle:
     """Checks Raft's safety guarantees during a run. `fail` is called with each violation.
 
-    `get_voter_view` takes a node name. It returns how many machines have had that name, and the voters as the current
-    one sees them. A node with the same name but a new disk counts as a different node.
+    A node with the same name but a new disk counts as a different node. So `get_voter_view` takes a node name, and
+    returns two things: how many nodes have had that name, and the voters as the latest of those nodes sees them.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class RaftOracle:
         self.restored_count = 0
 
     def make_oracle_for_restored_log(self, index: int) -> "RaftOracle":
-        """Return a fresh oracle for the log of a restored cluster, which begins with a snapshot at `index`."""
+        """Return a new safety checker for the log of a restored cluster, which begins with a snapshot at `index`."""
         oracle = RaftOracle(self._fail, self._get_voter_view)
         oracle.check_applied("the restore", 0, (), index, 0)
         return oracle

@@ -348,9 +348,7 @@ class WireNetwork(RaftNetwork):
 
 @dataclass(frozen=True)
 class _Connect:
-    """One attempt to open a connection, which resolves `answer` with the new endpoint, or with None if it is
-    refused.
-    """
+    """One attempt to open a connection. `answer` resolves to the new endpoint, or to None if the attempt is refused."""
 
     wires: SimulatedTcp
     here: NetworkInterface

@@ -74,7 +74,7 @@ class StorageConfirmation:
     """
 
     def __init__(self, pause_after_ms: int, boottime_ns: Callable[[], int]) -> None:
-        """If `pause_after_ms` is 0, the check is disabled and `is_overdue` is always False."""
+        """If `pause_after_ms` is 0, no confirmation from the storage is required, and `is_overdue` is always False."""
         self._pause_after_ns = pause_after_ms * NS_PER_MS
         self._boottime_ns = boottime_ns
         self._confirmed_ns: int | None = None
@@ -91,7 +91,9 @@ class StorageConfirmation:
 
     @property
     def is_overdue(self) -> bool:
-        """True if the last confirmation is older than `pause_after_ms`, or there has been none yet."""
+        """True if the storage has not confirmed within `pause_after_ms`, or ever, that no restore replaced this
+        cluster.
+        """
         if not self._pause_after_ns:
             return False
         confirmed_ns = self._confirmed_ns
@@ -149,7 +151,7 @@ class IncarnationKeeper:
 
     @property
     def current_incarnation(self) -> Incarnation | None:
-        """The cluster's current incarnation according to the log, or None if it has no id yet."""
+        """The current incarnation (life of the cluster between restores) in the log, or None if it has no id yet."""
         machine = self.machine
         return Incarnation(machine.incarnation, machine.incarnation_id) if machine.incarnation_id else None
 
@@ -180,7 +182,8 @@ class IncarnationKeeper:
         incarnation = self.current_incarnation
         if incarnation is None:
             raise IncarnationNotReady("the cluster's incarnation has no id yet")
-        # This call does not count as a confirmation, because it succeeds again even when a later incarnation exists.
+        # Success here does not confirm that this cluster is still the current one. Repeating the call succeeds even
+        # after a restore has created a successor.
         await self.storage.incarnations.reserve(incarnation, by=self.node_id)
         return incarnation
 
@@ -217,7 +220,8 @@ class IncarnationKeeper:
         known = self.machine.cleanups_pause_reason
         if finding in known:
             return
-        # Overwrite any other pause reason, because `log_diverges_from_archive` needs this one after log compaction.
+        # Replace any existing pause reason with this finding. Once the log is compacted, `log_diverges_from_archive`
+        # depends on the stored reason.
         _log.error("another_incarnation", reason=finding, what="cleanups are paused")
         reason = f"{finding}; stop this cluster if that one is served"
         try:
@@ -296,7 +300,10 @@ class SnapshotCopier:
     random: Random
     wall_ms: Callable[[], int]
     pause_reason: Callable[[], str]
-    """A callback that returns why cleanups are paused. The reason may record an earlier disk rollback."""
+    """A callback that returns why cleanups are paused.
+
+    The reason may show that the nodes' disks were once rolled back to an older state.
+    """
     disk: Disk
 
     def __post_init__(self) -> None:

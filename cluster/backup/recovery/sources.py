@@ -241,7 +241,7 @@ class StoredSource:
     term: int
     """The term of the entry at `last_index`."""
     written_ms: int | None
-    """When the last restored entry was archived, or else when the snapshot was taken. For display."""
+    """When the last restored entry was archived, or else when the snapshot was taken. It is only shown to the user."""
     archive_last_index: int
     """The index of the archive's last entry, or 0 if there is no archive."""
     later_entries: int
@@ -440,7 +440,10 @@ async def find_longest_omitted_ttls(storage: Storage, plan: Plan, source: Stored
 
 
 async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, after_index: int) -> set[quarantine.Ttl]:
-    """Return the longest lease TTLs in the incarnation's newest snapshot after `after_index`, if there is one."""
+    """Return the longest lease TTLs in the newest snapshot after `after_index`, if there is such a snapshot.
+
+    Only the snapshots of `incarnation` (one life of the cluster, between restores) are considered.
+    """
     ttls: set[quarantine.Ttl] = set()
     for each in await storage.snapshots.list_complete():
         if each.header.incarnation.number != incarnation or each.header.index <= after_index:

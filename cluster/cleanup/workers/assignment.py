@@ -2,11 +2,12 @@
 
 Invariants:
 
-- The worker answers `observe` first, so nothing is claimed for a worker that is gone. There is one exception: a worker
-  that does not observe targets is not queried while attempts queue up at it, because it has then just finished others.
+- Before the claim, the worker must answer `observe` (a request to inspect the target), so nothing is claimed for a
+  worker that is gone. The request is skipped only if the worker does not inspect targets and attempts are queued for
+  it. Such a worker has just finished other attempts.
 - The worker that observes also cleans, so whether it fences is known before the claim.
-- A task can count as deleted only if the worker called Begin for it (I13). A missing result after Begin is a failure,
-  but only once the task's deadline has passed, however late that is: a disconnected worker may still be deleting.
+- A task can count as deleted only if the worker called Begin for it (I13). If no result follows Begin, the attempt
+  fails only once the task's deadline has passed, however late that is: a disconnected worker may still be deleting.
 
 This module does not deal with choosing the worker, or with delivering tasks to it.
 """

@@ -31,9 +31,9 @@ That can happen through a wrong unit, or because the disk has shrunk.
 DIP_MS = 5_000
 """How long free space must stay below the configured minimum before the shortage counts as lasting."""
 GAIN_SHARE_MIN = 0.1
-"""The smallest trash that is worth purging early, as a fraction of the free space that the disk lacks.
+"""How large the trash must be for an early purge to be worthwhile, as a fraction of the shortfall in free space.
 
-This limit does not apply if less than half of the configured minimum is free.
+If the free space is below half of the configured minimum, the trash's size does not matter.
 """
 LAG_S_MAX = 40.0
 """How long to wait for a file system to report purged space as free. btrfs commits every 30 seconds."""
@@ -145,10 +145,10 @@ class _Gauge:
     """The number of bytes or inodes that were purged, but that the file system does not report as free yet."""
     free_min: int = 0
     until_s: float = 0.0
-    """The monotonic time until which purged space counts as free although the file system does not report it yet.
+    """The monotonic time until which the space of purged trash counts as free, even if it is not yet reported as free.
 
-    The wait ends early if the reported free space drops below `free_min`. A snapshot or an open file may keep the
-    purged space allocated while the disk fills up.
+    It stops counting earlier if the reported free space drops below `free_min`, because a file system snapshot or an
+    open file may keep the purged space allocated while the disk fills up.
     """
 
     def expect_freed_space(self, amount: int) -> None:

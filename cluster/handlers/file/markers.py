@@ -39,9 +39,9 @@ ENTRIES_MAX = 10_000
 The limit applies once to everything below a root, and separately to each folder above the root.
 """
 TOUCHED_S_MAX = 10.0
-"""How long a cluster counts as running after it last touched the file that holds its id in a root.
+"""How long a cluster counts as running after it last updated the mtime of the file that holds its id in a root.
 
-Running nodes touch that file every two seconds, when they compare their stores.
+Running nodes update that mtime every two seconds.
 """
 _CLUSTER_BYTES_MAX = 128
 
@@ -93,7 +93,7 @@ def find_root_markers_below(real: str, mount_points: Collection[str]) -> Iterato
 
 
 def read_cluster_file(folder: Path, owners: Collection[int] = ()) -> tuple[str, bool]:
-    """Return the id of the cluster that last cleaned a root, and whether it is still running.
+    """Return the id of the cluster that last cleaned a root, and whether that cluster is still running.
 
     The id is "" if unknown.
     """

@@ -1,4 +1,4 @@
-"""Tests a root with temporary probe files, to detect problems that would affect every cleanup before the first runs.
+"""Tests a root with temporary probe files before any cleanup runs, to detect problems that would affect them all.
 
 Each probe has a random name, so several nodes can test a root concurrently. A test leaves nothing behind, and never
 writes to the real trash, because `config check` may run as a different user. A full disk does not count as a problem,

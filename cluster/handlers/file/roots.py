@@ -6,7 +6,8 @@ A folder is refused as a root if:
 - it is on NFS that caches failed lookups, because a new file could then seem to be already gone;
 - its file system accepts two spellings of one name, because a file would then have two targets, and could be deleted
   under one while it is leased under the other;
-- a worker or another cluster cleans the folder, or one above or below it, which has the same effect;
+- a worker or another cluster cleans the folder, or one above or below it, because a file could then also be deleted
+  while it is leased;
 - a trial cleanup fails there (see rehearsal.py).
 
 This module does not deal with individual cleanups, their targets or their claims.
@@ -68,15 +69,15 @@ It contains one file per root, which holds that root's id.
 _ID_FORM = re.compile(r"[0-9a-f]{32}")
 _ID_BYTES_MAX = 64
 MOVED = "moved"
-"""The text with which an operator replaces the id in the old copy of a moved root, to disable that copy.
+"""The text that disables the old copy of a root that was moved. An operator writes it into that copy's id file.
 
-Deleting the id file or the marker would not work, because running nodes would write it again.
+Deleting the id file or the marker file would not disable the copy, because running nodes would write the file again.
 """
 WAIT_FOR_ID_S = 10.0
 """How long a node waits for a root's missing id file to reappear before it generates a new id.
 
-The wait applies if the node sees the root for the first time, and the root has a marker file but no id. It gives the
-other nodes time to write the previous id back.
+The node waits if it sees the root for the first time, and the root has a marker file (so it has been used before) but
+no id. The other nodes then have time to write the previous id back.
 """
 _SAFE_LOOKUPS = frozenset({"lookupcache=pos", "lookupcache=positive", "lookupcache=none"})
 """The NFS mount options that disable the caching of failed lookups.
@@ -213,9 +214,9 @@ class Markers:
         return found
 
     def _read_recorded_id(self, digest: str) -> str | None:
-        """Return the id that the data folder records for a root.
+        """Return the id that the node's data folder records for a root.
 
-        Returns "" if only the root's marker was recorded, and None if the root was never recorded.
+        Returns "" if the record says only that the root had a marker file, and None if the root was never recorded.
         """
         if self._folder is None or not path_exists(self._folder / digest):
             return None

@@ -42,9 +42,9 @@ class Survey:
         return not self.shards and not self._unmeasured
 
     def advance(self, trash: Trash, has_time_left: Callable[[], bool]) -> None:
-        """Continue the survey while `has_time_left` returns True.
+        """Continue measuring the trash while `has_time_left` returns True.
 
-        Anything unreadable is skipped here, because purging it later reports the error.
+        Anything unreadable is skipped here, because the error is reported later, when that entry is purged.
         """
         started_s = time.thread_time()
         while self.shards and has_time_left():

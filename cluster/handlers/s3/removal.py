@@ -4,8 +4,8 @@ Invariants:
 
 - `may_proceed` is checked before each request that deletes or aborts (I8).
 - A key's latest version is deleted only after the store has confirmed that the older versions are gone.
-- A batch is only an optimization. An object that a batch fails to delete is retried with a single request, whose
-  response decides. There is no such retry after a throttling error, or after an error that reports a lock.
+- A batch is only an optimization. If it fails to delete an object, that object is retried in a request of its own,
+  whose response determines the outcome. There is no such retry after a throttling error, or one that reports a lock.
 - An attempt does not fail if object locks are its only obstacle. No request bypasses a lock.
 
 This module does not deal with botocore (the AWS library), or with how objects are listed.

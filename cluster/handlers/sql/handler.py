@@ -3,12 +3,12 @@
 These mechanisms keep a late attempt from deleting newer rows (I1, I5):
 
 - A step that compares a column with `:fencing_token` touches no row that was written under a later lease.
-- The `observe` query runs again in the transaction, and must find the identity that the claim committed. All statements
-  see one snapshot (see connections.py).
+- The `observe` query runs again in the transaction, and must return the same result (the rows' *identity*) that was
+  recorded with the claim. All statements see one snapshot (see connections.py).
 - After a conflict, the whole transaction is retried, so the identity is compared again.
-- The `keep_if` query runs first (I14). If the application makes a row permanent after the snapshot was taken, its
-  update either conflicts with the step that deletes the row, so that `keep_if` runs again, or waits for that step and
-  then finds no row.
+- The `keep_if` query runs first (I14). The application may still make a row permanent after the snapshot was taken.
+  Then one of two things happens. Either its update conflicts with the step that deletes the row, and `keep_if` runs
+  again. Or its update waits for that step, and then finds no row.
 
 Invariants:
 
@@ -147,13 +147,15 @@ class SqlHandler(Handler):
     async def clean(self, call: CleanupCall) -> CleanupResult:
         """Run the statement that the cleanup names, and return the attempt's result.
 
-        For a batched statement, the result's `untouched` flag covers only the last transaction. The executor accounts
-        for earlier batches through the call's tally.
+        If the statement runs in several transactions, the result's `untouched` flag (nothing was deleted) covers only
+        the last one. The caller accounts for the earlier transactions through the call's count of committed batches.
         """
         statement = self._catalogue.find_statement(call.parameters)
         try:
             return await self._run_statement(statement, call)
-        except NotYet as wait:  # the `unless` query has found a reason to wait that arose after the claim
+        except (
+            NotYet
+        ) as wait:  # since the claim, a reason to wait has arisen, which the operator's `unless` query found
             return CleanupResult.accepted(str(wait), again_in_s=wait.again_in_s, put_off=True, untouched=True)
         except AttemptError as error:
             may_have_committed = isinstance(error, CommitUnknownError)
@@ -217,9 +219,9 @@ async def _find_statement_problems(connections: Connections, statement: Statemen
 
 
 def _add_limit_advice(statement: Statement, error: AttemptError) -> AttemptError:
-    """If the error reports undeleted rows, add advice that names the step whose LIMIT may have caused them.
+    """If the error reports undeleted rows, add advice that names the step whose SQL LIMIT may have left them behind.
 
-    Only a step that runs once, without `batches_max`, is named.
+    The advice only ever names a step that runs once, that is, a step without `batches_max`.
     """
     limited = next((each for each in statement.steps if each.unbatched_limit is not None), None)
     if limited is None or not isinstance(error, LeftoverError):

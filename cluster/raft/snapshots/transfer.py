@@ -455,7 +455,7 @@ class SnapshotTransfer(SnapshotListener):
             return
         header = restored.header
         if header.index <= consensus.applied_index:
-            self._ready = None  # the entries arrived meanwhile; the file stays as an ordinary snapshot
+            self._ready = None  # the log has caught up, so the snapshot is only kept on disk, and not installed
             return
         leader = consensus.leader
         if leader is None or consensus.role is not Role.FOLLOWER:

@@ -1,8 +1,8 @@
 """The connections between the nodes' main loops. Each node has one connection to each peer.
 
 `PeerMesh` sends requests over these connections, and answers the peers' requests. The connections follow the same rules
-as Raft's: they need mutual TLS, loopback or `insecure_plaintext`, begin with a handshake that identifies the cluster,
-incarnation, disk and format, and have bounded queues.
+as Raft's. They need mutual TLS, loopback or `insecure_plaintext`, and have bounded queues. They begin with a handshake
+that identifies the cluster, its incarnation (which changes with each restore), the node's disk and the format.
 
 Invariants:
 - Both nodes send requests over the same connection, so a follower does not have to connect when the leader changes.
