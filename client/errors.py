@@ -205,7 +205,7 @@ class RequestTooOld(PreconditionFailed):
 
 
 class ResourceHasOtherHolders(PreconditionFailed):
-    """The resource cannot be made permanent, because others also hold it and a node is too old to support that case."""
+    """The resource cannot be made permanent while other holders also lease it, because a node is too old for that."""
 
 
 class HoldConflict(PreconditionFailed):
@@ -321,8 +321,8 @@ class LeasedByOtherTenant(PermissionDenied, TargetInUse):
 class Unanswered(Unavailable, DeadlineExceeded):
     """A read timed out, and the cluster should be treated as unavailable.
 
-    This replaces a plain `DeadlineExceeded` if the read was made for `temp_file` or a related function, or if the node
-    had just been unavailable.
+    This error is raised instead of a plain `DeadlineExceeded` in two cases: the read was made for `temp_file` or a
+    related function, or the node had just been unavailable.
     """
 
     @classmethod

@@ -28,7 +28,10 @@ from garbagetruck.base.platforms import CLOCK_BOOTTIME, IS_LINUX
 CLOCK_REALTIME_COARSE = 5
 """Linux's id of the coarse real-time clock, for which the module `time` has no constant."""
 COARSE_S_MAX = 0.05
-"""The largest difference between `time.time` and the coarse clock that does not indicate a patched `time.time`."""
+"""The most by which `time.time` may differ from the system's coarse real-time clock.
+
+A larger difference indicates that `time.time` has been patched.
+"""
 PROGRAM_CHARACTERS_MAX = 64
 
 

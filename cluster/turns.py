@@ -23,16 +23,16 @@ WOKEN_MAX = 64
 
 
 class TurnBudget:
-    """A time budget for each turn (iteration) of the main event loop, shared by the bulk work of all calls.
+    """Limits the time that bulk work may take in one iteration (a *turn*) of the main event loop.
 
-    Batches, lists and watches work in bounded slices, and call `wait` before each slice. A turn therefore lasts at most
-    for the budget plus one slice, however many callers there are. Each of the three kinds of work has its own queue,
-    and the queues are served round-robin.
+    Bulk work means batch calls, listings and watches. All of them share one time budget. They work in slices of bounded
+    size, and call `wait` before each slice. A turn therefore lasts at most for the budget plus one slice, however many
+    callers there are. Each of the three kinds of work has its own queue, and the queues are served round-robin.
 
-    grpc.aio accepts one call at a time, and needs several turns for each. If every turn were full, a burst of renewals
-    would wait for seconds without the node noticing. So after a full turn, bulk work pauses ("rests") until no more
-    calls arrive, or for `REST_STEPS_MAX` steps. Full log batches and snapshots have no queue here, but share that
-    pause.
+    The budget alone is not enough, because grpc.aio accepts one call at a time, and needs several turns for each. If
+    every turn used its whole budget, a burst of renewals would wait for seconds without the node noticing. So after
+    such a turn, bulk work pauses ("rests") until no more calls arrive, or for `REST_STEPS_MAX` steps. Work on full log
+    batches and on snapshots has no queue here, but also waits during that pause.
     """
 
     def __init__(self, monotonic_ns: Callable[[], int] = time.monotonic_ns) -> None:
@@ -107,8 +107,9 @@ class TurnBudget:
             self._start_next_turn()
 
     def _start_next_turn(self) -> None:
-        """Reset the time budget for a new iteration of the event loop, wake some waiting tasks, and rotate their
-        queues.
+        """Reset the time budget for a new iteration of the event loop, and wake some of the waiting tasks.
+
+        Also rotate the order in which the queues of waiting tasks are served.
         """
         self._began_ns = None
         self._is_turn_end_scheduled = False

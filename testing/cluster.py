@@ -1,6 +1,7 @@
 """`Cluster`, the object through which a test controls its cluster.
 
-The node runs in a child process, and skips its own time. `Clients` skips the time of the clients in the test's process.
+When a test fast-forwards time, two clocks must move. The node runs in a child process, and advances its own clock.
+`Clients` advances the clock of the clients in the test's process.
 """
 
 import asyncio
@@ -60,7 +61,10 @@ class Cluster:
 
     def __init__(self, *, stays: bool = False) -> None:
         self.base_folder: Path | None = None
-        """An additional folder, below which `temp_dir` and `temp_file` accept any `dir`. Set it before entering."""
+        """An additional folder, below which `temp_dir` and `temp_file` accept any `dir` argument.
+
+        Set it before entering the cluster's `with` block.
+        """
         self._stays = stays
         self._port: socket.socket | None = None
         self._process: NodeProcess | None = None

@@ -1,7 +1,8 @@
-"""The base class of all faults.
+"""The base class of all faults that a chaos test can inject.
 
-A fault object is used only once: the stage checks that the fault is available, and calls `inject` and then `heal`. The
-fault's `proof` must describe an effect that was observed, and not merely that the fault was requested.
+A fault object is used only once. The `Stage`, through which a scenario injects faults, checks that the fault is
+available, and calls `inject` and then `heal`. The fault's `proof` is its evidence that it worked. It must describe an
+effect that was observed, and not merely that the fault was requested.
 """
 
 from abc import ABC, abstractmethod

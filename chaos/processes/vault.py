@@ -116,9 +116,9 @@ class Vault:
             return None
 
     def pass_gate(self, point: Point, key: str) -> None:
-        """Wait while the test holds up the cleanup of `key` at `point`, for at most `GATE_S_MAX`.
+        """Block a handler for as long as the test wants the cleanup of `key` to pause at `point`.
 
-        Handlers call this.
+        The handler calls this itself, and waits for at most `GATE_S_MAX`.
         """
         if not self._gate_path(point, key).exists():
             return

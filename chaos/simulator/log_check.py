@@ -25,9 +25,9 @@ EVENTS_MAX = 1_000_000
 
 
 class LogCheck:
-    """Feeds applied log entries to the oracles.
+    """Feeds applied log entries to the oracles, which check the simulation's invariants.
 
-    `archive` checks the backup storage, or is None in a run without one.
+    `archive` is the checker for the backup storage, or None in a run that has no storage.
     """
 
     def __init__(
@@ -74,7 +74,10 @@ class LogCheck:
         self._leases.check_restored_digest(node.name, node.applier.applied_index, node.machine.digest())
 
     def on_cluster_restored(self, state: State, index: int) -> None:
-        """Notify all oracles that the cluster was restored from a backup to `state`, the state after entry `index`."""
+        """Tell all invariant checkers that the cluster was restored from a backup.
+
+        `state` is the restored state, as it was after the log entry `index`.
+        """
         cluster = self.cluster
         now_ns = self._world.now_ns
         lost_tokens = range(state.next_token(), cluster.incarnation << TOKEN_COUNTER_BITS)

@@ -207,7 +207,10 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     @override
     def set_exception_handler(self, handler: Any) -> None:
-        """Ignore the new handler and keep the simulator's, because an error that production only logs is a bug here."""
+        """Ignore the given exception handler, and keep the simulator's own.
+
+        An exception that production would only log must count as a bug in a simulation.
+        """
 
 
 def _force_task_to_exit(task: "asyncio.Task[Any]") -> None:

@@ -20,7 +20,7 @@ def silence_logs() -> None:
     """Discard the nodes' log output, which adds nothing to a run's history."""
     structlog.configure(
         wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL),
-        logger_factory=structlog.ReturnLoggerFactory(),  # Operators' calls bypass the level filter.
+        logger_factory=structlog.ReturnLoggerFactory(),  # The log of operators' calls ignores the level above.
     )
 
 

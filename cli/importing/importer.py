@@ -84,7 +84,10 @@ class ImportReport:
     refusals: list[Fields] = field(default_factory=list)
     refusals_left_out: int = 0
     remarks: dict[str, str] = field(default_factory=dict)
-    """One example message each for `kept`, `contains_kept` and `similar`. It is not part of the JSON output."""
+    """One example message for each of the counters `kept`, `contains_kept` and `similar`.
+
+    The messages are not part of the JSON output.
+    """
     causes: dict[str, int] = field(default_factory=dict)
     """The number of refused lines for each error message in `refusals`. It is not part of the JSON output."""
     describe: Callable[[GarbageTruckError], str] = str
@@ -360,7 +363,8 @@ async def import_batch(
     missing = [each for each in batch if leased.get(hash((each.resource, *each.cleanups)), 0) < max(1, each.ttl_ms)]
     requests = [_build_lease_request(each, holder) for each in missing]
     answers = await truck.acquire_many(requests, request_id=derive_request_id(missing, holder)) if missing else []
-    # A lease that has already ended is the cached response to an earlier request with this id. Acquire it again.
+    # If a returned lease has already ended, the cluster has replayed its response to an earlier request with the same
+    # request id. Such leases are acquired again.
     ended_indexes = [
         at for at, answer in enumerate(answers) if isinstance(answer, Lease) and answer.state is not LeaseState.ACTIVE
     ]

@@ -31,7 +31,10 @@ from garbagetruck.client.errors import (
 from garbagetruck.client.session import heartbeat, registration, stream
 
 CHECK_S = 7.0
-"""The interval for polling the state of both leases. The first lease's next renewal may be hours away."""
+"""The interval for polling the state of the command's main lease, and of the extra lease that backs it up.
+
+Polling is needed because the main lease's next renewal may be hours away.
+"""
 CLOSE_IN_OUTAGE_S = 1.0
 """The timeout for ending the second lease if the release of the first lease has just failed."""
 
@@ -68,7 +71,10 @@ class SecondLease:
             self.first.mark_lost(error.message)
 
     def on_first_lease_change(self) -> None:
-        """Wake `watch` if the first lease has been replaced. Call this after each renewal of the first lease."""
+        """Wake the `watch` task if the command's main lease has been replaced by a new one.
+
+        Call this after each renewal of the main lease.
+        """
         if self.first.lease.id != self._first_lease_id:
             self._is_replaced.set()
 

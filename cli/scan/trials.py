@@ -32,7 +32,7 @@ Its arguments are the target and the resource's `in_doubt` flag.
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """A resource that the cluster is going to delete, although a reference names it."""
+    """A resource that the cluster is going to delete, although the application still refers to it."""
 
     namespace: str
     resource: str
@@ -70,9 +70,10 @@ async def find_pending_deletions_in_use(
 
 
 async def _find_trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
-    """Map each of these resources to the id of a timer lease on it, such as an import takes, or else of a ticket.
+    """Return, for each of the named resources, the id of one of its timer leases, or else of one of its tickets.
 
-    The id is empty if the resource has no active lease. Resources that have only heartbeat leases are left out.
+    An import, for example, takes timer leases. The id is empty if the resource has no active lease. Resources that have
+    only heartbeat leases are left out.
     """
     found = dict.fromkeys(names, "")
     with_heartbeat: set[str] = set()
@@ -88,9 +89,10 @@ async def _find_trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
 
 
 async def _find_referenced_resources(truck: Truck, handler: str, is_used: IsUsed) -> AsyncIterator[Resource]:
-    """Yield the resources whose targets the references name, except the kept ones.
+    """Yield the resources whose targets the application still refers to, except those that were made permanent.
 
-    The node is asked to compute each target again, so that it is spelled in the same way as the scan's targets.
+    The node is asked to compute each target again, so that it is written in the same form as the targets that the scan
+    has found.
     """
     listing = truck.resources.list(page_size=PAGE_ITEMS_MAX)
     token = ""
@@ -116,7 +118,8 @@ def _format_cancel_deletion_command(invocation: Invocation, resource: str, lease
     """
     if lease_id:
         return format_command(invocation, "lease release --keep-resource", lease_id)
-    # The command needs --yes, because it may be run in a pipe. Without a terminal, `format_command` adds the flag.
+    # The printed command always needs --yes, because it may be run in a pipe. The flag is added here only if there is
+    # a terminal, because otherwise `format_command` adds it.
     yes = " --yes" if can_prompt() else ""
     return format_command(invocation, f"resource forget --reason referenced{yes}", resource)
 

@@ -87,7 +87,7 @@ class OperatorFolder(ABC):
         self._sources: dict[str, bytes] = {}
         """The new content of each operator-editable (source) file that this run creates or changes, by name."""
         self._changed: set[str] = set()
-        """The names in `_sources` whose files already exist on disk."""
+        """The names of the files in `_sources` (the files to be written) that already exist on disk."""
         self._signed: dict[str, issuing.Signed] = {}
 
     def load_saved_state(self) -> None:

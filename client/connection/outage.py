@@ -140,8 +140,8 @@ class Outage:
     def warn_of_fallback(self, waited_since_s: float) -> None:
         """Log a warning that the system's temporary folder is used because the cluster did not respond.
 
-        The warning is logged once for each outage. It is repeated only if the cluster has responded between the last
-        warning and `waited_since_s`, when the caller began to wait.
+        The warning is logged once for each outage. `waited_since_s` is the time at which the caller began to wait. An
+        outage counts as a new one only if the cluster responded after the last warning and before that time.
         """
         if self._warned_s is None or self._warned_s < self._answered_s < waited_since_s:
             self._warned_s = _now_s()

@@ -213,9 +213,9 @@ class Holdings:
             raise lease.loss()
 
     async def _release_or_postpone(self, tracked: TrackedLease) -> None:
-        """Release the lease of a `with` block now.
+        """Release the lease of a `with` block, either now or after an outage.
 
-        If the program should not wait for an outage, release it afterwards.
+        The release is postponed if the program should not have to wait until the cluster is available again.
         """
         if tracked.lease.lost.is_given_back:
             return
@@ -335,7 +335,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
     def _recreate_cm(self) -> "Block":
         """Return a new block with the same arguments.
 
-        `AsyncContextDecorator` calls this for each call of the function.
+        When a block is used as a decorator, `AsyncContextDecorator` calls this for each call of the decorated function.
         """
         return Block(self._caller, self._holdings, self._tracked.asked, keep_resource=self._keep_resource)
 

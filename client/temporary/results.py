@@ -190,8 +190,8 @@ def _set_attributes_and_sync(
 def _umask() -> int:
     """Return the process's umask.
 
-    Linux shows it in /proc. Elsewhere it can be read only by setting it briefly. A file that another thread creates in
-    that moment becomes private.
+    Linux shows it in /proc. On other systems, the only way to read the umask is to change it briefly. If another thread
+    creates a file in that moment, only the file's owner gets access to it.
     """
     with suppress(OSError, IndexError):
         return int(re.findall(rb"Umask:\s*(\d+)", Path("/proc/self/status").read_bytes())[0], 8)

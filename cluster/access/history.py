@@ -1,8 +1,8 @@
 """A node's record of earlier grants and client CAs, which is saved in a file so that it survives restarts.
 
-The record protects holders from changes in access control (I12). If a caller is refused, its formerly valid token shows
-which leases belong to it. If a CA was removed, some holders can no longer connect. The record is never used to allow a
-call.
+The record helps to protect the leases of holders that a change in access control has locked out (I12). When a caller's
+token is no longer valid, the record shows which leases belong to that caller. The record also shows when a CA was
+removed, in which case some holders can no longer connect. It is never used to allow a call.
 """
 
 import hashlib
@@ -56,8 +56,9 @@ class History:
         self._current_authorities = self._reported_removed = frozenset[str]()
 
     def load(self, authorities: frozenset[str]) -> None:
-        """Read the history file, and add `authorities`, the client CAs that the node's previous run is known to have
-        used.
+        """Read the file of earlier grants and client CAs, and add `authorities` to its content.
+
+        `authorities` are the client CAs that this node is known to have used before it was restarted.
         """
         try:
             self._saved = msgspec.json.decode(self._path.read_bytes(), type=_File) if self._path else _File()
@@ -95,7 +96,7 @@ class History:
             self._set_grants(tuple(each for each in self._known.grants if not 0 < each[2] < now_ms - FORMER_MS))
 
     def _set_grants(self, grants: tuple[tuple[str, Grant, int], ...]) -> None:
-        """Replace the recorded grants, and rebuild their index by proof."""
+        """Replace the recorded grants, and rebuild the index that finds them by the credential of their callers."""
         by_proof = defaultdict(list)
         for proof, grant, _ in grants:
             by_proof[proof].append(grant)

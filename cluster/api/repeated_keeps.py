@@ -49,12 +49,12 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
 
 
 def _was_deleted_after_restore(call: Call, record: Tombstone, token: int) -> bool:
-    """Return True if the resource was deleted after a restore that followed `token`, and the caller may see the
-    resource.
+    """Return True if a restore happened after a keep, and the resource was deleted after that restore.
 
-    The result is False for a resource that had several cleanups.
+    The result is False if the caller may not see the resource, or if the resource had several cleanups.
 
-    `token` is the fencing token of the earlier keep. A token's high bits hold a number that each restore raises.
+    `token` is the fencing token of the keep. Tokens reveal a restore, because each restore raises the number in their
+    high bits.
     """
     is_after_restore = record.claim_token >> TOKEN_COUNTER_BITS > token >> TOKEN_COUNTER_BITS
     is_visible = call.rights.may_see(call.namespace, record.name)

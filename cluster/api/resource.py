@@ -21,7 +21,7 @@ from garbagetruck.v1 import lease_pb2, resource_pb2
 LISTED_STATES = frozenset(ResourceState) - {ResourceState.CLEANED}
 """The states that ListResources can filter by. Cleaned resources can only be looked up by name."""
 WAITING_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE})
-"""The states in which a missing handler or worker is reported as an obstacle."""
+"""The states of a resource in which a missing handler or worker is reported as a reason why it is not cleaned."""
 
 
 async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> resource_pb2.GetResourceResponse:
@@ -171,7 +171,10 @@ async def bound_stories(call: Call, request: resource_pb2.BoundStoriesRequest) -
 
 
 def _missing_handler_obstacle(record: Resource | Tombstone | None, missing: MissingHandlers) -> Obstacle | None:
-    """Return the obstacle if the resource is waiting for a cleanup whose handler or worker is missing, or else None."""
+    """If the resource's cleanup is waiting and its handler or worker is missing, return that as a reason for the wait.
+
+    Otherwise return None.
+    """
     return missing.obstacle(record) if isinstance(record, Resource) and record.state in WAITING_STATES else None
 
 

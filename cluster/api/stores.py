@@ -1,4 +1,7 @@
-"""Builds the status warnings about disabled handlers, and the record that `handler accept` writes for a store (I16)."""
+"""Builds the status warnings about disabled handlers.
+
+Also builds the record of a handler's store that the command `handler accept` writes (I16).
+"""
 
 import shlex
 from collections.abc import Iterator, Mapping, Sequence

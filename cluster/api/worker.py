@@ -66,7 +66,8 @@ async def begin(call: Call, request: worker_pb2.BeginRequest) -> worker_pb2.Begi
 async def answer(call: Call, request: worker_pb2.AnswerRequest) -> worker_pb2.AnswerResponse:
     """Forward the results of a worker's tasks to the leader.
 
-    Only the ids are validated, because refusing an answer for its reason text would lose the report of a deletion.
+    Only the ids are validated, and not the free text in which the worker gives a reason. Refusing a result because of
+    that text would lose the report of a deletion.
     """
     call.check_item_count("answers", len(request.answers))
     _check_ids(request.worker_id, "answers[{}].task_id", (each.task_id for each in request.answers))

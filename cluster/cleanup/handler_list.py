@@ -19,9 +19,9 @@ ABSENT_HOSTS_MAX = 100
 
 @dataclass(frozen=True, slots=True)
 class HandlerList:
-    """Builds the status of the handlers from the executor's components. Use it on the executor's loop.
+    """Builds the status report of each handler. Use it on the event loop of the executor, which runs the cleanups.
 
-    `running` returns the number of running attempts for a handler.
+    The callback `running` returns the number of running attempts for a handler.
     """
 
     ledger: Ledger

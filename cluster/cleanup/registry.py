@@ -69,12 +69,15 @@ LOOK_EVERY_S = 2.0
 LOOK_S_MAX = 10.0
 """The timeout for one poll of a handler's stores."""
 CANCEL_AGAIN_S = 1.0
-"""The interval at which `stop` repeats its cancellations. A driver may ignore one, or hang while it handles one."""
+"""The interval at which `stop` cancels the remaining background tasks again.
+
+One cancellation may not be enough: a store's client library may ignore it, or hang while handling it.
+"""
 STORE_TEXT_BYTES_MAX = 4_096
 NOT_STARTED = "it has not started yet"
 
 YIELDING_KINDS = ("worker", "kubernetes")
-"""The built-in kinds that an installed plug-in of the same name overrides.
+"""The kinds of built-in handler that give way to an installed plug-in of the same name.
 
 Earlier releases lacked these kinds, so existing plug-ins may already use the names.
 """
@@ -184,9 +187,9 @@ class HandlerRegistry:
         self._started: dict[int, Registered] = {}
         """The handlers that have started, keyed by `id(handler)`, in the order in which they started."""
         self._polled_stores: dict[int, _PolledStores] = {}
-        """The polled stores of each started handler, keyed by `id(handler)`."""
+        """The result of the latest poll of each started handler's stores, keyed by `id(handler)`."""
         self._unreachable: dict[str, str] = {}
-        """The reason for each handler that has not started or cannot reach its stores, by handler name."""
+        """For each handler that has not started or cannot reach its stores, the reason why. The key is its name."""
         self._comparisons: Mapping[str, Comparison] = {}
         self._undecided: Container[str] = ()
         self._recorded: Container[str] = ()

@@ -4,7 +4,8 @@ Invariants:
 
 - The comparison is updated synchronously after each poll of a store and each change of the recorded stores, so no other
   code sees a stale result.
-- The other voters are queried only while a store needs to be recorded, or the record has the row `ANY_HANDLER`.
+- The other voting nodes are asked for their stores only while a store needs to be recorded, or while the cluster does
+  not know which handlers were used in the past (its record then has the row `ANY_HANDLER`).
 
 This module does not deal with the rules for comparing stores (`store_comparison`), or with polling them (`registry`).
 """
@@ -78,7 +79,10 @@ class StoreWatch(ApplyListener):
         self._changed = asyncio.Event()
 
     async def run(self) -> None:
-        """Query the voters for their stores, and record the new stores on which they all agree, until cancelled."""
+        """Ask the voting nodes which stores they see, and record each new store that they all agree on.
+
+        Runs until it is cancelled.
+        """
         backoff = Backoff(ASK_AGAIN_S_MIN, ASK_AGAIN_S_MAX)
         while True:
             if self._changed.is_set():

@@ -34,9 +34,10 @@ EMBARGO_MS = 20 * 60_000
 It has to outlast a delayed request, and Linux retransmits unacknowledged TCP data for about 16 minutes.
 """
 UNFENCED = "unfenced: "
-"""A prefix that `observe` adds to a target's identity if a delayed deletion could remove a re-created target.
+"""A prefix that marks one target as an exception, for a handler that normally fences (`fences` returns True).
 
-It marks a single target as an exception, for a handler whose `fences` method returns True.
+The handler's `observe` method returns an identity, a string that changes when the target is replaced. It adds this
+prefix to the identity if a delayed deletion could remove a re-created target.
 """
 
 _PATH = re.compile(r"(?P<problem>.*?)(?: - at `\$\.?(?P<path>[^`]*)`)?", re.DOTALL)

@@ -3,10 +3,11 @@
 The state records when each host became absent, so that neither an election nor a restart resets the wait. The leader
 maintains these records and proposes each discard: see `cleanup/workers/absences.py`.
 
-A discard deletes nothing, and the cleanup ends as *abandoned* (I13). Like `cleanup discard --host`, it ends timer and
-ticket leases. It skips resources that have a hold, are still being renewed, or also have a cleanup elsewhere. Because
-no operator has checked the host, a discard is also delayed by what stops a namespace's cleanups, such as a pause, a
-brake, or the need for an operator's approval after a restore.
+A discard deletes nothing, and the cleanup ends as *abandoned* (I13). Like `cleanup discard --host`, a discard ends
+timer and ticket leases. It skips resources that have a hold, are still being renewed, or also have a cleanup elsewhere.
+
+No operator has checked the host before such an automatic discard. So anything that stops a namespace's cleanups also
+delays the discard: for example a pause, a brake, or the need for an operator's approval after a restore.
 """
 
 from garbagetruck.base.kinds import HEARTBEAT

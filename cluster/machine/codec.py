@@ -84,8 +84,9 @@ def encode_batch(batch: Batch, *, lowest_format: bool = False) -> bytes:
 def _operation_to_array(operation: Any) -> forms.Values:
     """Convert an operation to the array that is written to the log.
 
-    `RegisterMember` and `CreateCluster` must stay readable at feature level 1, so their member records omit newer
-    fields that are unset. `AddMember` always writes all fields.
+    `RegisterMember` and `CreateCluster` must stay readable for nodes that know only the first version of the log's
+    format (feature level 1). So their member records omit newer fields that are unset. `AddMember` always writes all
+    fields.
     """
     written = forms.operation_to_tagged_array(operation)
     if type(operation) is RegisterMember:

@@ -4,17 +4,16 @@ Keeps are stored as hashes (*fingerprints*) of the resource's name and targets: 
 
 Invariants:
 - A keep is never refused for lack of memory, because the target would then be deleted. When the memory budget is
-  exceeded, the oldest keeps of the largest namespace are forgotten. `Keeping.since_ms` is the time since which all are
-  remembered.
+  exceeded, the oldest keeps of the largest namespace are forgotten. All keeps since `Keeping.since_ms` are remembered.
 - A keep protects its target from the cleanups of every namespace. A hash collision can only protect too much.
-- While a resource owns a target, no other keep can be made of that target or of anything inside it. So if
-  `keeps.blocks_cleanup` was false for an orphan when it became due, it stays false.
-- A holder that only reads a kept name owns no target. To protect that holder, the name's targets cannot be unkept
-  under another name while it has its lease (I1). This covers up to `keep_table.TARGETS_READ_MAX` targets.
-- One name cannot accidentally undo a keep that was made under another name: see `check_unkeep`.
+- While a resource's cleanup names a target (the resource *owns* it), no other keep can be made of that target or of
+  anything inside it. So if `keeps.blocks_cleanup` was false for an orphan when it became due, it stays false.
+- A holder may lease a kept name only to read it, and then owns no target. While that lease lasts, the name's targets
+  cannot be unkept under another name (I1). This protection covers up to `keep_table.TARGETS_READ_MAX` targets.
+- A request for one resource name cannot accidentally undo a keep that was made under another: see `check_unkeep`.
 
-Unkeeping the contents of a large folder, and evicting keeps after the budget is lowered, are spread over several
-sweeps.
+Two large jobs are done a part at a time, in the expiry passes that run before each batch of operations: unkeeping the
+contents of a large folder, and evicting keeps after the budget is lowered.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -421,11 +420,12 @@ def _has_other_readers(state: State, fingerprint: bytes, own_reading: Reading | 
 
 
 def _check_keeps_of_other_names(state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec]) -> Refused | None:
-    """Return a refusal if unkeeping these targets would remove a keep made under another name, otherwise None.
+    """Return a refusal if unkeeping these targets would remove a keep made under another resource name, otherwise None.
 
-    If a target is a folder that is itself kept, other names' keeps inside it also cause a refusal, because the caller
-    may mean only the folder's own keep. If the folder is not kept, they cause no refusal, because the caller can only
-    mean the keeps inside it.
+    For a folder that contains keeps made under other names, the result depends on whether the folder itself is kept:
+
+    - If it is kept, the request is refused, because the caller may mean to remove only the folder's own keep.
+    - If it is not kept, those keeps cause no refusal, because they are all that the caller can mean to remove.
     """
     if not state.features.several_keepers or not _are_keeps_remembered(state):
         return None

@@ -133,15 +133,17 @@ _resource_key: Callable[[object], ResourceKey] = attrgetter("namespace", "name")
 
 
 class EmbargoTable(Table[ResourceKey, Embargo]):
-    """The table of embargoes, with indexes of their targets and of the embargoed names whose resource has been
-    removed.
+    """The table of embargoes.
+
+    It has two indexes: the targets under embargo, and the names under embargo whose resource has been removed.
     """
 
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Embargo, _resource_key)
         self.targets = TargetIndex()
-        """An index of the targets under embargo. The index's "owner" slot for each target holds the embargo's
-        `until_ms`.
+        """An index of the targets under embargo.
+
+        `TargetIndex` stores an "owner" value for each target. Here, that value is the embargo's end time (`until_ms`).
         """
         self._removed_names: dict[str, set[str]] = {}
         """For each namespace, the embargoed names whose resource has been removed."""
@@ -332,9 +334,10 @@ class State:
     stories_ms_max: int = 0
     """The maximum age of history records, such as ended leases. 0 means that only size limits apply. See `sweep`."""
     history_mib_max: int = HISTORY_MIB_DEFAULT
-    """The memory budget of the history tables.
+    """The memory budget of the tables that record the past, in MiB.
 
-    It is not a field of `Bounds`, because the fields of `Bounds` must be the same at every feature level.
+    It is kept apart from the other limits in `Bounds`, because the fields of `Bounds` must be the same in every version
+    of the state's format (every feature level).
     """
     skipped: tuple[tuple[int, int], ...] = ()
     """The (index, checksum) pairs of the latest log entries that were skipped on an operator's order."""
@@ -404,7 +407,7 @@ class State:
         self.requests = RequestTable(digest, 9)
         self.draining = DrainingTable(digest, 10)
         self.digest_notes = Table(digest, 14, DigestNote, lambda each: each.index, salt=11)
-        """The last few digests that were recorded for comparison between nodes, sorted by log index."""
+        """The last few hashes of the state, sorted by log index. Nodes compare them to detect divergence."""
         self.chronicles = LargeHistoryTable(digest, 15, Chronicle, _resource_key, salt=12)
         """The notable events of each resource, which `explain` shows.
 
@@ -438,7 +441,10 @@ class State:
         self.overdue = OverdueTable(digest, 93)
         self.admissions = Table(digest, 94, Admission, _id)
         self.timer_renewers = Table(digest, 101, Marked, _resource_key)
-        """The holders in `renewers` that have turned a timer lease into a heartbeat lease by renewing it."""
+        """The holders that have turned a timer lease into a heartbeat lease by renewing it.
+
+        These holders are also in the table `renewers`.
+        """
         self.namespace_waits = Table(digest, 102, NamespaceWait, lambda each: each.namespace)
         self.awaited_holds = Table(digest, 103, AwaitedHold, _resource_key)
         self.restores = Table(digest, 100, Restore, lambda each: each.incarnation)
@@ -453,7 +459,8 @@ class State:
         self.founding_times = Table(digest, 120, FoundingTime, lambda each: each.incarnation)
         """The wall-clock time at which the cluster was founded, as a single row.
 
-        The table is empty if the cluster was founded before feature level 12.
+        The table is empty if the cluster was founded with an older version of the state's format (a feature level below
+        12).
         """
         self.reused_roots = Table(digest, 121, ReusedRoot, lambda each: each.progress_file)
         self.batch_progress = Table(digest, 122, BatchProgress, _resource_key)
@@ -487,7 +494,7 @@ class State:
         self.renewed_leases: dict[str, dict[str, int]] = defaultdict(dict)
         """The number of leases that each holder renews or may renew, by namespace and holder. Counts of 0 are removed.
 
-        Every lease counts unless its `renewal` is `UNRENEWED`.
+        A lease is counted unless its field `renewal` is `UNRENEWED`.
         """
         self.renewers_with_leases: dict[str, int] = defaultdict(int)
         """For each namespace, the number of holders that are in both `renewers` and `renewed_leases`."""
@@ -689,7 +696,7 @@ class State:
         self.index_session(session)
 
     def index_session(self, session: Session) -> None:
-        """Add a stored session to the index of tokens, and schedule its expiry."""
+        """Add a stored session to the index of sessions by fencing token, and schedule its expiry."""
         self.session_tokens.add(session.namespace, session.token)
         self.timers.schedule(session.deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
@@ -813,7 +820,8 @@ class State:
         """Return the resource's effective grace: the grace that clients requested, but at least the namespace's
         minimum.
 
-        The minimum can be lower for a temporary thing that only its creator has leased, once it is released.
+        A lower minimum can apply to a temporary file or object that only its creator has leased, once the creator has
+        released it.
         """
         if not self.features.retiming:
             return resource.grace_ms
@@ -823,7 +831,7 @@ class State:
         return max(resource.grace_ms, namespace.cleanup.grace_ms_min)
 
     def _is_released_private_temporary(self, resource: Resource) -> bool:
-        """Return True if the resource is a temporary thing that only its creator has leased, and has released.
+        """Return True for a temporary file or object that only its creator has leased, once that lease is released.
 
         Return False for a resource from before the latest restore, because the restore may have lost another holder's
         lease on it.
@@ -852,8 +860,10 @@ class State:
             self.refused_leases[resource.namespace] += change if REFUSED_HOLD in ids else 0
 
     def _unschedule_resource(self, resource: Resource) -> None:
-        """Remove a resource from the counters of held orphans, the ready queue, and the dead letters awaiting a
-        retry.
+        """Remove a resource from the structures that track waiting cleanups.
+
+        These are the counts of orphans that have a hold, the queue of cleanups that are ready to be claimed, and the
+        index of dead letters that await a retry.
         """
         if resource.holds:
             self._update_held_orphan_counts(resource, -1)
@@ -984,8 +994,8 @@ class State:
 def compute_digest(state: State) -> int:
     """Return a 64-bit hash of the state, except its recent events. Nodes compare it to detect divergence (I3).
 
-    The tables are cheap to include, because they maintain a running sum of their rows' hashes. Fields of higher feature
-    levels are omitted while they are unset, so that nodes of lower levels compute the same digest.
+    The tables are cheap to include, because they maintain a running sum of their rows' hashes. A field that was added
+    in a later version of the state's format is omitted while it is unset, so that older nodes compute the same hash.
     """
     as_maps = state.features.holder_maps
     rest = (
@@ -1041,9 +1051,10 @@ def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
 
 
 def record_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
-    """Record the wall-clock time of the batch that is being applied, if the extrapolated time has drifted from it.
+    """Record the wall-clock time of the log entry being applied, if it has drifted from the estimated time.
 
-    `moved` is True if the batch's timestamp advanced the cluster's clock.
+    The estimate is extrapolated from the time that was recorded earlier. `moved` is True if the entry's timestamp
+    advanced the cluster's clock.
     """
     if needs_time_of_day(state, state.clock_ms, unix_ms):
         is_new_cluster = not state.time_notes and not state.restores.rows

@@ -22,10 +22,10 @@ def record_handler_use(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
 
 
 def record_earlier_handler_uses(state: State) -> None:
-    """Record the handlers that were in use before the cluster began to record stores.
+    """Record which handlers were already in use before the cluster began to record each handler's stores.
 
-    The record of a kept target does not name its handler. So if any target is kept, add the row `ANY_HANDLER`, which
-    means that any handler may have been used.
+    For a target that was made permanent, the cluster does not know the handler. So if there is any such target, add the
+    row `ANY_HANDLER`, which means that any handler may have been used.
     """
     for resource in state.resources.values():
         record_handler_use(state, resource.cleanups)

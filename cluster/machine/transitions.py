@@ -487,9 +487,9 @@ def retarget(state: State, resource: Resource, cleanup: CleanupSpec) -> Resource
 def advance_to_next_step(
     state: State, resource: Resource, steps: Steps, outcomes: Outcomes, trash: TrashTimes
 ) -> Resource:
-    """Advance the resource to the current step of `steps`.
+    """Move a cleanup with several steps on to its next step, which `steps` already marks as the current one.
 
-    That cleanup is due immediately, with no failures counted.
+    The new step is due immediately, and starts with no failures counted.
     """
     changed = replace(
         _clear_attempt_results(resource),

@@ -40,10 +40,10 @@ def record_holder_death(state: State, lease: Lease) -> None:
 
 
 def carry_over_wait_for_writes(state: State, orphan: Resource) -> Resource:
-    """Return the orphan with `Resource.quiet_ms` set if its cleanup is waiting for writes to a temporary file to stop.
+    """If the orphan's cleanup is waiting for writes to a temporary file to stop, note that in `Resource.quiet_ms`.
 
-    Call this when the orphan gets a new lease, so that the cleanup after that lease waits too. The caller stores the
-    result.
+    Call this when the orphan gets a new lease, so that the cleanup waits for writes again after that lease has ended.
+    Returns the orphan, which the caller must store.
     """
     answer = state.answers.rows.get(orphan.key)
     waits_for_writer = answer is not None and not answer.is_locked and DRAWN_NAME.search(orphan.name)

@@ -175,7 +175,10 @@ class MemberDirectory(ApplyListener):
 
     @override
     def on_status(self, status: LogStatus) -> None:
-        """Drop the addresses that peers have reported, once the up-to-date member records include the leader."""
+        """Drop the member addresses that were learned from peers, once they are no longer needed.
+
+        That is when this node has caught up with the log, and its member records include the leader.
+        """
         self._leader_known = status.leader is not None
         if self._reported_by_peers and self._caught_up and any(each.id == status.leader for each in self._records):
             self._reported_by_peers = ()
@@ -271,7 +274,7 @@ ASK_EVERY_S = 1.0
 """The interval at which `MemberFinder` polls the peers for the members' addresses."""
 ANSWER_S_MAX = 1.0
 ELSEWHERE_ONE_IN = 4
-"""In one of this many polling rounds, a disconnected member is dialled at its address in the configuration file."""
+"""How often a disconnected member is tried at the address in the configuration file: once in this many polls."""
 
 
 COPY_CHECK_ONE_IN = 3

@@ -105,7 +105,7 @@ from garbagetruck.cluster.raft.voters import (
     find_committed_voters,
 )
 
-NEVER_S = 10.0**9  # this timeout disables pysyncobj's election timer, which `election` replaces
+NEVER_S = 10.0**9  # a timeout so long that pysyncobj starts no election; our module `election` does that instead
 
 _REGULAR = bytes([wire.REGULAR])
 _MEMBERSHIP = bytes([wire.MEMBERSHIP])
@@ -235,13 +235,14 @@ def use_simulated_time(monotonic_s: Callable[[], float], chance: random.Random) 
 def to_wire_message(message: Mapping[str, Any], term: int) -> wire.RaftMessage | None:
     """Convert a message that pysyncobj sends in `term` to our wire format. Return None if it must be dropped.
 
-    `apply_command` and its response are dropped: they forward a command after leadership was lost. A part of an entry
-    fails an assertion, since no entry is large enough to be split. Snapshots do not pass through here.
+    The message `apply_command` and its response are dropped, because they forward a command after leadership was lost.
+    A message that carries only part of a log entry fails an assertion, since no entry is large enough to be split.
+    Snapshots do not pass through this function.
     """
     match message["type"]:
         case "append_entries":
             assert "entries" in message, "pysyncobj wants to send part of an entry; there are none"
-            # prevLogIdx is None when the previous entry is not in the log. Index 0, which no log has, means the same.
+            # prevLogIdx is None if the previous entry is not in the log. We send that as index 0, which no log has.
             return wire.AppendEntries(
                 message["term"],
                 message["commit_index"],
@@ -341,9 +342,10 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         self.inject(Node(node_id), message)
 
     def load_snapshot(self, leader_id: str, previous: LogTuple, last: LogTuple) -> None:
-        """Make pysyncobj load a durable snapshot and acknowledge it. The journal must already be aligned to it.
+        """Make pysyncobj load a snapshot that is already on disk, and acknowledge it to the leader.
 
-        This also replaces pysyncobj's voters with the current `Consensus.voters`.
+        The on-disk log must already have been adjusted to match the snapshot. Loading also replaces pysyncobj's voters
+        with the current `Consensus.voters`.
         """
         consensus = self._consensus
         consensus.compaction.set_snapshot_to_load(

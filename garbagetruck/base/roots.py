@@ -8,10 +8,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 ID_FILE = ".garbagetruck-fence-id"
-"""The name of the file that holds the unique id of a root folder which the nodes clean.
+"""The name of the file that holds a root folder's unique id, in the roots that the nodes clean.
 
-The name starts like that of the root's lock file. It must not match the names of the marker files that nodes leave in
-their roots, because workers search for those.
+This name has the same prefix as the root's lock file. Nodes also leave marker files in their roots, and workers search
+for those by name, so this name must not look like a marker's.
 """
 CLUSTER_FILE = ".garbagetruck-fence-cluster"
 """The name of the file in a root folder that holds the id of the cluster which cleans there, or last did."""

@@ -126,8 +126,9 @@ class Operator:
         self.run(lambda truck: truck.sessions.close(session_id))
 
     def read_leases(self) -> None:
-        """Start reading recent leases at random nodes until the programs quit, so that the oracle can catch stale
-        reads.
+        """Start reading recent leases at random nodes, until the simulated programs quit.
+
+        The reads give the simulator's checks a chance to catch a node that returns stale data.
         """
         self.process.loop.start(self._read_leases())
 
@@ -241,9 +242,9 @@ class Operator:
 async def retry_until_answered(
     command: Callable[[], Awaitable[object]], despite: type[Refused] = RequestTooOld
 ) -> None:
-    """Retry a command until it succeeds, or is refused with another error than `despite`.
+    """Retry a command until it succeeds or is refused. A refusal of the type `despite` is retried too.
 
-    Other refusals end the retries, because an earlier attempt may already have had the desired effect.
+    Any other refusal ends the retries, because an earlier attempt may already have had the desired effect.
     """
     while True:
         await asyncio.sleep(RETRY_S)

@@ -1,4 +1,7 @@
-"""A simulated application process, whose concurrent tasks run random jobs in one session and report to the oracles."""
+"""A simulated application process, whose concurrent tasks run random jobs in one session.
+
+The tasks report what they do to the oracles, which check the simulation's invariants.
+"""
 
 import asyncio
 import itertools
@@ -172,11 +175,11 @@ class Program:
         self.oracle.blocks[:] = [each for each in self.oracle.blocks if each.program != self.name]
 
     def record_disconnection(self, last_s: float, *, looks_like_exit: bool) -> None:
-        """Record that this program is cut off for `last_s` from now, and work out whether its files in use must
-        survive.
+        """Record that this program is cut off for the next `last_s` seconds, and decide if its files must survive that.
 
-        With `resume`, they must survive if the program is back within the TTL plus the grace. If its session has a
-        stream, the cluster's wait for a silent program is added, unless the disconnection looks like an exit.
+        With the option `resume`, the files in use must survive if the program is back within a time limit: the TTL plus
+        the grace. If the session has an open stream to a node, the limit also includes the cluster's extra wait for a
+        silent program, unless the disconnection looks like an exit.
         """
         now_ns = self._world.now_ns
         if now_ns > self._alone_until_ns + RETURN_S * NS_PER_S:

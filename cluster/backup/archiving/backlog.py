@@ -49,8 +49,9 @@ class Backlog:
         """Drop all entries and continue from `base`, because a snapshot has replaced the state."""
         self.base = base
         self.why_missing = NOT_APPLIED
-        """Why the backlog lacks the entries up to `base`. If the history lacks them too, it records a gap with this
-        reason.
+        """The reason why this backlog does not contain the log entries up to the position `base`.
+
+        If the history in the storage lacks those entries too, a gap is recorded there with this reason.
         """
         self._indexes = array("q")
         self._clocks_ms = array("q")

@@ -2,11 +2,11 @@
 
 Invariants:
 
-- A cleanup without a worker is not claimed until it is overdue, so its resource can still be leased. It is postponed
-  only if a worker's grant covers its namespace, but no grant covers the cleanup itself.
-- Attempts are limited by their workers' concurrency and measured speed, and use none of the executor's slots. They are
-  queued at a busy worker only while half of the handler's capacity is free, and no worker could start them immediately.
-  So a worker or a host that hangs delays no other.
+- A cleanup without a worker is not claimed until it has waited too long, so its resource can still be leased. Such a
+  cleanup is postponed only if some worker's grant covers its namespace, but no grant covers the cleanup itself.
+- A worker or a host that hangs delays no other. Attempts are limited by their workers' concurrency and measured speed,
+  and do not count towards the leader's own limit on running attempts. An attempt is queued at a busy worker only while
+  half of the handler's capacity is free, and no worker could start it immediately.
 - A cleanup that has been due for `absent_max` without a worker becomes a dead letter (I4), unless `absences.py` is
   going to discard it.
 
@@ -168,7 +168,7 @@ class Dispatcher:
         return bool(self._overdue)
 
     def reset(self) -> None:
-        """Clear what is known about overdue cleanups, so that the next term as leader starts afresh."""
+        """Forget which cleanups have waited too long for a worker, so that the next term as leader starts afresh."""
         self._unexamined.clear()
         self._overdue.clear()
 
@@ -249,7 +249,10 @@ class Dispatcher:
     def _match_without_worker(
         self, registered: Registered, resource: Resource, answer: NotYet | ObservationError
     ) -> Match:
-        """Return a match whose attempt has no worker, and only raises `answer` to postpone or fail the cleanup."""
+        """Return a `Match` for a cleanup that gets no worker.
+
+        Its attempt does nothing but raise the exception `answer`, which postpones or fails the cleanup.
+        """
 
         def release() -> None:
             self._without_worker -= 1

@@ -1,7 +1,7 @@
-"""Converts a worker's answer to an earlier leader's task into a report, so that a long attempt survives an election.
+"""Accepts a worker's result for a task that an earlier leader assigned, so that a long attempt survives an election.
 
-The id of a CLEAN task identifies its claim. An answer is accepted only while that claim is still open, and only from a
-worker whose grant covers the target.
+The result is converted into a report of the attempt's outcome. The id of a CLEAN (delete) task identifies its claim. A
+result is accepted only while that claim is still open, and only from a worker whose grant covers the target.
 
 This module does not deal with tracking the connected workers, or with proposing the report to the log.
 """

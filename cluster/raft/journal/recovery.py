@@ -352,7 +352,10 @@ def _replay_last_segment(found: _OpenSegment, replay: Replay) -> SegmentEnd:
 
 
 def _truncate_torn_tail(found: _OpenSegment, end: SegmentEnd, replay: Replay, owner: Owner) -> None:
-    """Truncate an incomplete write at the end of the last segment, then rewrite the last group and sync the file."""
+    """Truncate an incomplete write at the end of the journal's last file.
+
+    Then write the last group of records again, and sync the file.
+    """
     if not scan_remainder(found.file, end, found.seed).is_empty:
         _log.warning(
             "journal_tail_cut",

@@ -82,9 +82,15 @@ ANSWER_MARGIN_MS = 50
 RENEWALS_SHARE = 4
 """One in this many slots for outstanding forwarded calls is reserved for renewals and releases."""
 BULK_BYTES_MIN = 16 * 1024
-"""The encoded size from which a call counts as a bulk call, unless its kind is `RENEWALS` or `RELEASES`."""
+"""The encoded size from which a forwarded call counts as large ("bulk"). Only a few such messages are sent at a time.
+
+A call of the kind `RENEWALS` or `RELEASES` never counts as bulk.
+"""
 BULK_MESSAGES_MAX = 4
-"""The most bulk messages that may be in flight to one leader. Further bulk calls wait on the follower."""
+"""The most messages with large ("bulk") calls that may be in flight to one leader.
+
+Further large calls wait on the follower.
+"""
 TIMEOUT_MS_MAX = 300_000
 """The longest time that a forwarded write or snapshot request may wait, whatever timeout its sender asks for."""
 SNAPSHOT_TIMEOUT_SHARE = 0.9
@@ -113,7 +119,8 @@ class ForwardKind(enum.Enum):
     NONE = "none"
     """Calls that belong to none of the other kinds.
 
-    Each is sent in its own message, because such calls are rare and may need different feature levels.
+    Each is sent in its own message, because such calls are rare, and may differ in the feature level (the version of
+    the log's format) that they require.
     """
     BULK = "bulk"
     """Large calls. Each is sent in its own message."""
