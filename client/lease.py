@@ -137,9 +137,9 @@ class Lost:
         return bool(self._reasons)
 
     def set(self, reason: str) -> None:
-        """Mark the lease or session as lost, and wake the waiters. Only the client itself calls this.
+        """Mark the lease or session as lost, and wake the waiters. Only the client library calls this method.
 
-        This does nothing if the holder has released it, or if it is already lost.
+        It does nothing if the lease or session has been released by its holder, or is already lost.
         """
         if self._given_back or self._reasons:
             return
@@ -298,7 +298,7 @@ class HeldLease:
 
     @property
     def similar_resource(self) -> str:
-        """The name of another resource that is spelled almost like this lease's, which suggests a typo.
+        """The name of another resource whose name is almost the same as that of the leased one, which suggests a typo.
 
         It is empty unless acquiring this lease created a new resource. The lease does not protect the similar resource.
         """
@@ -343,9 +343,11 @@ class Lease(HeldLease):
 
     @property
     def in_doubt(self) -> bool:
-        """True if the lease is past its deadline, and the cluster has not yet reported whether it still holds.
+        """True if the lease is past its deadline, and the cluster has not yet reported whether the lease is still
+        valid.
 
-        This happens only in a session with `resume=True`, and in the blocks of `temp_file` and the related functions.
+        This happens only in a session with `resume=True`, and in the `with` blocks of `temp_file` and related
+        functions.
         """
         return self.lost.is_in_doubt
 

@@ -4,7 +4,7 @@
 
     FOLDER/cluster-ID/history/
       lock
-      head.json            the head: the history's extent, and the committed size of each day's file
+      head.json            the head: the period that the history covers, and the committed size of each day's file
       2026-03-14.jsonl     the rows of one UTC day, in the order in which they were written
 
 Invariants:
@@ -13,7 +13,8 @@ Invariants:
   beyond that size were never acknowledged: no search reads them, and the next write removes them.
 - Users may truncate or delete a day's file. The history then continues with what is left, and reports a gap for that
   day. A file that the head does not list was put there by a user, and is accepted as it is.
-- Writers hold a lock that only the history uses, and check the fence while they hold it. Readers take no lock.
+- Writers hold a lock that only the history uses. While they hold it, they check that no restored cluster has replaced
+  theirs. Readers take no lock.
 
 Threads: callers are on the event loop. Writes run on one thread, and reads on another.
 """

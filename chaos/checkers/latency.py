@@ -1,6 +1,6 @@
-"""Measures the latency of acquires, and compares two time spans while allowing for the machine's noise.
+"""Measures the latency of acquires, and compares it between two periods while allowing for the machine's noise.
 
-A failed acquire counts with the time that it took. Refused and unfinished acquires are left out.
+An acquire that failed is included, with the time that it took to fail. Refused and unfinished acquires are left out.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The child process that tests one mutant: `python -m garbagetruck.chaos.mutants NAME`.
+"""The child process that tests one mutant (a deliberately planted bug): `python -m garbagetruck.chaos.mutants NAME`.
 
 It prints the result as one line of JSON, which the `run` module reads. With `--control NAME...`, it runs the
 simulations for those mutants without planting any bug.
@@ -21,9 +21,9 @@ def main(arguments: list[str]) -> None:
 
 
 def _run_control_trial(names: list[str]) -> Trial:
-    """Run seed 1 of the named mutants' simulations, to confirm that they pass without a planted bug.
+    """Check that the simulations which should detect the named bugs (mutants) pass when no bug is planted.
 
-    The outcome is SURVIVED if they all pass, and UNDECIDED otherwise.
+    Only seed 1 is run. The outcome is SURVIVED if they all pass, and UNDECIDED otherwise.
     """
     violated = run_control(MUTANTS[name].catcher for name in names)
     if violated is None:

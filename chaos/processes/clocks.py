@@ -70,8 +70,8 @@ class UnreliableClocks:
     def install(self) -> None:
         """Permanently replace the `time` module, in GarbageTruck's modules and in all modules that are imported later.
 
-        Import gRPC before calling this. gRPC computes a call's remaining time from both the system's wall clock and
-        Python's, so the two must agree, as they would after a real jump.
+        Import gRPC first, so that it keeps the real `time` module. gRPC computes a call's remaining time from both the
+        system's wall clock and Python's. The two must therefore agree, as they would after a real clock jump.
         """
         real = time
         shifted = ModuleType(time.__name__)

@@ -80,7 +80,7 @@ class ClusterFaults(Faults):
             no_later_term = all(other is None or other.replica.status.term <= epoch for other in others)
             is_still_running = host.is_up and host.node is node
             if is_still_running and epoch and no_later_term and self._oracle().term_max <= epoch:
-                # The node stayed the leader but served no client, so renewals failed just as without a majority.
+                # The stalled leader served no client, so record this period like one in which there was no majority.
                 self.windows.append((since_ns, self._world.now_ns))
 
         self._call_after_ms(last_ms, end_stall)

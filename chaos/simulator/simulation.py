@@ -57,7 +57,10 @@ BEHIND_BALANCER = 0.3
 GRACE_S = 0.5
 LONG_GRACE_S = 7.0
 SILENCE_WAIT_S = 12.0
-"""How long the cluster waits for a silent program before its leases expire. This is longer than any single cut."""
+"""How long the cluster waits for a silent program before the program's leases expire.
+
+The wait is longer than any single simulated network failure.
+"""
 TICKET_TTLS_S = (1.0, 8.0)
 LASTING_S = 3_600.0
 HAND_OFF_MS = (0.05, 4.0)
@@ -245,7 +248,10 @@ class Simulation:
         return SimulatedNode(self._context, host, cluster, number)
 
     def _on_object_removed(self, key: str, object_token: int, token: int, asked_ns: int) -> None:
-        """Report a deletion to both oracles, and kill the leader after each step of the first multi-step cleanup."""
+        """Report a deletion to both oracles (the checkers of invariants).
+
+        During the first cleanup that has several steps, also kill the leader after each step.
+        """
         self.oracle.check_removal(key, object_token, token, asked_ns)
         self._application.oracle.check_removal(key, token)
         earlier = self.oracle.order.earlier.get(key)

@@ -41,7 +41,10 @@ class Reading:
 
     @contextmanager
     def as_scan_errors(self) -> Iterator[None]:
-        """Convert a `TextError` into a `ScanError` that names this input and uses its flags."""
+        """Convert a `TextError` into a `ScanError` that names this input.
+
+        In the error's advice, `--format` and `--column` are replaced by the corresponding flags for this input.
+        """
         try:
             yield
         except TextError as error:
@@ -68,7 +71,8 @@ class Reading:
     def _read_raw_text(self, file: IO[bytes], start: int, *, with_names: bool) -> Iterator[str]:
         """Yield the input's raw text. With `with_names`, also yield the name of each row.
 
-        The names are needed for an S3 Inventory manifest, because they are stored in other files.
+        An S3 Inventory manifest needs `with_names`, because the object names are in other files, and not in its own
+        text.
         """
         file.seek(start)
         yield from Text.from_file(file, is_utf8=self.format == Format.NUL).pieces

@@ -151,7 +151,7 @@ class LeaseRequest:
     renewed: bool = False
     existing: bool = False
     request_id: str = ""
-    """An idempotency key with which this item can be repeated by itself or in another batch.
+    """An idempotency key, which makes it safe to send this request again, either alone or in another batch.
 
     Needs feature level 7.
     """
@@ -216,7 +216,7 @@ class LeaseSummary:
     Only an acquire that created its resource sets this field.
     """
     kept: bool = False
-    """True if the resource or one of its targets was kept. What was kept will not be cleaned.
+    """True if the resource or one of its targets was made permanent, and so will not be cleaned.
 
     Only an acquire sets this field.
     """
@@ -336,7 +336,10 @@ class Resource:
     labels: Mapping[str, str]
     """The labels of the acquire that created the resource."""
     leases: tuple[LeaseSummary, ...]
-    """The active leases: at most 1,000, at most 50 from `explain`, and none from `list`. See `lease_count`."""
+    """The active leases, of which at most 1,000 are included.
+
+    `explain` includes at most 50, and `list` includes none. See `lease_count` for the total.
+    """
     lease_count: int
     holds: tuple[Hold, ...]
     created_ms: int
@@ -398,9 +401,10 @@ class Resource:
 
 @dataclass(frozen=True, slots=True)
 class PendingCleanup:
-    """The cleanup of a resource whose last lease has ended. In the state CLEANED, the record of a finished cleanup.
+    """The cleanup of a resource whose last lease has ended.
 
-    A preview also lists LIVE resources whose timers or tickets are about to run out.
+    If the state is CLEANED, the cleanup has already finished. The state can also be LIVE, because a preview of cleanups
+    includes resources whose timers or tickets are about to run out.
     """
 
     namespace: str

@@ -110,7 +110,9 @@ class Stream:
             self._open(expects_failure=True)
 
     async def wait_until_answered(self) -> None:
-        """Wait for the first response of a stream that is being opened, until `OPEN_S_MAX` after its start."""
+        """If a stream is being opened, wait for its first response, but at most until `OPEN_S_MAX` after it was
+        opened.
+        """
         while self._route and not self._answered.is_set() and _now_s() < self._opened_s + OPEN_S_MAX:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._opened_s + OPEN_S_MAX):

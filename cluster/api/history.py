@@ -59,7 +59,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     response.rows.extend(rows)
     response.with_causes = True
     response.history_until_wall_ms = until_ms
-    # The history may have begun only after its end was read, but the reported start must not be after the end.
+    # The history may have got its first row after `until_ms` was read. Never report a start later than `until_ms`.
     response.history_since_wall_ms = min(response.history_since_wall_ms, until_ms)
     response.limited_by_grant = not call.rights.may_see(wanted.namespace, wanted.resource)
     if next_after is not None:

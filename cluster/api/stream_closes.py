@@ -27,12 +27,12 @@ FIRST_PROBE_SHARE = 0.75
 A probe is an extra response on the session's stream, which makes a proxy notice that the client was killed.
 """
 NEXT_PROBE_SHARE = 0.06
-"""The interval between further probe responses, as a fraction of `Watched.on_time_s`.
+"""The interval between the responses that test whether a client is still there, as a fraction of `Watched.on_time_s`.
 
-One probe is not enough, because HAProxy notices a killed client only when it forwards the second response.
+One such response is not enough, because HAProxy notices a killed client only when it forwards the second one.
 """
 SETTLE_S_MAX = 1.0
-"""The longest delay before a close is reported a second time.
+"""The longest delay before the close of a session's stream is reported to the cluster a second time.
 
 The second report is needed because the program's last calls may have renewed the session after the first report.
 """
@@ -72,8 +72,8 @@ class Watched:
     offset_s: float = inf
     """The event loop's clock minus cluster time, as of the last `update_last_heartbeat`.
 
-    It converts a heartbeat's cluster time to the loop's clock. The true offset only grows, so an old value can make a
-    heartbeat seem older than it is, but never newer.
+    The offset converts a heartbeat's cluster time to the loop's clock. The true offset only grows, so an outdated value
+    can make a heartbeat seem older than it is, but never newer.
     """
 
     def next_probe_time_s(self, responded_s: float) -> float:
@@ -135,7 +135,10 @@ class StreamCloses:
             task.cancel()
 
     async def stop(self) -> None:
-        """Cancel all pending reports, and ignore further closes. Call this before this node ends any stream itself."""
+        """Cancel all pending reports of closed streams, and ignore streams that close later.
+
+        Call this method before this node ends any stream itself.
+        """
         self._is_stopped = True
         tasks = [task for some in self._reports.values() for task in some]
         for task in tasks:
@@ -160,8 +163,9 @@ class StreamCloses:
             await asyncio.sleep(RETRY_S)
 
     async def _submit_report(self, stream: Watched, closed_s: float) -> None:
-        """Commit `NoteStreamClosed` if it would change the state, and the stream closed soon enough after a
-        heartbeat.
+        """Report the closed stream to the cluster, by committing `NoteStreamClosed`.
+
+        This is done only if the stream closed soon enough after a heartbeat, and the report would change the state.
         """
         view = await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=TIMEOUT_S)
         stream.update_last_heartbeat(view)

@@ -120,8 +120,8 @@ def build_postponement(resource: Resource, answer: NotYet) -> PostponeCleanup:
 def build_keep_operation(resource: Resource, answer: Keep | None = None) -> KeepCleanup:
     """Build the operation that ends a cleanup without deleting.
 
-    If `answer`, the handler's `Keep` exception, is given, the whole resource is kept. Otherwise only the current
-    cleanup step is skipped.
+    `answer` is the `Keep` exception that the handler raised, if any. With it, the whole resource is made permanent.
+    Without it, only the current cleanup step is skipped.
     """
     because = "" if answer is None else _sanitize_text(str(answer))
     return KeepCleanup(

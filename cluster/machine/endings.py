@@ -2,10 +2,11 @@
 
 Applying a log entry returns its endings. They are not part of the state, so they appear in no digest or snapshot, and
 require no feature level. Every node computes the same endings for an entry. Each cleanup of a resource's generation
-normally has one ending. After a restore, a repeated cleanup can have two, and a superseded generation has none.
+normally has one ending. After a restore, a cleanup that runs a second time can have two, and a generation that a newer
+one replaced has none.
 
-Keeping a target that has no resource also produces an ending. When `keep_as` renames a file, that ending replaces the
-ending of the file's old name.
+Making a target permanent also produces an ending if the target has no resource. When `keep_as` renames a file, the
+ending for the kept file replaces the ending for the file's old name.
 """
 
 from enum import StrEnum

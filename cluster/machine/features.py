@@ -173,7 +173,7 @@ class Features:
     renewers = Since(7)
     """Brakes count only holders that are known to renew their leases."""
     brake_time_limits = Since(7)
-    """An engaged brake times out, and the delay of cleanups after its release has an upper limit."""
+    """An engaged brake times out. There is also a limit on how long cleanups are delayed after a brake is released."""
     settable_limits = Since(7)
     history_by_weight = Since(7)
     """The state's records of past activity, such as ended leases, are limited by their total size in bytes."""
@@ -181,7 +181,7 @@ class Features:
     remembered_keeps = Since(8)
     """The cluster remembers permanent (kept) targets after their resources are removed: see `keeps`.
 
-    This takes effect once a memory budget is set. Handlers may also make a resource permanent.
+    It does so only once a memory budget is set for them. This feature also lets handlers make a resource permanent.
     """
     generations = Since(8)
     """An acquire may require a specific generation of the resource, and its response includes the generation."""
@@ -259,8 +259,9 @@ class Features:
     """
 
     session_streams = Since(10)
-    """A node keeps renewing a session with overdue heartbeats as long as the session's stream is open: see
-    `overdue`.
+    """A node keeps renewing a session whose heartbeats are late, as long as the session's stream is open.
+
+    See the module `overdue`.
     """
     departures = Since(10)
     """Brakes distinguish holders that exited from holders that went silent, and detect replacements: see `departures`.
@@ -275,8 +276,9 @@ class Features:
     ticket_admissions = Since(10)
     """The receiver of a ticket may take one lease at a time despite alarms, quotas and rate limits: see `comebacks`."""
     target_keeps = Since(10)
-    """A target can be made permanent without a lease, and a restore records where its backup ended: see
-    `target_keeps`.
+    """A target can be made permanent without a lease: see `target_keeps`.
+
+    With this feature, a restore also records where its backup ended.
     """
     namespace_waits = Since(10)
     """After a restore, each namespace has its own waiting period before cleanups resume: see `quarantine`.
@@ -301,8 +303,9 @@ class Features:
     different time than the others.
     """
     witnesses = Since(11)
-    """The state records which cleanups wait for a file lock, and which must check for recent writes: see
-    `witnesses`.
+    """The state records which cleanups wait for a file lock, and which must check their target for recent writes.
+
+    See the module `witnesses`.
     """
     doubts = Since(11)
     """Resources that were restored from a backup are cleaned only after an operator approves: see `doubts`."""
@@ -348,7 +351,10 @@ class Features:
     declared_exits = Since(12)
     """A missing holder counts as exited once an operator has closed its session."""
     doubt_replaces_brakes = Since(12)
-    """Brakes ignore holders that have not renewed since a restore, while their cleanups need an operator's approval."""
+    """Brakes ignore a holder that has not renewed since a restore from a backup.
+
+    This applies as long as the cleanups of that holder's resources need an operator's approval.
+    """
     moved_steps = Since(12)
     """A resource with several cleanups raises no "nothing found" alarm if a holder reported its target as moved."""
 
@@ -409,9 +415,10 @@ def _voting_members(members: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
 
 
 def cluster_level(members: Iterable[MemberRecord], used: int = LEVEL_OLDEST) -> int:
-    """Return the cluster's feature level: the lowest level among its voting members, but at least `used`.
+    """Return the cluster's feature level: the lowest level that a voting member supports, but at least `used`.
 
-    `used` is the highest level that the cluster has ever used. Before the cluster is created, this is the oldest level.
+    `used` is the highest level that the cluster has ever used. Before the cluster is created, the result is the oldest
+    level.
     """
     lowest = min((member_level(each) for each in _voting_members(members)), default=LEVEL_OLDEST)
     return max(lowest, used)

@@ -4,13 +4,13 @@ A *heartbeat* is renewed regularly, a *timer* is meant to expire, and a *ticket*
 
 - A lease that has a session, or that its holder promised to renew, is always a heartbeat. A ticket stays a ticket.
 - Any other lease starts as a timer. It is a heartbeat as long as its latest renewal had a TTL of at most one hour.
-- The brakes count every lease that was renewed or promised to be, whatever its TTL, but never a ticket. They also count
-  a short timer if its holder has renewed timers before, because the holder may be disconnected before the first
-  renewal.
+- The brakes count every lease that was renewed, or that its holder promised to renew, whatever its TTL. They never
+  count a ticket. They also count a short timer if its holder has renewed timers before, because the holder may be
+  disconnected before the first renewal.
 
-A lease from an older feature level has no stored kind. `_infer_kind_and_renewal` computes one whenever it is read, and
-the next renewal or a restore stores the result. Rewriting millions of leases in one log entry would block the cluster
-for seconds.
+A lease that an older version created has no stored kind. `_infer_kind_and_renewal` computes one whenever the lease is
+read, and the next renewal or a restore stores the result. These leases are not converted all at once, because rewriting
+millions of leases in one log entry would block the cluster for seconds.
 """
 
 from msgspec.structs import replace
@@ -37,7 +37,7 @@ def kind_for_new_lease(state: State, operation: AcquireLease) -> tuple[LeaseKind
 
 
 def kind_of(state: State, lease: Lease) -> LeaseKind:
-    """Return the lease's kind. For a lease from an older feature level, infer the kind."""
+    """Return the lease's kind. If the lease was created before kinds were stored, infer the kind."""
     return lease.kind or _infer_kind_and_renewal(state, lease)[0]
 
 
@@ -55,7 +55,8 @@ def infer_kind_if_renewed(holder: str, ttl_ms: int, *, is_promised: bool) -> Lea
 def is_unrenewed(state: State, lease: Lease) -> bool:
     """Return True if the lease is a ticket, or was never renewed and its holder is not expected to renew it.
 
-    Older feature levels recorded renewals only for each holder, so for their leases the holder's record is used.
+    Older versions recorded renewals per holder and not per lease. For a lease from such a version, the holder's record
+    is used.
     """
     if lease.renewal:
         return lease.renewal is UNRENEWED
@@ -81,7 +82,7 @@ def update_kind_on_renewal(state: State, lease: Lease, ttl_ms: int) -> Lease:
 
 
 def store_kinds_of_legacy_leases(state: State) -> None:
-    """Infer and store the kind of every lease from an older feature level that has no session.
+    """Infer and store the kind of every lease that has no session, and was created before kinds were stored.
 
     Call this before a restore extends the deadlines, because afterwards every such lease would appear to be renewed.
     """
@@ -98,7 +99,7 @@ def _store_kind(state: State, lease: Lease, kind: LeaseKind, renewal: Renewal) -
 
 
 def _infer_kind_and_renewal(state: State, lease: Lease) -> tuple[LeaseKind, Renewal]:
-    """Infer the kind and the renewal status of a lease from an older feature level, which stored neither."""
+    """Infer the kind and the renewal status of a lease that was created before the cluster stored these values."""
     if is_unrenewed(state, lease):
         return _infer_legacy_kind(state, lease, is_promised=False), UNRENEWED
     if lease.session_id or lease.token == state.resources[lease.namespace, lease.resource].renewed_token:

@@ -74,7 +74,10 @@ AUTHORITY_MISSING = 1
 
 
 def session_key(session_id: str) -> str:
-    """Return the key in `State.lockouts` of the record about a session's refused calls or certificate expiry."""
+    """Return a session's key in `State.lockouts`.
+
+    The record under that key says that the session's calls were refused, or when its certificate expires.
+    """
     return f"\n{session_id}"
 
 
@@ -194,9 +197,9 @@ def place_awaited_hold(state: State, key: ResourceKey) -> None:
 
 
 def _should_record_connection_failure(state: State, cause: LockoutCause) -> bool:
-    """Return True if this reason for failed connections should be recorded now.
+    """Return True if `cause`, a reason why clients fail to connect, should be recorded now.
 
-    That is the case if there are leases to protect, and it has not already been recorded at the current cluster time.
+    It should be if there are leases to protect, and the cause has not yet been recorded at the current cluster time.
     """
     return bool(state.leases.rows) and not _find_refusal_since(state, _connection_failure_key(cause), state.clock_ms)
 
@@ -224,8 +227,8 @@ def _has_holder_with_prefix(state: State, namespace: str, prefix: str) -> bool:
 def _find_requested_resources(state: State, refusal: NoteRefusal) -> Iterator[tuple[Resource, str]]:
     """Yield (resource, holder suffix) for each existing resource that the refused call tried to acquire again.
 
-    The call contains only the end of the holder's name. A client gets the start of its default holder name from its
-    grant, and this caller was refused.
+    Only the end of the holder's name is known. A client normally learns the start of its default holder name from its
+    grant, but this caller could not, because it was refused.
     """
     for name, holder_suffix in refusal.resources:
         if (resource := state.resources.get((refusal.namespace, name))) is not None:
@@ -348,10 +351,10 @@ def is_refused(state: State, session: Session) -> bool:
 
 
 def _find_group_refusal_record(state: State, subject: Lease | Session, key: str, since_ms: int) -> Lockout | None:
-    """Return a refusal record from `since_ms` or later that covers a group of leases including this subject's, or None.
+    """Return a record of refused calls that applies to this lease or session as part of a group, or None.
 
-    The record can be for the subject's holder, for a prefix of the holder's name, or for all holders that connect in
-    the same way.
+    The record must be from `since_ms` or later. The group can be the subject's holder, all holders whose names share a
+    prefix, or all holders that connect in the same way.
     """
     namespace = subject.namespace
     holder = subject.holder

@@ -129,10 +129,10 @@ def add_member(state: State, operation: AddMember) -> MemberChanged | Refused:
 
 
 def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) -> MemberChanged | Refused:
-    """Cancel a member's removal by making it a learner again. The leader then restores its vote if necessary.
+    """Cancel a member's removal, by making it a learner (a non-voting member) again.
 
-    The request must have the member's disk id. With another disk id it is about a different node, which has to wait
-    until the leaving member is gone.
+    The leader then restores the member's vote if necessary. The request must name the id of the member's data folder. A
+    request with another id is about a different node, which has to wait until the leaving member is gone.
     """
     wanted = operation.member
     if wanted.disk_id != existing.disk_id:
@@ -296,7 +296,7 @@ def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
 
 
 def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refused:
-    """Record a node's digest for a log index whose digest the leader has published.
+    """Record a node's digest (a hash of its state) at a log index for which the leader has published its own digest.
 
     Nothing is recorded as long as all digests for that index agree. The first mismatch pauses all cleanups.
     """

@@ -56,10 +56,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     FIELDS_ALWAYS: ClassVar[int] = 0
     """How many fields the record had originally, if more were added later. These fields are always written."""
     FIELDS_WEIGHED: ClassVar[int] = 0
-    """How many fields count towards a history record's estimated size, even while they are omitted as defaults.
+    """How many fields count towards a history record's estimated size, even if the encoding omits them as defaults.
 
-    The estimated sizes decide which records are evicted, so they must never change. This value therefore stays at the
-    number of fields that the record had when eviction by size was introduced.
+    The estimated sizes decide which records are evicted, so the estimates must never change. This value therefore stays
+    at the number of fields that the record had when eviction by size was introduced.
     """
 
     def fields_to_write(self) -> Sequence[object]:
@@ -141,7 +141,7 @@ class Cause(StrEnum):
 
 
 class ReportResult(IntEnum):
-    """The result of a cleanup attempt, which the leader's executor reports for its claim."""
+    """The result of a cleanup attempt, as the leader reports it when the attempt ends."""
 
     DONE = 1
     FAILED = 2
@@ -149,7 +149,10 @@ class ReportResult(IntEnum):
     NOT_ATTEMPTED = 4
     """The cleanup never started, e.g. because its handler is unknown or leadership was lost. No failure is counted."""
     ALREADY_GONE = 5
-    """The target did not exist. This result and the following ones require `ReportCleanup.detailed`."""
+    """The target did not exist.
+
+    A report may use this result, or any that is defined below it, only if it sets `ReportCleanup.detailed`.
+    """
     GOES_ON = 6
     """Part of the target was deleted. The cleanup is due again immediately, and its failure count is reset."""
     ACCEPTED = 7
@@ -349,7 +352,10 @@ class Overdue(Record, frozen=True):
     heard_ms: int
     """When the holder last renewed the session."""
     promised_ms: int = 0
-    """The session's deadline when the cluster reached feature level 11, if it was overdue then. Otherwise 0."""
+    """The deadline that the session had when the cluster was upgraded to feature level 11.
+
+    It is 0 unless the session was being kept alive despite missed heartbeats at that moment.
+    """
     is_idle: bool = False
     """True if the session had no leases when it became overdue. The brakes then do not count its holder as missing.
 
@@ -358,10 +364,10 @@ class Overdue(Record, frozen=True):
 
 
 class CutVerdict(Record, frozen=True):
-    """The decision on whether a holder went silent in a network failure, for its namespace and for the whole cluster.
+    """The decision on whether a network failure is the reason why a holder went silent.
 
-    `cuts` makes the decision when the session's TTL has passed and the cluster starts to wait for the holder. Added in
-    feature level 11.
+    The question is decided separately for the holder's namespace and for the whole cluster. The `cuts` module decides
+    it when the session's TTL has passed and the cluster starts to wait for the holder. Added in feature level 11.
     """
 
     in_namespace: int | None = None
@@ -397,9 +403,10 @@ class SessionStream(Record, frozen=True):
     Added in feature level 11.
     """
     steady_ms: int = 0
-    """The earliest time at which a heartbeat shows that the connection is stable again after a late heartbeat.
+    """After a late heartbeat, the time from which a further heartbeat shows that the connection is stable again.
 
-    Until such a heartbeat arrives, a close of the stream does not count as an exit. Added in feature level 11.
+    Until that further heartbeat arrives, a close of the session's stream is not taken to mean that the program has
+    exited. Added in feature level 11.
     """
     verdict: CutVerdict | None = None
     """The decision on whether a network failure was the cause when the session last stopped renewing."""
@@ -487,7 +494,7 @@ class BrakeReview(Record, frozen=True):
     None means that they are not listed, so any missing holder may be among them.
     """
     unconfirmed: tuple[str, ...]
-    """The namespaces with missing holders in which an outage, such as a failure of the only proxy, is not ruled out."""
+    """The namespaces whose holders may be missing because of an outage, such as a failure of the only proxy."""
     confirmed: tuple[str, ...] = ()
     """The namespaces in which an outage is ruled out.
 
@@ -619,9 +626,9 @@ class LeaseEnds(Record, frozen=True):
 
     last_holder: str = ""
     expired: bool = False
-    """True if any of the leases expired.
+    """True if any of the resource's leases expired.
 
-    Its holder may be cut off but still working, so brakes apply to the resource.
+    The holder of an expired lease may be cut off but still working, so brakes apply to the resource.
     """
     relied_until_ms: int = 0
     """The latest deadline among the leases that somebody other than their holder released, or 0 if there were none."""
@@ -690,10 +697,10 @@ class Resource(Record, frozen=True):
     A handler uses it to spare a target that has been recreated since. Added in feature level 8.
     """
     trash: TrashTimes = ()
-    """Until when the target of each finished cleanup stays in a trash: see `TrashTimes`.
+    """For each finished cleanup, the time until which its target stays in a trash: see `TrashTimes`.
 
-    The current cleanup also has an entry if it moved its target to the trash, and `cleanup now` still has to purge it
-    from there.
+    The current cleanup can have an entry too. It has one if its target is already in the trash, but the command
+    `cleanup now` still has to purge the target from there.
     """
     if_gone: CleanupOutcome = ALREADY_GONE
     """The outcome to record if the current cleanup finds its target gone. Added in feature level 9.
@@ -707,9 +714,9 @@ class Resource(Record, frozen=True):
     """
     interrupted: Interrupted | None = None
     why: Why | None = None
-    """Why the resource is being cleaned, or None if `ends` already shows that: see `endings.cause_of_cleanup`.
+    """Why the resource is being cleaned, or None if the way its leases ended (`ends`) already shows the reason.
 
-    Added in feature level 9.
+    See `endings.cause_of_cleanup`. Added in feature level 9.
     """
     removed_bytes: int | None = None
     """How many bytes the attempts at the current cleanup have removed, or None if unknown. Added in feature level 9."""
@@ -768,11 +775,10 @@ class Resource(Record, frozen=True):
     Added in feature level 12.
     """
     is_unrelated: bool = False
-    """True if no holder in `lost_by` (whose lease expired) counted as missing when the resource's grace ended.
+    """True if, when the grace ended, the brakes counted none of the holders in `lost_by` as missing.
 
-    Added in feature level 12.
-
-    A brake that engaged because holders were shut down on purpose does not delay such a resource: see `scale_ins`.
+    `lost_by` lists the holders whose leases on this resource expired. If this field is True, a brake that engaged
+    because holders were shut down on purpose does not delay the cleanup: see `scale_ins`. Added in feature level 12.
     """
 
     @override
@@ -820,10 +826,11 @@ class Resource(Record, frozen=True):
         return self.claims == self.untouched_claims and not self.step and self.interrupted is None
 
     def next_outcome_if_gone(self, identity: str) -> CleanupOutcome:
-        """Return the new value of `if_gone` after the handler has observed the target with this identity.
+        """Return the new value of `if_gone`, the outcome to record if the target is later found to be missing.
 
-        If the target is unchanged, no earlier attempt has deleted it so far. But an earlier attempt's delete request
-        may still arrive, so an outcome other than `ALREADY_GONE` becomes `UNREPORTED`.
+        `identity` is what the handler has just observed of the target. If the target is unchanged, no earlier attempt
+        has deleted it so far. But an earlier attempt's delete request may still arrive, so an outcome other than
+        `ALREADY_GONE` becomes `UNREPORTED`.
         """
         is_unchanged = identity == self.first_identity and was_target_found(identity)
         if is_unchanged and self.if_gone is not ALREADY_GONE:
@@ -874,7 +881,7 @@ class Keeping(Record, frozen=True):
 
     mib_max: int
     since_ms: int = 0
-    """The cluster time from which on every keep is still remembered."""
+    """The cluster remembers every keep that was made at or after this cluster time."""
     forgotten: int = 0
 
 
@@ -900,7 +907,7 @@ class Reading(Record, frozen=True):
 
 
 class Marked(Record, frozen=True):
-    """A row in a table that is just a set of resources or holders. Added in feature level 8."""
+    """A table row that only records that a resource or holder belongs to a set. Added in feature level 8."""
 
     namespace: str
     name: str
@@ -931,7 +938,7 @@ class Embargo(Record, frozen=True):
 
 
 class LateAttempt(Record, frozen=True):
-    """Records until when an earlier cleanup attempt on a resource may still take effect, although it has ended."""
+    """A record that a finished cleanup attempt may still delete its target, and until when that can happen."""
 
     namespace: str
     name: str
@@ -987,7 +994,7 @@ class BatchReport(Record, frozen=True):
     """A report of the batches of rows that one cleanup attempt has committed. Added in feature level 12."""
 
     used: BatchCounts = ()
-    """For each step, how many batches have committed or may have committed."""
+    """For each step of an `sql` cleanup, how many batches of rows have been committed or may have been."""
     batches: int = 0
     """How many batches are known to have committed."""
     rows: int = 0
@@ -1193,7 +1200,10 @@ class Bounds(Record, frozen=True):
     ttl_ms_min: int = 100
     ttl_ms_max: int = 30 * 24 * 3_600_000
     expirations_per_batch_max: int = 250
-    """The most leases that one sweep or one `ReleaseHolder` may end. All other calls have to wait meanwhile."""
+    """The most leases that one round of expiry or one `ReleaseHolder` may end.
+
+    The number is limited because all other calls have to wait meanwhile.
+    """
     request_age_ms_max: int = 60_000
     requests_max: int = 1_000_000
     events_max: int = 10_000
@@ -1213,7 +1223,7 @@ class Bounds(Record, frozen=True):
 
 LONG_CLAIM_MS_MAX = 25 * 3_600_000
 SHORT_CLAIM_MS_MAX = 300_000
-"""The longest claim that counts as short. A longer claim is tracked as a delay of its cleanup: see `lateness`."""
+"""The longest time that a claim may last without being tracked as a delay of its cleanup: see `lateness`."""
 
 
 class RequestRecord(Record, frozen=True):
@@ -1222,8 +1232,9 @@ class RequestRecord(Record, frozen=True):
     payload_hash: int
     recorded_ms: int
     subject: str
-    """What the request produced: `lease:ID`, `session:ID`, or `outcome:` and the encoded outcome of an operator's
-    call.
+    """What the request produced, in one of three forms.
+
+    The forms are `lease:ID`, `session:ID`, and, for an operator's call, `outcome:` followed by the encoded outcome.
     """
 
 
@@ -1324,10 +1335,10 @@ class TimeNote(Record, frozen=True):
     unix_ms: int
     """The Unix time in ms that corresponds to `at_ms`, or 0 if it is unknown."""
     event_index: int
-    """The index of the last event before this note.
+    """The index of the last event that was recorded before this `TimeNote`.
 
-    Cluster time stops while there is no leader, so events that are hours apart can have the same cluster time. Only
-    their indexes show which note applies to them.
+    Cluster time stops while there is no leader, so events that are hours apart can have the same cluster time. An event
+    is therefore matched to its `TimeNote` by its index.
     """
 
 
@@ -1388,9 +1399,9 @@ class StoreRecord(Record, frozen=True):
     """A hash of the handler's kind, and of the other settings that decide what the handler deletes in this store."""
     id: str = ""
     spelling: str = ""
-    """The prefix that the cluster uses for this store's targets in its records.
+    """The prefix with which this store's targets are written in the cluster's records.
 
-    This is the value that `prefix` had when the store was first recorded.
+    It is the value that the field `prefix` had when the store was first recorded.
     """
 
 
@@ -1424,7 +1435,7 @@ class Breaker(Record, frozen=True):
     """The length of the pause before the next trial. A failed trial usually doubles it, up to `pause_ms_max`."""
     pause_ms_max: int
     trial_token: int = 0
-    """The token of the claim that is running as the trial, or 0 if no trial is running."""
+    """The token of the one claim that the breaker allows in order to test the handler, or 0 if no test is running."""
     failed_trials: int = 0
 
 
@@ -1473,13 +1484,17 @@ class Doubt(Record, frozen=True):
 
     namespace: str
     token: int
-    """A unique number that distinguishes this record from earlier `Doubt` records, which an operator has resolved."""
+    """A unique number for this record of a restore that may have lost keeps.
+
+    It distinguishes the record from earlier ones, which an operator has already resolved.
+    """
     generation_max: int
     """The highest resource generation whose cleanup can need an operator's approval because of this record."""
     before_incarnation: int = 0
-    """The cluster's incarnation number after the restore. Older resources need an operator's approval to be cleaned.
+    """The cluster's incarnation number (which each restore from a backup raises) after the restore.
 
-    If this is 0, only the resources that holders re-created after the restore need that approval.
+    Resources from before that restore are cleaned only with an operator's approval. If this field is 0, only the
+    resources that holders re-created after the restore need that approval.
     """
 
 
@@ -1491,7 +1506,7 @@ class Conflict(StrEnum):
     SUPERSEDED = "superseded"
     """A newer copy of this cluster, created by a restore, has taken over the root."""
     CONTESTED = "contested"
-    """Another copy (incarnation) of this cluster used the root first, and kept running after the restore."""
+    """Another copy of this cluster used the root first, and kept running after this copy was restored from a backup."""
 
 
 class RootConflict(Record, frozen=True):
@@ -1557,7 +1572,10 @@ class Restore(Record, frozen=True):
 
 
 class Succession(Record, frozen=True):
-    """The parameters with which `restoring.begin_incarnation` turns a backup's state into a restored cluster's."""
+    """The parameters for turning the state in a backup into the state of a restored cluster.
+
+    `restoring.begin_incarnation` applies them.
+    """
 
     FIELDS_ALWAYS: ClassVar[int] = 5
 
@@ -1569,14 +1587,15 @@ class Succession(Record, frozen=True):
     incarnation_id: str = ""
     """The random id of the restored cluster.
 
-    Empty if a member may lack `Features.incarnation_ids`. The first leader that has a storage then generates the id.
+    It is empty if a member may be too old to support such ids (`Features.incarnation_ids`). The id is then generated by
+    the first leader that has a backup storage.
     """
     left_out_ttl_ms: int = 0
     """The longest known TTL in the log entries that the restore leaves out, except for the TTLs in `left_out_ttls`."""
     left_out_ttls: tuple[tuple[str, int], ...] = ()
-    """(namespace, longest TTL of a timer or ticket) for the log entries that are not restored.
+    """For each namespace, the longest TTL of a timer or ticket in the log entries that the restore leaves out.
 
-    Added in feature level 10.
+    Each item is (namespace, TTL). Added in feature level 10.
     """
 
 

@@ -397,9 +397,10 @@ def format_event_detail(event: Event) -> str:
 
 
 def format_pause_reason(reason: str) -> str:
-    """Return a pause reason for display.
+    """Return the reason for a pause of cleanups, for display.
 
-    The duration in a restore's reason is formatted; other reasons are unchanged.
+    If a restore caused the pause, the milliseconds in the reason are shown as a readable duration. Other reasons are
+    returned unchanged.
     """
     before, mark, after = reason.partition(" ms after that")
     is_from_restore = mark and "cleanups begin" in before

@@ -71,7 +71,7 @@ class NodeIdentity:
     joined: bool = False
     """True if the node joined an existing cluster.
 
-    Such a node never creates a cluster, and votes only once promoted.
+    Such a node never creates a cluster, and does not vote until the leader has made it a voter.
     """
     removed: bool = False
     """True if the node has been removed from the cluster. No node can start on this folder again."""
@@ -108,8 +108,8 @@ class DataFolder:
         """Lock the folder, and return this node's identity.
 
         If `bootstrap_disk_id` is given, create a new identity; the folder must not have one yet. If `join_disk_id` is
-        given and the folder is empty, create an identity for `join_incarnation`. Raise `IdentityError`, and release the
-        lock, if the folder cannot be used.
+        given and the folder is empty, create an identity for `join_incarnation` (the cluster's number that each restore
+        raises). Raise `IdentityError`, and release the lock, if the folder cannot be used.
         """
         vacant = bootstrap_disk_id is None and self._is_folder_unused()
         if vacant and join_disk_id is None:

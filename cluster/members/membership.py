@@ -1,8 +1,9 @@
 """Adds and removes Raft voters to match the member records, and keeps this node's own member record up to date.
 
-The leader's `MembershipDriver` makes one change at a time. It promotes a learner once that has registered its disk, is
-connected and has caught up. It removes the vote of a leaving member, which first hands over leadership if it is the
-leader. A `SettleMember` operation then records that the change is complete.
+The leader's `MembershipDriver` makes one change at a time. It gives a new member its vote once that member has
+registered its data folder, is connected and has caught up. It removes the vote of a leaving member. If the leaving
+member is the leader, it first hands over leadership. A `SettleMember` operation then records that the change is
+complete.
 
 Invariants:
 - The next step depends only on the member records and Raft's configuration, so a new leader continues where the
@@ -83,7 +84,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         self.waits = ""
         """A message that explains why a membership change is stalled.
 
-        Empty if none is, or if this node does not lead.
+        It is empty if no change is stalled, or if this node is not the leader.
         """
 
     async def stop(self) -> None:
@@ -170,7 +171,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         return ""
 
     async def _promote_learner(self, member: MemberRecord, epoch: int) -> str:
-        """Make a learner a Raft voter. Return the reason if it cannot be promoted yet, or else an empty string."""
+        """Give a non-voting member its Raft vote. Return the reason if that is not possible yet, or else ""."""
         if not member.disk_id or not member.version:
             return "no node has registered with this id yet; start it with `garbagetruck serve --join`"
         level = self.machine.feature_level
@@ -278,7 +279,10 @@ class SettingsMemberCheck(MemberCheck):
 REGISTER_TIMEOUT_S = 5.0
 RETRY_S = 0.2
 CHANGES_MAX = 2
-"""If another process changes this node's member record this many times, it must be using a copy of the data folder."""
+"""The number of times that another process must change this node's member record to be recognised as a duplicate.
+
+Such a process must be using a copy of this node's data folder.
+"""
 
 
 class Enrolment(ApplyListener):
@@ -306,7 +310,9 @@ class Enrolment(ApplyListener):
         self.removed = asyncio.Event()
         """An event that is set when this node has been removed from the cluster. It is never cleared."""
         self.gone = asyncio.Event()
-        """An event that is set while this node's member record is deleted, which means that its vote is not needed."""
+        """An event that is set while the cluster has deleted this node's member record, and so does not need its
+        vote.
+        """
 
     @property
     def complete(self) -> bool:
@@ -438,8 +444,8 @@ class Enrolment(ApplyListener):
     def on_progress(self) -> None:
         """Check whether this node's member record has changed or disappeared.
 
-        If the record disappears, the node was removed, even if it never became a voter. That is not concluded while the
-        log is being replayed, because the node may have been added again later with the same folder.
+        If the record disappears, the node was removed, even if it never became a voter. The exception is while the log
+        is being replayed, because a later entry may add the node again with the same data folder.
         """
         stored = self._get_stored_record()
         if stored is not None and stored.disk_id == self._identity.disk_id:

@@ -88,7 +88,7 @@ class RaftSettings:
     one.
     """
     segment_bytes: int = 64 * 1024 * 1024
-    """The size of a journal segment. It is preallocated, and deleted only as a whole."""
+    """The size of each file of the Raft log on disk. Such a file is preallocated, and deleted only as a whole."""
     free_bytes_alarm: int = 512 * 1024 * 1024
     """The free disk space below which new leases and sessions are refused, so that there is still room for renewals."""
     snapshot_entries: int = 100_000
@@ -253,7 +253,7 @@ class Identity:
 def check_members(identity: Identity, members: Sequence[RaftMember], settings: RaftSettings) -> None:
     """Raise ValueError unless `members` are distinct and include this node, at an address that it may listen on.
 
-    An unsafe address of another member does not prevent the start: `Peering` leaves that member out.
+    If another member has an unsafe address, this node can still start, because `Peering` leaves that member out.
     """
     ids = [member.node_id for member in members]
     addresses = [(member.host, member.port) for member in members]

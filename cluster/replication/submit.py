@@ -1,8 +1,8 @@
 """Routes validated operations to the leader.
 
-This is station 2 of a write in ARCHITECTURE.md. On the leader, `NodeGateway.submit` passes the operations to the commit
-queue (`commit_queue.py`). On a follower, it forwards them to the leader (`peers/forwarding.py`). Reads and leadership
-transfers are routed in the same way.
+On the leader, `NodeGateway.submit` passes the operations to the commit queue (`commit_queue.py`). On a follower, it
+forwards them to the leader (`peers/forwarding.py`). Reads and leadership transfers are routed in the same way.
+ARCHITECTURE.md describes this as the second step ("station 2") on the path of a write.
 
 Invariants:
 - An operation is retried only within the caller's timeout, and only after an error which proves that nothing was

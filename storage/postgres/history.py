@@ -40,7 +40,7 @@ from garbagetruck.storage.protocol import HistoryStorage
 from garbagetruck.storage.records import INTEGER_MAX, Incarnation
 
 SLICE_ROWS_MAX = 200_000
-"""The most rows that one page of a search scans in time order."""
+"""The most rows that a search may scan, in time order, to produce one page of results."""
 NAMED_ROWS_MAX = 10_000
 """A search uses the index on resource names if fewer rows than this match its name or prefix."""
 EXPIRE_ROWS_MAX = 5_000

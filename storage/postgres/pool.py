@@ -257,7 +257,7 @@ class Pool:
             else:
                 return connection
             finally:
-                # Cancellation also counts as a failure, since the caller's timeout may be shorter than `share_s`.
+                # Treat the host as failed on cancellation too: the caller may time out before this host's own timeout.
                 if connection is None:
                     self._hosts.remove(host)
                     self._hosts.append(host)

@@ -34,7 +34,10 @@ class PostgresSettings:
     lock_timeout_ms: int = 5_000
     """How long a statement waits for a lock that another writer holds."""
     statement_timeout_ms: int = 20_000
-    """The server cancels a statement after this long. The slowest statement writes `GROUP_BYTES` of chunks."""
+    """The server cancels a statement after this long.
+
+    The limit must allow for the slowest statement, which writes `GROUP_BYTES` of snapshot data.
+    """
     idle_in_transaction_timeout_ms: int = 20_000
     """The server ends a stalled client's transaction after this long, which frees its locks."""
     answer_timeout_ms: int = 25_000

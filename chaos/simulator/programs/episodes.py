@@ -127,7 +127,10 @@ class Episodes:
         return had_effect
 
     async def rate(self) -> bool:
-        """Exhaust a program's rate limit from another client with its token, while the program resumes its session."""
+        """Exhaust a program's rate limit while the program is resuming its session.
+
+        A second client does this by making calls with the program's token.
+        """
         return await self._cut_off_resuming_program(beside=self._exhaust_rate_limit)
 
     async def _exhaust_rate_limit(self, program: Program) -> None:
@@ -227,9 +230,9 @@ class Episodes:
         return self._chance.choice([*self._hosts, *filter(is_running_leader, self._hosts * len(self._hosts))])
 
     async def _wait_and_transfer_leader_if_advised(self) -> bool:
-        """Wait while a fault lasts, and transfer the leadership whenever `status` advises it.
+        """Wait while a fault lasts, and transfer the leadership whenever the cluster's `status` recommends a transfer.
 
-        Return True if the programs wrote new objects meanwhile.
+        Return True if the simulated programs wrote new objects meanwhile.
         """
         written = len(self._application.oracle.written)
         with suppress(TimeoutError):

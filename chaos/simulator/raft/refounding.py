@@ -1,8 +1,8 @@
-"""A scenario in which a founder loses its disk, and an operator bootstraps it a second time by mistake.
+"""A scenario in which one of a cluster's three founding nodes loses its disk, and is bootstrapped again by mistake.
 
-This happens after an entry was acknowledged, and while a second founder is down. The third founder knows the original
-disk, and does not accept the new one. The bootstrapped node must exit whatever else goes wrong, and no acknowledged
-entry may be overwritten.
+This happens after a log entry was acknowledged, and while the second node is down. The third node knows the id of the
+lost disk, and so does not accept the node with its new disk. The bootstrapped node must exit whatever else goes wrong,
+and no acknowledged entry may be overwritten.
 """
 
 from collections.abc import Callable, Sequence

@@ -113,7 +113,8 @@ def try_lock(descriptor: int, device: int) -> bool:
 def _set_byte_range_lock(descriptor: int, device: int, kind: int) -> None:
     """Set or release a byte-range (OFD) lock on the whole of a local file.
 
-    If the kernel lacks such locks, only the `flock` applies, and the node reports a warning about the root.
+    If the kernel lacks such locks, the file is protected only by its separate `flock` lock, and the node reports a
+    warning about the root.
     """
     if not get_remote_fs_type(device):
         try:

@@ -71,10 +71,10 @@ class HostRoot(Markers):
         self._served: set[str] = set()
         self._rivalries = 0
         self._mount: Mount | None = None
-        """The mount table's entry for the root, or None if the root is not a mount point. In a systemd unit, it is one.
+        """The mount table's entry for the root, or None if the root is not a mount point.
 
-        A bind mount keeps working when its source folder is moved elsewhere, so `verify` uses this entry to detect a
-        move.
+        In a systemd unit, the root is a mount point. A bind mount keeps working when its source folder is moved
+        elsewhere, so `verify` needs this entry to detect such a move.
         """
 
     def open(self, label: str = "") -> None:
@@ -175,7 +175,7 @@ class HostRoot(Markers):
         self.renew_reservation(cluster_id)
 
     def renew_reservation(self, cluster_id: str) -> None:
-        """Renew this cluster's reservation of the root. Call this every second.
+        """Record again that this cluster is using the root, which keeps other clusters out. Call this every second.
 
         Raises `HostError` if another cluster keeps using the root.
         """
@@ -197,7 +197,8 @@ class HostRoot(Markers):
     def _check_for_other_cluster(self, cluster_id: str) -> str | None:
         """Return an error message if a different cluster is using this root, and otherwise None.
 
-        Clusters that this worker served earlier are ignored, since its endpoints may lead to a new cluster by now.
+        A cluster that this worker served earlier is ignored, because the addresses that the worker connects to may now
+        belong to a new cluster.
         """
         with suppress(OSError), pin_folder(self.real) as folder:
             recorded_cluster, _ = read_cluster_file(folder, self.owners)

@@ -4,8 +4,8 @@ Invariants:
 
 - An object counts as missing only if the API server reports that for exactly its kind and name. Any other 404 is a
   failure.
-- A deletion has the UID and the resource version that were read as preconditions. It therefore spares an object that
-  has since been re-created or lost its label.
+- A deletion succeeds only if the object's UID and resource version are still the ones that were read. It therefore
+  spares an object that has since been re-created or lost its label.
 - With `verify_cluster`, no target is read or deleted before the server has been verified to belong to the configured
   cluster. Once the cluster's UID is known, it is compared again after each read, because a load balancer may switch to
   another cluster at any time (I16).

@@ -71,7 +71,7 @@ async def resources(visit: Visit) -> Context:
         all_matches = {(each.namespace, each.resource) for each in deleted.rows} | rows.keys()
         if all_matches <= {(exact_namespace, text)}:
             raise web.HTTPSeeOther(build_resource_url(exact_namespace, text))
-    # If the name is tracked, the list of keeps can be omitted, because the resource's page shows the keep.
+    # If a resource has exactly this name, the list of keeps can be omitted, because its own page shows its keep.
     shows_keeps = is_new_search and (kept or not exact)
     return {
         "deleted": deleted,
