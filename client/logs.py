@@ -39,7 +39,7 @@ class _Writer:
         if not self._writing.acquire(blocking=False):
             return
         try:
-            # `Thread.start` waits for the new thread, on which the garbage collector may run a finalizer that blocks.
+            # Avoid `Thread.start`: it waits for the new thread, where garbage collection may run a blocking finalizer.
             _thread.start_new_thread(self._drain_queue, ())
         except RuntimeError:  # the interpreter is shutting down, or cannot start another thread
             self._drain_queue()

@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.codec import FormatTooNew
 
 
 class EntryTooNew(Exception):
-    """The log has an entry that needs a higher feature level than this node has."""
+    """The log has an entry in a newer format (a higher "feature level") than this node can read."""
 
     def __init__(self, index: int, error: FormatTooNew) -> None:
         super().__init__(

@@ -1,1 +1,4 @@
-"""Faults for real processes and their network. Each fault must prove its effect, or the run is undecided."""
+"""Faults for real processes and their network.
+
+Each fault must show that it had an effect. Otherwise the test run neither passes nor fails, but is "undecided".
+"""

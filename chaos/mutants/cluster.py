@@ -1,4 +1,7 @@
-"""Mutants of the nodes and the simulated store. They break guarantees about leases, cleanups, time and the log."""
+"""Deliberate bugs ("mutants") in the nodes and the simulated store, which the simulator must detect.
+
+They break guarantees about leases, cleanups, time and the log.
+"""
 
 from types import SimpleNamespace
 from typing import Any

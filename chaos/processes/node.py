@@ -1,7 +1,8 @@
 """The entry point of a chaos node, whose disk, clocks and threads can be made to fail. It exits with its parent.
 
-The arguments are `DISK CLOCKS THREADS PLUG_INS [arguments of a node]`: three order files (see the `orders` module), and
-a folder of handler plug-ins. A normal node has no setting that enables these faults.
+The arguments are `DISK CLOCKS THREADS PLUG_INS [arguments of a node]`. The first three are files through which the test
+switches faults on (see the `orders` module). `PLUG_INS` is a folder of handler plug-ins. A normal node has no setting
+that enables these faults.
 """
 
 import signal

@@ -70,7 +70,8 @@ async def _check_sick_node_is_reported(
 ) -> None:
     """Check that the sick node is reported by the healthy node `witness`, by its own status, and by the metrics.
 
-    If any status said that it is safe to stop a node, also kill a healthy node and check that a lease is still granted.
+    If any status says that it is safe to stop a node, test that claim: kill a healthy node, and check that a lease is
+    still granted.
     """
     cluster = stage.cluster
     node = stage.cluster.nodes[sick]

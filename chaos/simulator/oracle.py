@@ -15,7 +15,7 @@ from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, CleanupOrder, LeaseMod
 class Span:
     """A period in which no cleanup of a certain key may begin.
 
-    `why` is the reason, for the error message if one does.
+    `why` is the reason, which the error message quotes if a cleanup begins anyway.
     """
 
     why: str

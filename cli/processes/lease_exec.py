@@ -41,7 +41,7 @@ class ExecCommand(WrappedCommand[LeaseT]):
     @override
     def __post_init__(self) -> None:
         super().__post_init__()
-        # A shell script starts background jobs with SIGINT and SIGQUIT ignored, but may still send them to stop one.
+        # A shell script starts background jobs with SIGINT and SIGQUIT ignored, but may still send them to stop a job.
         self.inherited = replace(self.inherited, ignored=self.inherited.ignored - FROM_THE_TERMINAL)
 
     @override
@@ -147,7 +147,10 @@ class LeasedCommand(ExecCommand[Lease]):
         self._send_deadline_or_terminate()
 
     def _send_deadline_periodically(self) -> None:
-        """Send the current deadline to the guardian. With --resume, repeat this periodically while the command runs."""
+        """Send the current deadline to the guardian, the process that terminates the command when the deadline passes.
+
+        With --resume, repeat this periodically while the command runs.
+        """
         self._send_deadline_or_terminate()
         if self.resume and self._command is not None:
             asyncio.get_running_loop().call_later(SIGN_OF_LIFE_S, self._send_deadline_periodically)
@@ -163,7 +166,8 @@ class LeasedCommand(ExecCommand[Lease]):
         """Return the time at which the command must be terminated, which is normally when the lease expires.
 
         With --resume, the command must survive an outage, so the deadline is always at least two thirds of the TTL
-        away. This process may be suspended for the same time without losing the lease when there is no outage.
+        away. Two thirds of the TTL is also how long this process can be suspended without losing the lease, when there
+        is no outage.
         """
         now_ms = guardian.now_ms()  # the clock is read first, so that a pause here only makes the deadline earlier
         lease = self._holding.lease

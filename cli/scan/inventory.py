@@ -236,10 +236,10 @@ class Inventory:
         thing.mark_used(ThingClass.MENTIONED)
 
     def unused_things(self) -> Iterator[Thing]:
-        """Yield the files that the application does not refer to, and that could be deleted as a result of an import.
+        """Yield the files that the application does not refer to, and that could be deleted after a `resource import`.
 
-        These are the unexplained files, which an import would add, and the tracked files, whose import lease may
-        expire.
+        There are two kinds. "Unexplained" files are unknown to the cluster, and an import would add them. "Tracked"
+        files already have a resource, and the lease that an import gave them may expire.
         """
         kinds = (ThingClass.UNEXPLAINED, ThingClass.TRACKED)
         return (each for each in self.things.values() if each.kind in kinds and not each.is_used)

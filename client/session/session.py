@@ -149,8 +149,8 @@ class Session(Openable):
     async def wait_for_stream(self, within_s: float) -> str:
         """Wait up to `within_s` seconds until a node has accepted the session's keep-alive stream. For internal use.
 
-        With that stream, the cluster waits for a holder that stops sending heartbeats but has not exited. Return "" on
-        success, and otherwise the reason why the cluster will not wait.
+        The stream lets the cluster postpone the expiry of the leases if the holder stops sending heartbeats but has not
+        exited. Return "" on success, and otherwise the reason why the cluster will not postpone the expiry.
         """
         return await self._registration.stream.wait_until_accepted(within_s)
 

@@ -347,9 +347,9 @@ def _list_pending_cleanups_page(
 def _pending_cleanup_message(
     call: Call, view: ReadView, missing: MissingHandlers, resource: Resource
 ) -> cleanup_pb2.Cleanup:
-    """Build the message for an unfinished cleanup.
+    """Build the API message for an unfinished cleanup.
 
-    If it has failed and its target has moved, include the new target.
+    If the cleanup has failed and its target has moved, include the new target.
     """
     message = translate.cleanup_message(
         resource, view, _find_obstacle_if_overdue(view, missing, resource), missing.obstacle(resource)

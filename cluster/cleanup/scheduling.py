@@ -20,7 +20,7 @@ from garbagetruck.cluster.handlers.settings import SLOTS_MAX, Rate
 T = TypeVar("T")
 
 REMEMBERED_MIN = 64
-"""The slack before `Turns` forgets idle namespaces: it may track twice the active namespaces, plus this many."""
+"""`Turns` forgets idle namespaces once it tracks more than twice the number of active ones, plus this many."""
 
 
 class Turns:
@@ -195,9 +195,10 @@ class Pace:
         return min(self._earned, concurrency * int(self.within_s / self._mean_s))
 
     def record_success(self, busy_s: float, now_s: float) -> None:
-        """Record a successful cleanup that took `busy_s`.
+        """Record a successful cleanup that took `busy_s`. Successes earn a worker extra attempts beyond its normal
+        limit.
 
-        A worker that reports no duration is never allowed attempts beyond its normal limit.
+        A success without a duration is ignored, so a worker that reports no durations never earns extra attempts.
         """
         if busy_s <= 0:
             return
@@ -241,10 +242,12 @@ A backlog that does not change is paused or has no worker.
 class Backlog:
     """Throttles one handler's backlog while clients are writing, by starting its cleanups in small groups ("steps").
 
-    A step starts `SMALL_STEP` more cleanups than have become due since the previous step. So under a steady load, the
-    backlog shrinks with every step. Bursts can outrun that, so a new peak in the backlog suspends the throttling for
-    `HURRY_FACTOR` times as long as was spent on the previous peak. A single burst therefore gets no suspension, and
-    bursts that pile up get ever longer ones.
+    Each step starts as many cleanups as have become due since the previous step, plus `SMALL_STEP`. So under a steady
+    load, the backlog shrinks with every step.
+
+    Bursts of due cleanups can still make the backlog grow, so the throttling is suspended whenever the backlog reaches
+    a new peak. The suspension lasts `HURRY_FACTOR` times as long as was spent working on the previous peak. A single
+    burst therefore gets no suspension, and bursts that pile up get ever longer ones.
     """
 
     _left: float = math.inf
@@ -291,8 +294,8 @@ class Backlog:
 class Rates:
     """Rate-limits attempts with a token bucket for each handler that has a `rate`. A bucket starts full.
 
-    In any interval, at most the rate's share of attempts begin, plus one burst. This is the generic cell rate
-    algorithm: a bucket is stored as the time at which it is full again.
+    The attempts that begin in any interval are limited to the rate times the interval's length, plus one burst. Each
+    bucket is stored as the time at which it will be full again (the generic cell rate algorithm).
     """
 
     def __init__(self, rates: Mapping[str, Rate | None], monotonic_ns: Callable[[], int]) -> None:
@@ -302,7 +305,7 @@ class Rates:
         self.set_rates(rates)
 
     def set_rates(self, rates: Mapping[str, Rate | None]) -> None:
-        """Replace the rate limits. A handler whose rate has changed gets a full bucket."""
+        """Replace the rate limits. If a handler's rate has changed, its token bucket is refilled."""
         self._full_ns = {name: each for name, each in self._full_ns.items() if rates.get(name) == self._rates[name]}
         self._rates = {name: rate for name, rate in rates.items() if rate is not None}
 

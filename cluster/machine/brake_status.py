@@ -98,10 +98,12 @@ def _is_outage_about_to_be_ruled_out(state: State, review: BrakeReview) -> bool:
 
 
 def count_disconnected_holders(state: State) -> dict[str, int]:
-    """Return the number of silent holders for each engaged brake that suspects a network failure, keyed by scope.
+    """Return the number of silent holders for each engaged brake that suspects a network failure.
 
-    A holder without a session stream also appears silent when it was simply killed. Such holders therefore count only
-    if no holder in the cluster is renewing any more.
+    The keys are the brakes' scopes: a namespace, or the whole cluster.
+
+    A holder without a session stream looks silent even if it was simply killed. Such holders therefore count only if no
+    holder in the cluster is renewing any more.
     """
     scopes = {name: {name} for name in state.brake_missing}
     if state.fleet_missing:

@@ -56,9 +56,9 @@ This is safely below the timeout of the node's keepalive pings, which also close
 SPANS_PER_WINDOW = 8
 """The times at which holders went silent are recorded with a precision of the brake's `window_ms` divided by this."""
 SPANS_MAX = 64
-"""The most time ranges of holders going silent (`Span` records) that a namespace stores.
+"""The maximum number of `Span` records per namespace. Each record is a period in which holders went silent.
 
-Beyond that, the oldest are dropped.
+Beyond this number, the oldest records are dropped.
 """
 
 # -- Streams -----------------------------------------------------------------------------------------------------------

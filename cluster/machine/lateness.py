@@ -109,7 +109,7 @@ def _will_be_discarded_for_absent_host(
 ) -> bool:
     """Return True if the cleanup is waiting for a host that has no worker, and will be discarded automatically.
 
-    If the cleanup's retries are still starting on time, its host evidently has a worker.
+    Retries that still start on time show that the host does have a worker.
     """
     cleanup = resource.cleanup
     if cleanup is None or not cleanup.host or not _awaits_attempt(own_reason):

@@ -226,9 +226,9 @@ def cap_at_earlier_holder_count(known: int, scope: str, verdicts: Iterable[CutVe
 
 
 def _count_lost_holders_with_leases(state: State, name: str) -> int:
-    """Count the namespace's holders that have lost a lease but still have another, and cache the result.
+    """Count the namespace's holders that have lost a lease but still have another.
 
-    With 100,000 holders, this takes as long as applying a whole batch.
+    The result is cached, because counting 100,000 holders takes as long as applying a whole batch of operations.
     """
     count = sum(map(state.renewed_leases[name].__contains__, state.expired_holders.get(name, ())))
     state.lost_with_leases[name] = (count, state.event_index)

@@ -93,9 +93,9 @@ class SetBounds(Entry, frozen=True):
 
 
 class AddMember(OnCluster, frozen=True):
-    """Add a member as a learner.
+    """Add a node to the cluster as a learner, which receives the log but does not vote.
 
-    Only the id, addresses and disk id of `member` are used; the node registers the rest.
+    Only the id, addresses and disk id of `member` are used. The node later registers the other fields itself.
     """
 
     member: MemberRecord
@@ -194,9 +194,9 @@ class AcquireLease(Entry, frozen=True):
     lost_generation: int = 0
     """The generation in which the holder had a lease that a restore has lost, or 0 for an ordinary acquire."""
     only_comeback: bool = False
-    """If True, refuse the acquire unless it replaces a lost lease, or a ticket admits it: see `comebacks`.
+    """If True, grant the lease only if it replaces a lost lease, or if the holder presents a ticket: see `comebacks`.
 
-    The leader sets this when it has no room for new leases.
+    The leader sets this flag when it has no room for new leases.
     """
     is_ticket: bool = False
     ticket_id: str = ""
@@ -318,7 +318,10 @@ class RenewSessions(Entry, frozen=True):
 
 
 class NoteStreamClosed(Entry, frozen=True):
-    """Record that the client closed a session's stream before a heartbeat was overdue. Unknown ids are ignored."""
+    """Record that the client closed a session's keep-alive stream while its heartbeats were still on time.
+
+    Unknown ids are ignored.
+    """
 
     entered_ms: int
     namespace: str
@@ -358,10 +361,7 @@ class NoteRefusal(Entry, frozen=True):
     resources: tuple[tuple[str, str], ...] = ()
     """(resource name, suffix of the holder's name) for each resource that the refused call tried to acquire again."""
     prefixes: tuple[str, ...] = ()
-    """Prefixes of holder names.
-
-    The caller's credentials used to be valid for every holder with one of these prefixes.
-    """
+    """The prefixes of the holder names that the refused caller's credentials used to be valid for."""
     proven: bool = False
     """True if the caller named `holder`, and its credentials used to be valid for that holder."""
     cause: LockoutCause | None = None
@@ -439,7 +439,7 @@ class ReportCleanup(Entry, frozen=True):
     untouched: bool = False
     """True if the attempt is known to have deleted nothing, and none of its requests can take effect later."""
     put_off: bool = False
-    """True if the result is `ACCEPTED` only because the backend asked the handler to retry later.
+    """True if the result is `ACCEPTED` (deletion in progress) only because the store asked the handler to retry later.
 
     Such a response does not prove that the target exists.
     """
@@ -461,7 +461,10 @@ class ReportCleanup(Entry, frozen=True):
     later.
     """
     batches: BatchReport | None = None
-    """How many of the row batches that the claim reserved have been committed. None for a cleanup without batches."""
+    """For a cleanup that deletes database rows in batches, how many of the batches allowed by its claim were committed.
+
+    None for any other cleanup.
+    """
 
 
 class PostponeCleanup(Entry, frozen=True):
@@ -507,7 +510,8 @@ class OperatorVerdict(StrEnum):
     NOW = "now"
     """End an orphan's grace, or its wait for a retry, immediately. Holds, pauses and brakes still apply.
 
-    This also approves the cleanup after a restore (see `doubts`), and skips the checks in `witnesses`.
+    This verdict also approves a cleanup that is waiting because a restore may have lost a keep (see `doubts`). It also
+    skips the checks of whether the target is still in use (see `witnesses`).
     """
 
 
@@ -575,7 +579,10 @@ class OpenBreaker(Entry, frozen=True):
     reason: str
     pause_ms: int
     pause_ms_max: int
-    """The upper limit for the pause, which a failed trial usually doubles."""
+    """The upper limit for the breaker's pause.
+
+    The pause usually doubles when the cleanup that tests the handler fails.
+    """
 
 
 class CloseBreaker(OnCluster, frozen=True):
@@ -586,18 +593,21 @@ class CloseBreaker(OnCluster, frozen=True):
 
 
 class RecordStores(OnCluster, frozen=True):
-    """Replace the record of the stores (such as buckets) in which these handlers delete.
+    """Replace the cluster's record of the stores (such as buckets) in which certain handlers delete.
 
-    Each row must have its handler's next revision.
+    Each item of `rows` describes one handler, and must carry the next revision number of that handler's record.
 
-    The leader proposes this for new stores, and an operator does so to accept changed ones.
+    The leader proposes this operation for new stores. An operator proposes it to accept stores that have changed.
     """
 
     rows: tuple[HandlerStores, ...]
 
 
 class NoteRootConflict(Entry, frozen=True):
-    """Record that a root's progress file contradicts the cluster's log, or clear that record if `conflict` is None."""
+    """Record that a root shows writes which the cluster's log lacks, or clear that record if `conflict` is None.
+
+    The evidence is the root's progress file, in which the leader notes its position in the log.
+    """
 
     root_id: str
     conflict: RootConflict | None
@@ -666,7 +676,10 @@ class BoundStories(OnCluster, frozen=True):
 
     age_ms: int
     first: bool = False
-    """If True, apply only if no maximum age is set yet, so that the leader's default never overrides an operator's."""
+    """If True, set the maximum age of resources' stored events only if none is set yet.
+
+    This keeps the leader's default from overriding an operator's choice.
+    """
 
 
 class SetLimits(OnCluster, frozen=True):

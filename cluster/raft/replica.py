@@ -65,8 +65,8 @@ STARVED_S = 10
 class Vitals:
     """The results of the Raft thread's health checks, which the main loop reads.
 
-    Checks have increasing numbers. `synced` is the last check whose disk write completed, and `answered` is the last
-    check that each peer responded to.
+    The checks are numbered in increasing order. `synced` is the number of the last check whose disk write completed.
+    `answered` has, for each peer, the number of the last check that the peer responded to.
     """
 
     synced: int = 0

@@ -181,8 +181,11 @@ class PeerDisks:
     def accepts_disk(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
         """Return True if `disk_id` is the disk on record for `node_id`, or if that node has no disk on record yet.
 
-        A new node's disk is recorded, unless it belonged to a removed voter. The result is always False for a node that
-        does not claim to be one of the initial voters. Raises JournalDamaged and DiskFailed.
+        A disk id is the random id of a node's data folder. A new node's disk id is recorded, unless it belonged to a
+        removed voter.
+
+        `is_founder` says whether the node claims to be one of the cluster's initial voters. If it does not, the result
+        is always False. Raises JournalDamaged and DiskFailed.
         """
         if not is_founder:
             return False
@@ -250,19 +253,22 @@ class PeerDisks:
 
 
 class VoterDisks:
-    """Checks that a connecting peer still has the data folder (identified by its disk id) that the cluster expects.
+    """Checks that a connecting peer still has the data folder (its "disk") that the cluster expects.
 
-    A voter that returns with another disk has lost its votes and acknowledged entries. Counting it could elect a leader
-    that lacks committed entries. So:
+    A voter that returns with another disk has lost its votes and acknowledged entries. Counting that voter could elect
+    a leader that lacks committed entries. The rules are therefore:
 
-    - A voter must have the disk that the applied configuration names.
-    - If that names none, the voter is a founder, and must have the disk with which it first connected (`met`).
-    - A founder that never connected may have any disk, except one that joined. That could be the same founder after
-      losing its disk. With a founder on its first start, it would form a majority and write a second history.
-    - A learner must have the disk in its member record (`record_of`), if that names one.
+    - A voter must have the disk that is named in the applied configuration of voters.
+    - If the configuration names no disk, the voter is a founder (one of the cluster's initial voters). It must have the
+      disk with which it first connected (`met`).
+    - A founder that has never connected may have any disk, except the disk of a node that joined the cluster later.
+      Such a node could be the same founder after losing its disk. Together with another founder that is starting for
+      the first time, it would form a majority and write a second, conflicting log.
+    - A learner (a non-voting node) must have the disk that its member record (`record_of`) names, if it names one.
 
-    A reused name cannot vote twice. A candidate that has not applied the removal still knows the former disk, and does
-    not count the new one. One that has applied it counts the name only after applying the new disk's promotion.
+    If a new node reuses a removed voter's name, that name still cannot vote twice. A candidate that has not applied the
+    removal expects the old disk, and so ignores the new node. A candidate that has applied the removal counts the name
+    only after it has also applied the new node's promotion to voter.
     """
 
     def __init__(self, voters: Voters, met: PeerDisks, record_of: Callable[[str], str]) -> None:
@@ -404,9 +410,9 @@ class Origin:
             self.store_origin_if_unknown(hashlib.blake2b(entries[0].payload, digest_size=16, salt=salt).hexdigest())
 
     def on_snapshot(self, name: str) -> None:
-        """Adopt the log id `name` of the leader that sent a snapshot, unless this node's is known.
+        """Handle a snapshot from the leader. `name` is the hash that identifies the leader's log.
 
-        Raises DiskFailed.
+        If this node does not know its own log's hash yet, it adopts the leader's. Raises DiskFailed.
         """
         self._awaits_first = False
         self.store_origin_if_unknown(name)
@@ -423,10 +429,12 @@ class Origin:
         return bool(self.name and name) and name != self.name
 
     def on_duplicate_bootstrap(self, by: str) -> None:
-        """Handle the peer `by` reporting that it has a log, and has another disk id on record for this node.
+        """Handle a report from the peer `by`, which already has a log, that it knows this node with another data
+        folder.
 
-        If this node is one of the initial voters, it was bootstrapped twice, so raise FoundedTwice. If the node does
-        not know its log's identifying hash yet, first store the report, so that later starts fail too.
+        If this node is one of the initial voters, the report shows that it was bootstrapped twice, so raise
+        FoundedTwice. If this node does not yet know the hash that identifies its log, store the report before raising,
+        so that later starts fail too.
         """
         founding = self._founding
         if not founding.is_founder:

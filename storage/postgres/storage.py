@@ -79,9 +79,10 @@ class PostgresIncarnations(IncarnationStorage):
 
 
 async def _lock_for_snapshot_write(session: Session, cluster_id: str, incarnation: Incarnation) -> None:
-    """Keep a restore from reserving a new incarnation until the transaction ends.
+    """Keep a restore from starting a new incarnation of the cluster until the transaction ends.
 
-    Raise Fenced if a restore has already replaced `incarnation`.
+    An incarnation is the cluster's life from its founding or a restore until the next restore. Raise Fenced if a
+    restore has already replaced `incarnation`.
     """
     await session.fetch_rows("incarnation_lock_for_snapshot", cluster_id, incarnation.number)
     rules.require_current_incarnation(
@@ -395,9 +396,11 @@ class PostgresArchive(ArchiveStorage):
         return await self.spans(own)
 
     async def _delete_batch_of_old_entries(self, writer: Writer, number: int, needed_index: int) -> bool:
-        """Delete one batch of entries below `needed_index`, and return True if there may be more to delete.
+        """Delete one batch of archived log entries below `needed_index`, and return True if there may be more to
+        delete.
 
-        A snapshot that finishes concurrently may need these entries. That is harmless, because a newer snapshot exists.
+        A snapshot that finishes concurrently may need the deleted entries. Losing them is harmless, because a newer
+        snapshot exists.
         """
         cluster_id = self._cluster_id
         async with self._connections.transaction("trimming the archive") as session:
@@ -411,7 +414,11 @@ class PostgresArchive(ArchiveStorage):
         return index < needed_index
 
     async def _fetch_last_span(self, session: Session, writer: Writer) -> tuple[int, Span | None]:
-        """Return (span number, span) for the last span of the writer's incarnation, or (0, None) if it has none."""
+        """Return the number and the range of the last span (unbroken run of log entries) in the archive.
+
+        Only the writer's incarnation (the cluster since its founding or last restore) counts. Return (0, None) if it
+        has no span.
+        """
         row = await session.fetch_row("span_last", self._cluster_id, writer.incarnation.number)
         return (0, None) if row is None else (row["span"], _span_from_row(row))
 

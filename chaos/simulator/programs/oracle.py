@@ -116,10 +116,10 @@ class ApplicationOracle:
     lost_tokens: range = range(0)
     """The fencing tokens of the leases that were lost in a restore, because the backup lacks them."""
     _unknown: Container[str] = ()
-    """The objects that a restored cluster has no record of, because they were written (with `session.lease`) after the
-    backup.
+    """The objects that a restored cluster has no record of, because they were written after the backup.
 
-    `use` treats such an object as permanent until the program that wrote it reconnects.
+    These objects were written with `session.lease`. The client's `use` call treats such an object as permanent until
+    the program that wrote it reconnects.
     """
     restored_ns: int = -1
     _removed_by: dict[str, int] = field(default_factory=dict)

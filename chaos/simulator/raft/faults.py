@@ -1,7 +1,8 @@
 """Schedules random host and network faults. Each fault lasts for a while, and at the end everything is healed.
 
-In a *storm* run, faults may overlap. In a *calm* run, they hit one node at a time, so their effect is bounded: a
-follower's fault and recovery may raise the term at most once, and a leader's only by a few repeated elections.
+In a *storm* run, faults may overlap. In a *calm* run, they hit one node at a time, which limits the elections that they
+may cause. A follower's fault and recovery may then raise the Raft term at most once. A leader's fault may raise it only
+by a few repeated elections.
 """
 
 from collections import Counter

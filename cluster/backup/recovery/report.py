@@ -34,9 +34,10 @@ NO_REPEATS = (
 
 
 def report(restored: Restored[Any], level: int) -> dict[str, Any]:
-    """Return the report of a restore. `level` is the feature level of the restored node.
+    """Return the report of a restore. `level` is the restored node's feature level (the version of its log format).
 
-    The counts are None if the node must still replay archived entries, because those will change the counts.
+    If the node must still replay archived log entries, the report's counts are None, because the replay will change
+    them.
     """
     source = restored.source
     is_stored = isinstance(restored.source, StoredSource)
@@ -65,11 +66,12 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
 
 
 def reword_data_loss_warning(may_be_missing: str) -> str:
-    """Reword the report's warning about lost data, for a cluster that marks restored resources as "in doubt".
+    """Reword the report's warning about lost data, for a cluster that holds back resources whose keep may have been
+    lost.
 
-    A resource in doubt is not cleaned merely because cleanups resume. So the reworded warning tells the operator to
-    take precautions before using `--end-wait`. The report's own `may_be_missing` field keeps the wording of earlier
-    releases.
+    Such a cluster does not clean those resources merely because cleanups resume. So the reworded warning tells the
+    operator to take precautions before approving their cleanup with `--end-wait`. The report's own `may_be_missing`
+    field keeps the wording of earlier releases.
     """
     leases = " Before you use --end-wait, wait for the longest TTL of any lease that was taken since."
     protection = " Holds, keeps and forgets may be missing, too. Repeat them before you use --end-wait."

@@ -321,8 +321,8 @@ class Purger:
     def _purge_entry(self, shard: Shard, name: str) -> None:
         """Permanently delete one trash entry. Stop when the time slice ends, but not before one file has been removed.
 
-        Without that minimum, a large folder that cannot be emptied would be retried in every time slice, and would
-        block all other entries.
+        If a slice could end without removing anything, a large folder that cannot be emptied would be retried in every
+        slice, and would block all other entries.
         """
         self._has_removed = False
         shard.purge(name, lambda: self._has_time_left() or not self._has_removed, self._record_removal)

@@ -288,9 +288,10 @@ class Shard:
         return None
 
     def put(self, key: str, note: Note, parent: int, name: bytes) -> os.stat_result | None:
-        """Move the file `name` from the folder `parent` into the shard, and return its status after the move.
+        """Move the file `name` from the folder `parent` into this subfolder of the trash, and return its new `stat`
+        result.
 
-        Call this under the shard's lock, and only for a key that has no trashed file yet.
+        Call this with the subfolder's lock held, and only for a key that has no trashed file yet.
         """
         text = _NOTE_PREFIX + msgspec.json.encode(note)
         try:
@@ -388,7 +389,9 @@ class Shard:
                 )
 
     def _write_note(self, name: str, text: bytes) -> None:
-        """Store a note as the target of a symbolic link, or in a regular file if such a link cannot be created."""
+        """Store a trash entry's metadata as the target of a symbolic link, or in a regular file if no link can be
+        created.
+        """
         try:
             os.symlink(text, name, dir_fd=self.descriptor)
         except OSError as error:

@@ -42,7 +42,7 @@ Each attempt may always have one request in flight, which does not count here. M
 store and time out.
 """
 PAUSE_S = 60.0
-"""How long to send only single-object requests to a bucket after a request for several objects, or its test, failed."""
+"""How long to avoid batch deletions in a bucket after a batch, or the test of its support for batches, has failed."""
 
 _AMBIGUOUS = re.compile(r"(?:^|/)\.{0,2}(?:/|$)|^ | $|[%+\\]")
 """Matches keys that a store might normalize, trim or URL-decode, and that must therefore stay out of batches.
@@ -80,7 +80,10 @@ class _Bucket:
     """The batching state of one bucket."""
 
     is_fenced: bool = False
-    """True if a test has shown that the bucket checks the configured condition in batches, or if there is none."""
+    """True if a test has shown that the bucket enforces the deletion condition (such as an ETag) in batch requests.
+
+    Also True if no condition is configured.
+    """
     probe_at_s: float = 0.0
     probing: asyncio.Lock = field(default_factory=asyncio.Lock)
     gathered: list[_Part] = field(default_factory=list)

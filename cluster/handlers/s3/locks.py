@@ -61,7 +61,10 @@ class LockedContents:
     is_complete: bool
     """True if the attempt's listing covered the whole target, and was not truncated."""
     is_readable: bool
-    """True if the locks can be read from the store and explain every failure, so polling them can replace a retry."""
+    """True if the store lets the locks be read, and the locks explain every failed deletion.
+
+    The handler can then poll the locks instead of retrying the deletion.
+    """
 
     def describe(self) -> str:
         """Return a message for the operator about the lock that lasts longest.

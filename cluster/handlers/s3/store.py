@@ -189,10 +189,10 @@ class Store:
         return sorted(found, key=lambda each: each.key), more
 
     def page_covers_target(self, place: Place, prefix: str, found: Sequence[ObjectVersion], *, is_cut: bool) -> bool:
-        """Return True if a page from the listing of `prefix` shows all objects of the target `place`.
+        """Return True if one page of the listing of `prefix` shows all objects of the target `place`.
 
-        The target then needs no separate listing. The page must extend past the target's keys. `found` holds the page's
-        entries for the target, and `is_cut` is True if more pages follow.
+        If it does, the target needs no separate listing. To be sure of showing them all, the page must extend past the
+        target's keys. `found` holds the page's entries for the target, and `is_cut` is True if more pages follow.
         """
         if self._is_seaweedfs:  # SeaweedFS does not list in key order
             return bool(found) and not place.is_prefix and not (is_cut and self._fence == "version")

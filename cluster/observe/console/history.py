@@ -55,9 +55,9 @@ class FinishedCleanups:
     part: ListPart
     rows: list[history_pb2.HistoryRow]
     is_from_history: bool = True
-    """True if the rows come from the history, and False if they come from the record of recent deletions.
+    """True if the rows come from the history in the backup storage.
 
-    That record has no causes, sizes or keeps.
+    False if they come from the cluster's own list of recent deletions, which has no causes, sizes or keeps.
     """
     failure: str = ""
     """The reason why the history could not be read. Empty if it was read, or if the node has no backup storage."""
