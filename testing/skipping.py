@@ -32,9 +32,9 @@ WAIT_MS_MIN = 1_000
 Such a delay has no deadline to jump to, so each further jump is twice as long, until something happens.
 """
 LAST_CHECK_MS = 60_000
-"""How long before the end of an `advance` the clock makes an extra stop, while due cleanups are waiting.
+"""How long before the end of an `advance` the clock makes an extra stop, if due cleanups are waiting.
 
-The leader counts a worker as absent only after it has seen the absence twice.
+The extra stop is needed because the leader counts a worker as absent only after it has seen the absence twice.
 """
 OWN_WORKER_S_MAX = 20.0
 """How long `advance` waits, in real time, for a worker in the test's process to connect."""
@@ -67,7 +67,7 @@ class SkippingClock(ClusterClock):
 
     @override
     def is_waiting_for_probe(self) -> bool:
-        return True  # this keeps the node's ticker from scheduling a timer in real time
+        return True  # this keeps the node from scheduling a real-time timer to advance the cluster clock
 
 
 class SkippingMachine(Machine):
@@ -238,7 +238,7 @@ class Skip:
 async def _poll_until(condition: Callable[[], bool], within_s: float) -> bool:
     """Wait up to `within_s` for `condition` to hold, and return whether it does.
 
-    No event signals a worker's arrival.
+    This polls because it is used to wait for a worker to connect, which no event signals.
     """
     loop = asyncio.get_running_loop()
     until_s = loop.time() + within_s

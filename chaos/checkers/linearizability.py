@@ -1,8 +1,8 @@
 """Checks that acquires, releases and reads are linearizable.
 
-A history is linearizable if the history of each resource is (Herlihy and Wing 1990), so `search` gets the calls of one
-resource at a time. A call with an unknown outcome may take effect at any time after it was sent, or never. If a search
-reaches its step limit, the run is undecided and does not pass.
+A history of calls is linearizable if each resource's calls are linearizable (Herlihy and Wing 1990). So `search` looks
+for a valid order of one resource's calls at a time. A call with an unknown outcome may take effect at any time after it
+was sent, or never. If a search reaches its step limit, the test run counts as undecided and does not pass.
 """
 
 from collections import defaultdict

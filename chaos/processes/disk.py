@@ -1,8 +1,8 @@
-"""A disk for a chaos node that can be made to fail through an order file (see the `orders` module).
+"""A disk for a chaos node, which the test can make fail by writing an "order" into a file (see the `orders` module).
 
 The orders are `full`, `read-only`, `sync-fails`, `hung` and `slow SECONDS`. Without an order, this is the real disk,
 with the threading rules of `RealDisk`. A full disk rejects only operations that need more space. A failed sync syncs
-nothing. Each rejected or delayed call is recorded as proof of the fault.
+nothing. Each rejected or delayed call is recorded, to prove that the fault had an effect.
 """
 
 import errno

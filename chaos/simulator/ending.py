@@ -25,7 +25,7 @@ LAG_S = 1
 Some lag always remains, because the leader keeps appending entries with the cluster time.
 """
 ARCHIVE_LAG_S = 3
-"""How far the archive may lag behind the applied entries when a run ends."""
+"""How far the backup's copy of the log may lag behind the applied entries when a run ends."""
 
 
 class Ending:

@@ -194,8 +194,8 @@ FIRST_ATTEMPTS_MAX = 16
 ATTEMPTS_OF_A_LEADER_MAX = 6
 """How many more cleanup attempts may fail during a store outage for each change of leader.
 
-A new leader counts failures from zero, so some attempts must fail before it opens the circuit breaker. Others are in
-flight by then.
+A new leader counts failures from zero, so some attempts must fail before it opens the circuit breaker. By then, further
+attempts have already started, and they fail too.
 """
 COMMITS_WITHIN_NS = 500 * NS_PER_MS
 """A failed cleanup attempt is counted only if the cluster has committed an entry within this time.

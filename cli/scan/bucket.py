@@ -1,7 +1,8 @@
 """Lists the objects under a bucket's prefix for `scan`. The only permission that it needs is `s3:ListBucket`.
 
-Like AWS's own tools, it discovers the credentials, region and endpoint, and retries requests. The `s3` handler's client
-does neither, because it deletes. The functions here block, and exit the command if the store fails.
+Like AWS's own tools, this module discovers the credentials, region and endpoint automatically, and retries requests.
+(The `s3` handler's client has neither automatic discovery nor retries, because it deletes objects.) The functions here
+block, and exit the command if the store fails.
 
 Invariant: a listing is complete, unless an error or a warning is printed. An invalid response is never mistaken for an
 empty listing.

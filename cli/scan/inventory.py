@@ -156,9 +156,9 @@ class Inventory:
         self._unmatched_by_list.append(set())
 
     def add_reference(self, key: str, written: str) -> None:
-        """Record a reference of the current list, and mark the thing with this key as used.
+        """Record a reference from the list that is being read, and mark the file or object with this key as used.
 
-        `written` is its spelling.
+        `written` is the reference as it was spelled in the list.
         """
         current = self.lists[-1]
         current.count += 1

@@ -1,7 +1,7 @@
 """The public `Session` class: its properties and calls, and how it opens and closes.
 
-- Closing the session or its client first marks the leases of open blocks as lost. Their cleanups wait for the rest of
-  the TTL.
+- When the session or its client is closed, the leases of any `with` blocks that are still running are first marked as
+  lost. The cleanups of those resources wait for the rest of the TTL.
 - The heartbeat runs on the client's thread. If it fails unexpectedly, leaving the session raises that error.
 - A forked child that leaves a `with` block does not release its parent's leases.
 """
@@ -116,9 +116,10 @@ class Session(Openable):
 
     @property
     def in_doubt(self) -> bool:
-        """True if the deadline has passed, and the cluster has not yet confirmed whether the session is alive.
+        """True if the session's deadline has passed, and the cluster has not yet confirmed whether the session is
+        alive.
 
-        Only a session with `resume` can be in doubt. Any other session is lost at its deadline.
+        This can be True only for a session that was opened with `resume`. Any other session is lost at its deadline.
         """
         return self._state.lost.is_in_doubt
 

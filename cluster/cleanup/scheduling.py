@@ -215,7 +215,9 @@ class Pace:
         self._earned //= 2
 
     def record_not_started(self) -> None:
-        """Stop allowing attempts beyond the normal limit, because a worker did not start a task in time."""
+        """Stop allowing extra attempts beyond the normal concurrency limit, because a worker did not start a task in
+        time.
+        """
         self._earned = 0
 
 

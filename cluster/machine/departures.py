@@ -1,9 +1,12 @@
 """Tracks, for the brakes, whether missing holders have exited or gone silent, and which new holders replaced them.
 
-A holder has *exited* if every lease that it lost belonged to a session whose stream the client closed before a
-heartbeat was overdue. `api/session_stream.py` decides whether a close qualifies. A holder also counts as exited if an
-operator has closed its overdue sessions. Any other missing holder is *silent*: it may be disconnected but still
-running. A *loss* is the expiry of a lease that its holder was expected to renew.
+A *loss* is the expiry of a lease that its holder was expected to renew. A missing holder has *exited* in two cases:
+
+- Every lease that it lost belonged to a session whose keep-alive stream the client closed while its heartbeats were
+  still on time. `api/session_stream.py` decides whether a close qualifies.
+- An operator has closed the holder's overdue sessions, which had outlived their TTL without a heartbeat.
+
+Any other missing holder is *silent*: it may be disconnected but still running.
 
 Invariants:
 - A missing holder counts as silent unless its exit was recorded.
@@ -209,7 +212,7 @@ def record_lease_expiry(state: State, lease: Lease) -> int | None:
 
 
 def record_departure_time(state: State, name: str, gone_ms: int) -> None:
-    """Record when a missing holder exited or last renewed, unless the namespace already has a later such time."""
+    """Record when a missing holder exited or last renewed. Only the latest such time in each namespace is stored."""
     known = get_loss_record(state, name)
     if gone_ms > known.gone_ms:
         state.losses.put(name, replace(known, gone_ms=gone_ms))
@@ -338,8 +341,9 @@ def is_missing(state: State, key: HolderKey) -> bool:
 
 
 def has_exited(state: State, key: HolderKey) -> bool:
-    """Return True if the holder's exit was recorded, and it has no overdue session that suggests it is still
-    running.
+    """Return True if the holder's exit was recorded, and none of its sessions suggests that it is still running.
+
+    A session suggests that if it is being kept alive beyond its TTL without heartbeats.
     """
     return key in state.exits.rows and key[1] not in state.overdue.holders.get(key[0], ())
 

@@ -25,7 +25,7 @@ from garbagetruck.cluster.machine.state import State
 CLAIMS_SAMPLED_MAX = 8
 """How many running cleanups of each namespace are examined to find the one that has been due the longest.
 
-The cleanups of the oldest resources are chosen.
+The sample consists of the cleanups of the oldest resources.
 """
 RETRY_LAG_MS_MAX = 60_000
 """How long a retry may be overdue before its host is assumed to have no worker."""
@@ -96,7 +96,9 @@ def _wait_ends_without_operator(
 
 
 def _is_wait_intended(state: State, resource: Resource, own_reason: Wait) -> bool:
-    """Return True if the cleanup is delayed on purpose: by a hold, which may last years, or by a handler for a set
+    """Return True if the cleanup is delayed on purpose.
+
+    That is the case if the resource has a hold, which may last years, or if its handler has asked to wait for a set
     time.
     """
     if own_reason is Wait.NOT_YET and (answer := state.answers.get(resource.key)):

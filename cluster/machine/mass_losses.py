@@ -109,7 +109,10 @@ def find_mass_loss(state: State, scope: str) -> MassLoss | None:
 
 
 def _collect_missing_holder_facts(state: State, scope: str) -> _Evidence | None:
-    """Collect the facts about a scope's missing holders. Return None if no holder has recently lost a lease."""
+    """Collect the facts about the missing holders in a brake's `scope`, which is a namespace or the whole cluster.
+
+    Return None if no holder has recently lost a lease.
+    """
     names = [each.name for each in brake_scopes.counted_namespaces(state, scope)]
     lost = {name: state.expired_holders.get(name, {}) for name in names}
     if not any(lost.values()):

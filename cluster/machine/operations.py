@@ -124,7 +124,10 @@ class NoteDigest(Entry, frozen=True):
 
 
 class ReportDigest(Entry, frozen=True):
-    """Report a node's own digest for an entry from `NoteDigest`. Nodes send this only if some node's digest differs."""
+    """Report a node's own digest (hash of its state) at a log entry for which the leader has published one.
+
+    The leader publishes its digest with `NoteDigest`. Nodes send this report only if some node's digest differs.
+    """
 
     index: int
     node_id: str
@@ -267,7 +270,10 @@ class KeepTarget(Entry, frozen=True):
     is_destination: bool = False
     """True if the caller is about to put a file or folder at the target, so no resource may own anything inside it."""
     is_repeat: bool = False
-    """True if this repeats a keep that a restore has lost. Resources whose targets conflict with it then get a hold."""
+    """True if this repeats a keep that a restore has lost.
+
+    Any resource whose target conflicts with the kept target then gets a hold.
+    """
     labels: Labels = ()
     """Labels to record with the keep in the history. They have no other effect."""
 
@@ -527,7 +533,7 @@ class SettleCleanup(OnResource, frozen=True):
     target: str | None = None
     """The new target for a RETRY, if the cleanup's parameters resolve to a different target than they first did."""
     short: bool = False
-    """True for a plain retry or discard in the short form of feature level 1.
+    """True if this is a plain retry or discard that is written in the log's oldest, shorter format (feature level 1).
 
     See `forms.to_short_verdict_form`.
     """
@@ -676,7 +682,7 @@ class BoundStories(OnCluster, frozen=True):
 
     age_ms: int
     first: bool = False
-    """If True, set the maximum age of resources' stored events only if none is set yet.
+    """If True, set the records' maximum age only if none is set yet.
 
     This keeps the leader's default from overriding an operator's choice.
     """
@@ -685,8 +691,8 @@ class BoundStories(OnCluster, frozen=True):
 class SetLimits(OnCluster, frozen=True):
     """Change the cluster-wide limits that are not None.
 
-    Lowering a limit below the current usage removes nothing, except for the memory budgets of the history and the
-    keeps.
+    Lowering a limit below the current usage normally removes nothing. The exceptions are the memory budgets for the
+    history and for the keeps.
     """
 
     namespaces_max: int | None = None

@@ -248,8 +248,9 @@ class Replica:
     def poll_health_check(self, number: int) -> Vitals:
         """Start the health check `number` unless it has started already, and return the results so far.
 
-        A check syncs a new record to disk, and asks each connected peer for a response. The peers that this node has
-        dialled also get a large message. Call this repeatedly to poll for the results.
+        A check syncs a new record to disk, and asks each connected peer for a response. If this node opened the
+        connection to a peer, the check also sends that peer a large message. Call this repeatedly to poll for the
+        results.
         """
         self._call_on_raft_thread(lambda engine: engine.poll_health_check(number))
         return self._running_engine.vitals

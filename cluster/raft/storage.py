@@ -279,9 +279,11 @@ class VoterDisks:
     def accepts_disk(self, node_id: str, disk_id: str, *, is_founder: bool = True) -> bool:
         """Return True if the node `node_id` may connect with the data folder whose id is `disk_id`.
 
-        While this node is joining and does not know the real voters, it counts no votes. So it can accept a node that
-        joined under the name of an initial voter, but does not record that node's disk. Raises JournalDamaged and
-        DiskFailed.
+        There is one special case while this node is joining the cluster and does not know the real voters. It then
+        accepts a peer that joined under the name of an initial voter, but does not record that peer's disk id.
+        Accepting the peer is safe, because a joining node counts no votes.
+
+        Raises JournalDamaged and DiskFailed.
         """
         known = self._voters.disks.get(node_id)
         if known is None:

@@ -1,6 +1,7 @@
 """Provides the advice for calls that need a higher feature level than the cluster has.
 
-The feature level is the set of features that every node supports. Both nodes and clients reject such calls.
+The feature level is the set of features that every node supports. A call that needs more is rejected, both by nodes and
+by clients.
 """
 
 from collections.abc import Iterable

@@ -1,6 +1,6 @@
 """The reasons why a resource is not being cleaned up yet.
 
-The API sends their values, and a newer node may send others.
+The API sends each reason as its enum value. A newer node may send values that are not listed here.
 """
 
 from enum import Enum, StrEnum, auto

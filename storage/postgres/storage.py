@@ -423,8 +423,9 @@ class PostgresArchive(ArchiveStorage):
         return (0, None) if row is None else (row["span"], _span_from_row(row))
 
     async def _record_write(self, session: Session, writer: Writer, at_ms: int | None) -> None:
-        """Store the writer's term, and increase the write counter that `activity` reports. `at_ms` is the time of an
-        append.
+        """Store the writer's Raft term, and increase the write counter that `activity` reports.
+
+        If the write appended log entries, `at_ms` is the time of that append.
         """
         await session.execute("incarnation_written", self._cluster_id, writer.incarnation.number, writer.term, at_ms)
 

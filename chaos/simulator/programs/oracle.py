@@ -99,9 +99,10 @@ class ApplicationOracle:
     fail: Callable[[str], None]
     now_ns: Callable[[], int] = lambda: 0
     ends_waits: bool = False
-    """True if the operator ends the waiting period that a restore imposes on cleanups.
+    """True if the simulated operator ends the waiting period that a restore imposes on cleanups.
 
-    If False, the final check after a restore requires only the deletion of temporary objects that were written since.
+    If False, and the cluster was restored, the final check expects only those temporary objects to be deleted that were
+    written after the restore.
     """
     blocks: list[Block] = field(default_factory=list)
     confirmations: list[Intent] = field(default_factory=list)
@@ -177,7 +178,8 @@ class ApplicationOracle:
     def may_lose_keep(self, thing: str) -> bool:
         """Return True if a kept object may have become temporary again, through a restore or an unkeep.
 
-        A program that began to use the object while it was permanent may have no lease that protects it.
+        This matters because a program that began to use the object while it was permanent may have no lease that
+        protects it.
         """
         keeps = _find_intents_covering_object(thing, self.confirmations)
         return thing in self._unknown or any(

@@ -1,14 +1,14 @@
 """Decides when trash entries are due, and purges them in short time slices (*turns*). Every node does this.
 
 An entry is purged only when two clocks agree: the wall clock has passed the promised time, and the trash's
-`RunningClock` has counted the whole retention period. So a wall clock that is wrong, whether at trashing or at purging,
-cannot shorten the period, as long as the trash has its `clock` file. A shortage of free space can shorten it (see
-floor.py). The oldest entries are then purged first, one at a time.
+`RunningClock` has counted the whole retention period. So as long as the trash has its `clock` file, a wrong wall clock
+cannot shorten the period, either at trashing or at purging.
 
-A *pass* lists the whole trash to purge what is due. A *survey* lists it to measure it (see survey.py).
+A shortage of free space can shorten the period (see floor.py). The oldest entries are then purged first, one at a time.
 
-All functions block.
-This module does not deal with the event loop, or with the cluster's claims on cleanups.
+Two kinds of scan list the whole trash: a *pass* purges what is due, and a *survey* measures the trash (see survey.py).
+
+All functions block. This module does not deal with the event loop, or with the cluster's claims on cleanups.
 """
 
 import contextlib

@@ -426,7 +426,8 @@ def trash_entry_name(key: str, note: Note) -> str:
 def move(source: int, old: bytes, destination: int, new: bytes, *, by_link: bool = False) -> None:
     """Move a file or folder between two open folders, without overwriting anything.
 
-    Set `by_link` only if nobody else can replace `old` (see `rename_no_replace`).
+    `by_link` allows the move to use a hard link (see `rename_no_replace`). Set it only if nobody else can replace
+    `old`.
     """
     try:
         rename_no_replace(source, old, new, into=destination, by_link=by_link)

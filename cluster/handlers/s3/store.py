@@ -124,9 +124,9 @@ class Store:
         self._is_seaweedfs = self.is_minio = self._is_google = self._is_amazon = False
         """Which product the store is, as detected from the headers of the latest listing."""
         self._clock_ahead_s = math.nan
-        """The offset to add to `time.monotonic()` to estimate the store's clock, erring early.
+        """The offset to add to `time.monotonic()` to estimate the store's clock, or NaN while it is unknown.
 
-        NaN while it is unknown.
+        The estimate errs towards an earlier time.
         """
         self._frees_space: dict[str, bool | None] = {}
         """For each bucket, whether deletions free space, as inferred from the responses to earlier deletions."""
