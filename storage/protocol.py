@@ -68,9 +68,11 @@ class SnapshotStorage(Protocol):
     """Stores the snapshots of all nodes and incarnations of one cluster. Only complete ones are listed or read."""
 
     async def begin(self, header: SnapshotHeader) -> SnapshotSink:
-        """Start writing a snapshot, and delete this node's unfinished snapshots of the same incarnation.
+        """Start writing a snapshot, and delete this node's unfinished snapshots that have the same
+        `header.incarnation`.
 
-        Raises SnapshotTaken if the id is in use, and Fenced if `header.incarnation` is not the highest reserved one.
+        The incarnation is a number that each restore of the cluster increases. Raises Fenced if it is not the highest
+        one that is reserved in the storage, and SnapshotTaken if the snapshot's id is in use.
         """
 
     async def list_complete(self) -> Sequence[StoredSnapshot]:

@@ -25,9 +25,9 @@ TTL_S = 3.0
 HEARTBEAT_AGE_S_MAX = 1.1
 """The greatest age at which a holder's last heartbeat still counts as recent."""
 GRACE_S = 2.5
-"""The grace for the holders that are cut off together.
+"""The grace for the resources of the holders that the simulation disconnects together.
 
-It is longer than the time between their first and last expiry.
+It is longer than the time between the first and the last expiry of these holders' leases.
 """
 BEGINS_S = (1.5, 4.0)
 CUT_S = (7.0, 10.0)
@@ -103,7 +103,10 @@ class Fleet:
         )
 
     def _cut_off_all(self) -> None:
-        """Cut off all holders if each has had a recent heartbeat. Otherwise retry shortly, until `LATEST_S`."""
+        """Disconnect all holders from the cluster if each has had a recent heartbeat.
+
+        Otherwise try again shortly, unless the simulated time has reached `LATEST_S`.
+        """
         if not all(map(self._has_recent_heartbeat, MEMBERS)):
             if self._world.now_ns < LATEST_S * NS_PER_S:
                 self._call_later(POLL_S, self._cut_off_all)
@@ -118,7 +121,7 @@ class Fleet:
         self._call_later(last_s, self._reconnect_all_but_late_holders)
 
     def _reconnect_all_but_late_holders(self) -> None:
-        """Reconnect all holders except the late ones, and schedule the late holders' return."""
+        """Reconnect the disconnected holders, except those that are meant to return late. Schedule their return."""
         if not all(self._leases[name].id in self._oracle.ended for name in MEMBERS if name not in self._resuming):
             # Cluster time stood still, so some leases have not expired, and no brake has engaged. Without a brake,
             # a holder that returned late would be treated as crashed.

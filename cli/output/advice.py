@@ -20,7 +20,10 @@ ERASING = "To erase what was kept, delete it yourself, or run `lease acquire --u
 `expand_commands` adds the arguments to the command that this text suggests.
 """
 UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
-"""The placeholder for an unknown value of --cleanup. The cluster does not remember a kept resource's cleanup."""
+"""The placeholder that a suggested command shows for --cleanup when the real value is unknown.
+
+The value is unknown for a kept resource, because the cluster does not remember its cleanup.
+"""
 NEEDS_CONFIRMATION = (
     "resource forget",
     "resource unhold",

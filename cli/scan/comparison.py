@@ -60,7 +60,10 @@ class Comparison:
         self.example: tuple[str, str] | None = None
         """The name and target of the first scanned thing, shown to the user as an example."""
         self.keeps = Inspection()
-        """The cluster's latest response about the targets. It tells how far back the records of kept files reach."""
+        """The cluster's latest response to a query about the scanned targets.
+
+        It is stored because it tells how far back the cluster's records of kept files reach.
+        """
         self._refusal = ""
         self._links: list[str] = []
         self._known_links: list[str] = []

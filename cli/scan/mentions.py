@@ -9,8 +9,8 @@ the text contains one of the following, in any of its `decoded_spellings`:
 - One of its parent folders, at the end of a cell.
 - Its base name with question marks in place of the non-ASCII letters, at the end of a reference.
 
-If a cell ends with the name of a referenced thing, it mentions only that thing, and others whose names have the same
-words.
+There is one exception. If a cell ends with the name of a thing that is known to be referenced, the cell counts as a
+mention only of that thing, and of other things whose names consist of the same words.
 
 The search takes linear time in the length of the text. Hashes are stored instead of names, to save memory.
 """

@@ -95,7 +95,10 @@ def _wrap_queries_in_transaction(flags: _Flags) -> _Flags:
 
 
 def _add_set_local_to_flags(flags: _Flags, connection: _Connection) -> _Flags:
-    """Put `SET LOCAL` into the same transaction as the user's queries, or print a warning where that is impossible."""
+    """Change psql's flags so that `SET LOCAL row_security = off` runs in the same transaction as the user's queries.
+
+    Where that is impossible, print a warning.
+    """
     if not any(flag in _INPUT_FLAGS for flag, _ in flags):
         flags = [*flags, ("-f", "-")]
     if connection.allows_transactions:

@@ -415,7 +415,7 @@ class Connection:
             self.is_closing = False
             self._endpoints.open()
             self.outage.add_client(self._probe)
-            if self.members.known.addresses:  # The given nodes may have been removed since the last use.
+            if self.members.known.addresses:  # The configured nodes may have left the cluster since the last use.
                 self.members.start()
 
         if self._portal is not None:
@@ -469,8 +469,8 @@ class Connection:
         return len(self._endpoints) > 0 and (self._portal is None or self._portal.is_open)
 
     def create_fallback_time_limit(self, *, falls_back: bool = False) -> BriefWait:
-        """Create the short time limit for which `temp_file` or `temp_dir` with `fallback=True` waits for the
-        cluster.
+        """Create the short time limit on waiting for the cluster that `temp_file` and `temp_dir` use with
+        `fallback=True`.
         """
         return BriefWait(self.outage, falls_back=falls_back, is_simulated=bool(self.observer.outage))
 
@@ -703,7 +703,8 @@ class Connection:
     async def poll(self, select: Unary[RequestT, ResponseT], request: RequestT, *, within_s: float) -> ResponseT:
         """Make a single attempt at a long poll, which the node may keep open for nearly `within_s` seconds.
 
-        Any error selects the next node and is raised. The caller retries, so that it can send an up-to-date request.
+        On any error, switch to the next node and raise the error. Retrying is left to the caller, so that it can send
+        an up-to-date request.
         """
 
         async def send() -> ResponseT:
@@ -898,8 +899,8 @@ class Connection:
     ) -> Unavailable | None:
         """Return a retryable error if the node that refused a call belongs to another cluster, and otherwise None.
 
-        Another cluster may have reused the address of a removed member. Once all configured addresses have responded
-        for another cluster, this returns None, so that the caller raises the refusal itself.
+        This can happen if another cluster has reused the address of a removed member. If nodes of another cluster have
+        answered at all the configured addresses, return None, so that the caller raises the original refusal.
         """
         if not self.incarnation.is_other_cluster(incarnation):
             return None

@@ -86,7 +86,9 @@ class SessionState:
         return self.phase not in (OPEN, FINISHING)
 
     def note_renewal(self, sent_ns: int, remaining_ms: int) -> None:
-        """Extend both deadlines after an acknowledged renewal that was sent at `sent_ns`."""
+        """Extend `deadline` and `heartbeat_deadline` after the cluster acknowledged a renewal that was sent at
+        `sent_ns`.
+        """
         self.deadline.extend(sent_ns, remaining_ms)
         self.heartbeat_deadline.extend(sent_ns, remaining_ms)
 

@@ -126,10 +126,11 @@ class _Use:
         return is_token or idle_ms <= max(IDLE_MS_MIN, IDLE_GAPS * self.longest_gap_ms)
 
     def may_be_forgotten(self, now_ms: int) -> bool:
-        """Return True if this usage record is no longer needed.
+        """Return True if this record of a credential's use is no longer needed.
 
-        If a credential was still used after it should have been renewed, its record is kept until it expires. A nightly
-        job calls only once a day, and the record has to last until the next call to measure that interval.
+        If the credential was still used after it should have been renewed, the record is kept until the credential
+        expires. The reason is that the record measures the interval between calls, so it must last until the next call,
+        and a nightly job calls only once a day.
         """
         may_call_again = self.is_overdue and now_ms < self.validity.expires_ms
         return now_ms - self.last_call_ms > RECENT_MS and not may_call_again

@@ -384,7 +384,8 @@ async def record_sign_of_life_for_denied_ids(
 def record_sign_of_life_if_certificate_expires(call: Call, field: str, ids: tuple[str, ...]) -> None:
     """Record that the holder is alive if its certificate will expire before the renewed lease or session does.
 
-    This is needed in clusters below feature level 7, whose state does not record when a holder's certificate expires.
+    Only clusters that use an older log format (below feature level 7) need this record, because their state does not
+    store when a holder's certificate expires.
     """
     machine = call.node.machine
     left_ms = call.rights.caller.certificate_expires_ms - call.node.access.wall_ms()
@@ -484,7 +485,8 @@ async def _find_unrenewable_leases(
     def grants_allowing_renewal(grants: Grants, namespace: str, holder: str) -> dict[str, Grant]:
         """Return the grants that may renew this holder's leases, keyed by each of their unexpired credentials.
 
-        When the old grants are examined, operators' grants are left out if an ordinary grant also allows the holder.
+        If `grants` are the grants from before the change, and an ordinary grant among them allows the holder, then
+        operators' grants are left out.
         """
         found = {
             proof: grant

@@ -223,7 +223,8 @@ class Call:
         """Return the operation with the expiry time of the caller's client certificate added, if the caller has one.
 
         Once the certificate has expired, the caller cannot even connect, and looks like a program that has died. The
-        state machine needs the expiry time to tell the two cases apart. Below feature level 7, nothing is added.
+        state machine needs the expiry time to tell the two cases apart. Nothing is added while the cluster uses an
+        older log format (below feature level 7).
         """
         caller = self.rights.caller
         if not caller.certificate_expires_ms or not self.node.machine.features.callers:

@@ -172,9 +172,8 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
     if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
         if request.ticket or call.rights.effective_grant.may_scan(cleanup.target):
             await _require_object_exists(call, thing.place, cleanup)
-            thing = await _look_up_requested_file(
-                call, request
-            )  # The object may have been leased and written during the check.
+            # Look again, because the object may have been leased and written while the bucket was being asked.
+            thing = await _look_up_requested_file(call, request)
         elif not thing.ownership.is_kept:
             doubt = _warning_for_unverified_object(call, thing.place)
     elif thing.cleanup is None and places.is_in_bucket(thing.place):
@@ -224,8 +223,9 @@ def _explain_deletion_risk(call: Call, thing: _Thing) -> str:
 
 
 def _hidden_root_warning(call: Call, place: temporary_pb2.Place) -> str:
-    """Return a warning if the client may have mounted only a subfolder of a root, and so cannot see the root, or else
-    "".
+    """Return a warning if the client may have mounted only a subfolder of a root, and so cannot see the root itself.
+
+    Otherwise return "".
     """
     if place.root or not place.mount_point or not places.mount_may_hide_root(call, place.mount_point):
         return ""
@@ -235,8 +235,8 @@ def _hidden_root_warning(call: Call, place: temporary_pb2.Place) -> str:
 def _warning_for_unverified_object(call: Call, place: temporary_pb2.Place) -> str:
     """Return the warning for a caller that is not allowed to learn whether the object exists in its bucket.
 
-    Raise `CallError` if the object was cleaned, and the caller may see that. Deny access if the object has a generated
-    temporary name.
+    In two cases, raise an error instead. If the object was cleaned and the caller may know that, raise `CallError`. If
+    the object's name is a randomly generated temporary name, deny access.
     """
     location = places.full_path_or_url(place)
     grant = call.rights.grant
@@ -480,9 +480,9 @@ def _look_up_file_at_place(call: Call, place: temporary_pb2.Place) -> _Thing:
 
 
 def _refuse_generated_name(call: Call, place: temporary_pb2.Place, names: str) -> None:
-    """Raise `CallError` if `names` contains a generated temporary name.
+    """Raise `CallError` if `names` contains one of the random names that are generated for temporary files.
 
-    Call this for a path that no resource tracks.
+    Call this function only for a path that no resource tracks.
     """
     if drawn := DRAWN_NAME.search(names):
         problem = f"{places.full_path_or_url(place)} is temporary, or is in a temporary folder ({drawn[0]})"

@@ -68,9 +68,10 @@ class Ledger(Protocol):
         """
 
     def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
-        """Return the claimable resources of a handler and a host, by namespace, with the longest overdue first.
+        """Return the resources whose cleanups can be claimed for this handler and host, by namespace.
 
-        The iterators are lazy, and valid only until the caller yields to the event loop.
+        The resource that has been due the longest comes first. The iterators are lazy, and valid only until the caller
+        yields to the event loop.
         """
 
     def has_breaker(self, handler: str) -> bool:
@@ -110,7 +111,9 @@ class Ledger(Protocol):
         """
 
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
-        """Return how many batches of rows the resource's cleanup has used so far. See `machine/row_batches.py`."""
+        """Return how many batches of database rows the resource's cleanup has worked through. See
+        `machine/row_batches.py`.
+        """
 
     def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
         """Return True if the cleanup that was claimed with `token` may delete another batch of database rows.

@@ -49,9 +49,9 @@ from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Lead
 
 LOOK_EVERY_S = 0.5
 STOPPED_AFTER_S = LOOK_S_MAX
-"""How long cleanups may start in a root folder after a successful check of its progress file.
+"""How long a successful check of a root's progress file allows the leader to start cleanups in that root.
 
-A leader that has not updated the file for this long therefore starts no more cleanups.
+So if a leader has not updated the file for this long, it starts no more cleanups there.
 """
 RIVAL_STOPPED_AFTER_S = 60.0
 """How long a rival cluster must leave a root's progress file unchanged before that cluster counts as stopped.
@@ -314,8 +314,9 @@ class RootWatch:
         return self._is_leader_in_same_term(first_index)
 
     async def _write_progress(self, root: _Root, *, is_reused: bool) -> None:
-        """Write this leader's progress to the root. A failure stops no cleanup, because a full disk must still be
-        cleaned.
+        """Write this leader's position in the log to the root's progress file.
+
+        If the write fails, cleanups continue, because a full disk must still be cleaned.
         """
         machine = self.machine
         own = Progress(
@@ -373,9 +374,10 @@ class RootWatch:
         return Conflict.CONTESTED if is_rival_writing else None
 
     def _is_progress_in_log(self, found: Progress) -> bool:
-        """Return True if this cluster's log contains the position that the progress file records.
+        """Return True if this cluster's log contains the position that a root's progress file records.
 
-        The index alone is not enough, because the log may have grown past it while the root was not mounted.
+        Comparing log indexes is not enough, because the log may have grown past the recorded index while the root was
+        not mounted.
         """
         index_max = self.applied_index() if found.writer == self._writer else self._first_index - 1
         times_ms = {found.time_of_day_ms, self.machine.time_of_day(found.clock_ms)} - {0}

@@ -9,8 +9,8 @@ Invariants for plug-ins:
 - While `CALLS_LEFT_MAX` cancelled calls are still running, no new call starts.
 - No exception in a plug-in stops its loop or the node.
 
-This does not protect the node from native code that holds the GIL, from unbounded memory use, or from a crash. Nor does
-it cover synchronous methods such as `canonical_target`, which run on the caller's thread.
+The separate thread does not protect the node from native code that holds the GIL, from unbounded memory use, or from a
+crash. Synchronous methods such as `canonical_target` are not isolated at all, because they run on the caller's thread.
 """
 
 import asyncio
@@ -142,7 +142,8 @@ class OnOwnLoop(_Wrapper):
 
     @override
     async def identify_stores(self) -> Mapping[str, str]:
-        # Skip the plug-in's loop unless the plug-in overrides this method: a timeout there would disable it.
+        # Call into the plug-in's loop only if the plug-in overrides this method, because a call that timed out there
+        # would disable the plug-in.
         if type(self._inner).identify_stores is Handler.identify_stores:
             return {}
         return await self._call_on_plug_in_loop(self._inner.identify_stores)

@@ -187,7 +187,7 @@ class GatheredCalls(Generic[SharedT]):
         try:
             trip = self._run_blocking(partial(hop.run, self._shared, self._afterwards))
             running = asyncio.ensure_future(trip)
-            is_submitted = running is trip  # A future, unlike a coroutine, is already in the thread pool.
+            is_submitted = running is trip  # If `trip` is a future, the thread pool already has the job.
             if is_submitted and len(self._hops) == 1:
                 hop.ended.wait(len(hop.unanswered) * STAND_BACK_S)
                 if hop.ended.is_set():

@@ -1,9 +1,9 @@
 """Detects a *cut*: so many holders going silent at the same time that the network has probably failed.
 
 A holder is *silent* if it stopped renewing without a sign of exit. Its leases expire only after an extra *silence
-wait*, and the brakes count only expiries. By that time the number of holders may have grown or shrunk. So each silence
-is evaluated when its wait begins, and the brakes later use the stored `CutVerdict`. This module never engages a brake
-itself.
+wait*. The brakes count only expired leases, so they notice a silence only after that wait, when the number of holders
+may have grown or shrunk. This module therefore evaluates each silence when its wait begins, and stores a `CutVerdict`
+that the brakes use later. It never engages a brake itself.
 
 A *busy* holder has leases, and an *idle* holder has only a session. A *scope* is a namespace, or `FLEET` for the whole
 cluster.
@@ -126,10 +126,10 @@ def _get_network_failure_verdict(state: State, silent: _Silent) -> CutVerdict:
 
 
 def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str, int]:
-    """Return how many holders went silent together, for each namespace (or `FLEET`) with a suspected network failure.
+    """Return how many holders went silent together, for each namespace in which a network failure is suspected.
 
-    This counts the holders of `sessions`, and the silent holders that have no leases. It includes namespaces whose
-    brake is disabled.
+    The key `FLEET` stands for the whole cluster. The counts cover the holders of `sessions`, and the silent holders
+    that have no leases. Namespaces whose brake is disabled are included.
     """
     silent_counts = {}
     silences = [*map(_silent_holder_from_session, sessions), *_iter_silent_idle_holders(state)]
@@ -253,5 +253,5 @@ def _namespaces_in_scope(state: State, scope: str) -> list[str]:
 
 
 def _window_ms(state: State, scope: str) -> int:
-    """Return the longest `brake.window_ms` setting among the namespaces that the scope covers."""
+    """Return the longest `brake.window_ms` setting in `scope`, which is one namespace or the whole cluster."""
     return max((state.namespaces[each].brake.window_ms for each in _namespaces_in_scope(state, scope)), default=0)

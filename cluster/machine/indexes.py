@@ -722,7 +722,10 @@ class Agenda:
 
     def __init__(self) -> None:
         self._moments: dict[Lane, list[int]] = defaultdict(list)
-        """For each lane, a non-empty heap of distinct integers: a deadline with the timer's kind in the lowest bits."""
+        """For each timer queue, a non-empty heap of distinct integers.
+
+        Each integer encodes a deadline, with the timer's kind in the lowest bits.
+        """
         self._keys: dict[Lane, dict[int, TimerKey | list[TimerKey]]] = defaultdict(dict)
         self._count = 0
 
@@ -761,7 +764,7 @@ class Agenda:
         self._count += len(others)
 
     def first(self, lane: Lane) -> Timer | None:
-        """Return the lane's earliest entry without removing it, or None if the lane is empty."""
+        """Return the earliest timer of the queue `lane` without removing it, or None if that queue is empty."""
         if (moments := self._moments.get(lane)) is None:
             return None
         moment = moments[0]
@@ -770,9 +773,9 @@ class Agenda:
         return moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key
 
     def pop(self, lane: Lane, until_ms: int) -> Timer | None:
-        """Remove and return the lane's earliest entry.
+        """Remove and return the earliest timer of the queue `lane`.
 
-        Return None if no entry has a deadline at or before `until_ms`.
+        Return None if no timer in that queue has a deadline at or before `until_ms`.
         """
         moments = self._moments.get(lane)
         if moments is None:
@@ -805,7 +808,7 @@ class Agenda:
             del self._keys[lane], self._moments[lane]
 
     def entries(self) -> list[Timer]:
-        """Return the entries of all lanes, in no particular order."""
+        """Return the timers of all queues, in no particular order."""
         found: list[Timer] = []
         for moment, keys in chain.from_iterable(each.items() for each in self._keys.values()):
             key_list = keys if isinstance(keys, list) else [keys]
@@ -868,7 +871,9 @@ class Timers:
         self._front: dict[Lane, int] = {}
         """The earliest deadline in each timer queue (lane)."""
         self._fronts: list[tuple[int, Lane]] = []
-        """The (earliest deadline, lane) pairs in ascending order, so that lanes with nothing due are never scanned."""
+        """The (earliest deadline, queue key) pairs in ascending order, so that queues with nothing due are never
+        scanned.
+        """
         self._changed: set[Lane] = set()
         """The timer queues (lanes) whose entries in `_front` and `_fronts` may be out of date."""
 
@@ -981,7 +986,7 @@ class Timers:
         return self._agenda.entries() + self._old.entries()
 
     def _earliest_deadline_per_lane(self) -> list[tuple[int, Lane]]:
-        """Update and return the sorted list of (earliest deadline, lane) pairs."""
+        """Update and return the sorted list of (earliest deadline, queue key) pairs of the timer queues."""
         while self._changed:
             lane = self._changed.pop()
             if lane in self._front:

@@ -324,7 +324,8 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
 }
 """The function that applies each type of operation.
 
-`KeepChronicles` and `AdoptLevel` do nothing themselves: their only purpose is to raise the feature level in use.
+`KeepChronicles` and `AdoptLevel` do nothing themselves. Their only purpose is to raise the feature level in use, which
+is the version of the log's operations that every node must be able to read.
 """
 _CLIENT_OPERATION_TYPES = frozenset(get_args(ClientOperation))
 assert frozenset(EFFECTS) == frozenset(get_args(Operation)), "every operation type must have an entry in EFFECTS"

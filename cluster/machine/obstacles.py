@@ -232,9 +232,10 @@ class Obstacle:
 
     @property
     def ends_ms(self) -> int:
-        """When the obstacle is known to end, or 0 if that is unknown.
+        """When this obstacle to the cleanup is known to end, or 0 if that is unknown.
 
-        If the cleanup waits for the handler's backend, `until_ms` is only the time of the next poll, so this is 0.
+        The result is 0 if the cleanup waits for the handler's backend, because `until_ms` is then only the time of the
+        next poll.
         """
         return 0 if self.kind.ended_by is EndedBy.BACKEND else self.until_ms
 

@@ -1,9 +1,9 @@
 """Idempotent requests: a request that is retried with the same `request_id` is applied only once (I6).
 
-The request table stores the outcome of each request for `Bounds.request_age_ms_max`, and a retry gets that outcome. A
-full table refuses new requests, except comebacks (holders that lease a resource again after an expiry), requests that a
-ticket admits, and administrative requests, which have reserved rows. The table never evicts a row early, because a
-retry would then be applied as a second operation.
+The request table stores the outcome of each request for `Bounds.request_age_ms_max`, and a retry gets that outcome. The
+table never evicts a row early, because a retry would then be applied as a second operation. Instead, a full table
+refuses new requests. It still accepts three kinds: comebacks (holders that lease a resource again after an expiry),
+requests that a ticket exempts from limits, and administrative requests, which have reserved rows.
 
 An operation that was delayed for longer than `Bounds.request_age_ms_max` is refused. An operation that removes a
 protection is refused sooner, once the clients' default timeout has passed (I1).
@@ -175,7 +175,8 @@ def check_operation_age(state: State, operation: ClientOperation) -> Refused | N
 def _removes_protection(operation: ClientOperation) -> bool:
     """Return True if the operation can remove a protection against deletion.
 
-    Return False for an operator's retry of a cleanup that was logged in the short format.
+    As an exception, return False for an operator's request to retry a cleanup, if that request uses the short encoding
+    in the log (`SettleCleanup.short`).
     """
     is_short_retry = (
         isinstance(operation, SettleCleanup) and operation.short and operation.verdict is OperatorVerdict.RETRY

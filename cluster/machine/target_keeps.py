@@ -31,7 +31,8 @@ from garbagetruck.cluster.machine.state import State
 def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     """Make a target permanent.
 
-    Refuse if the target is being deleted, or if it would be deleted by a resource that the caller did not ask to keep.
+    Refuse if the target is being deleted. Also refuse if another resource, which the caller did not ask to keep, has a
+    cleanup that would delete the target.
     """
     if operation.cleanup is None:
         return _keep_resource_name(state, operation)

@@ -64,7 +64,9 @@ def _collect_node_metrics(status: NodeStatus) -> Iterable[Metric]:
 
 
 def _collect_health_metrics(status: NodeStatus) -> Iterable[Metric]:
-    """Yield the metrics for this node's disk space, memory, feature level and state hash checks."""
+    """Yield the metrics for this node's disk space, memory, feature level (log format version) and state hash
+    checks.
+    """
     yield _build_gauge(
         "storage_low",
         "Whether the free space on this node's disk is below raft.free_bytes_alarm. If so, the cluster refuses new "

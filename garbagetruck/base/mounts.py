@@ -97,8 +97,9 @@ def mount_id(path: Path) -> str:
 def find_equivalent_paths(path: Path) -> list[tuple[Path, Mount]]:
     """Return all paths at which this process can reach the file at the resolved `path`, each with its mount.
 
-    The first entry is `path` itself. The others lead through mounts that expose a parent folder of the same file
-    system. The mount that exposes the most comes last. The list is empty if the path's mount is unknown.
+    The first entry is `path` itself. Each other entry goes through another mount of the same file system, which exposes
+    one of the file's parent folders. The mount that exposes the largest part of the file system comes last. The list is
+    empty if the mount of `path` is unknown.
     """
     mounts = read_mounts()
     own_id = mount_id(path)

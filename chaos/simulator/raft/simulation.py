@@ -215,5 +215,8 @@ class RaftSimulation:
 
 
 def simulate_raft(seed: int, faults: Sequence[str] = ()) -> Result:
-    """Run one seed, with all kinds of faults or with some."""
+    """Run the Raft simulation with one random seed.
+
+    `faults` names the kinds of faults to inject, or is empty for all.
+    """
     return RaftSimulation(seed, faults).run()

@@ -380,10 +380,10 @@ class FileHandler(BatchHandler):
     async def _run_with_root_refresh(
         self, parameters: Mapping[str, str], act: Callable[[Place], Awaitable[ResultT]]
     ) -> ResultT:
-        """Call `act` with the location of the file that the cleanup's parameters name.
+        """Call `act` with the location of the file that the cleanup refers to.
 
-        If the root folder has changed, check the root again and retry once. After `identify_stores` has first returned,
-        a `RootChangedError` that affects the whole root is raised as `WrongStore`.
+        If the root folder has changed, check the root again and retry once. A `RootChangedError` that affects the whole
+        root is converted to `WrongStore`, but only once `identify_stores` has reported the roots' ids.
         """
         place = locate(parameters, self._roots)
         try:

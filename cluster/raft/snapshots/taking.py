@@ -34,7 +34,10 @@ SPREAD = 0.25
 times.
 """
 INTERVAL_SPREAD = 1.0
-"""The largest fraction by which the snapshot interval is randomly lengthened, since nodes often start together."""
+"""The largest fraction by which the snapshot interval is randomly lengthened.
+
+Nodes often start together, and would otherwise take their snapshots at the same time.
+"""
 IDLE_SHARE = 0.125
 """The fraction of the usual log growth that triggers a snapshot once `snapshot_interval_ms` has passed."""
 ID_BYTES = 16
