@@ -170,7 +170,7 @@ class SharedClient(TemporaryCalls):
             self._reopening.daemon = True
             with suppress(RuntimeError):  # the interpreter is shutting down
                 self._reopening.start()
-        with suppress(RuntimeError):  # the lock is not held if the hooks were registered during this fork
+        with suppress(RuntimeError):  # the lock is not held if the fork hooks were registered mid-fork
             self._lock.release()
 
     def _reset_in_child(self) -> None:

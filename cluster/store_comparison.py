@@ -199,9 +199,13 @@ def _ids_differ(one: StoreRecord, other: StoreRecord) -> bool:
 def _find_same_recorded_store(seen: StoreRecord, sights: Sights, records: Records) -> tuple[str, StoreRecord | None]:
     """Find a recorded store that is the same physical store as `seen`. Return (its handler, the store), or ("", None).
 
-    A store matches if it has the same location and no different id. An equal id also counts, but only if the recorded
-    store has left the node's configuration, because a copy of a store has the same id as the original. Among the
-    matches, one with the same target prefix is preferred.
+    A recorded store matches in either of two cases:
+
+    - It has the same location, and its id does not differ.
+    - It has the same id, and is no longer in the node's configuration. An equal id alone is not enough, because a copy
+      of a store has the same id as the original.
+
+    Among the matches, one with the same target prefix is preferred.
     """
     places = _configured_store_locations(sights)
 
@@ -253,13 +257,13 @@ def list_handlers_to_record(sights: Sights, records: Records) -> list[str]:
 
 
 def find_voter_disagreement(handler: str, own: Stores, voters: Mapping[str, Sights]) -> str | None:
-    """Check a handler's unrecorded stores on this node against the stores that the voting nodes report.
+    """Compare a handler's stores on this node, which the cluster has not recorded, with those that voters report.
 
     Return "" if this node may clean in the stores, the reason if it may not, and None if more responses are needed.
-    `voters` contains the nodes that have responded.
+    `voters` contains the voting nodes that have responded.
 
-    A plug-in may have different options on every node. If no store ids distinguish the nodes' stores either, no node
-    can be shown to be wrong, so every node may clean.
+    A plug-in handler may have different options on every node. If the nodes' stores also have no ids that tell them
+    apart, no node can be shown to be wrong, so every node may clean.
     """
     seen = {voter: sights[handler] for voter, sights in voters.items() if handler in sights}
     counts = Counter(seen.values())

@@ -38,7 +38,10 @@ from garbagetruck.storage.records import (
 
 
 def look_up_reservation(incarnation: Incarnation, reservations: Iterable[Reservation]) -> tuple[str | None, int]:
-    """Return (the id reserved for this incarnation's number or None, the highest reserved incarnation number)."""
+    """Return the id that is registered for this incarnation's number (or None), and the highest registered number.
+
+    An incarnation is the cluster's life between restores. Each registers its number in the storage as a `Reservation`.
+    """
     ids = {each.incarnation.number: each.incarnation.id for each in reservations}
     return ids.get(incarnation.number), max(ids, default=0)
 
@@ -57,9 +60,9 @@ def may_reserve(incarnation: Incarnation, reserved_id: str | None, highest: int)
 
 
 def require_current_incarnation(incarnation: Incarnation, reserved_id: str | None, highest: int) -> None:
-    """Raise Fenced unless `incarnation` is the highest reserved one.
+    """Raise Fenced unless `incarnation` has the highest number that has been registered in the storage.
 
-    `reserved_id` is the id that the storage holds for the incarnation's number.
+    An incarnation is the cluster's life between restores. `reserved_id` is the id that is registered for its number.
     """
     if reserved_id != incarnation.id:
         holder = "was never reserved" if reserved_id is None else "is reserved with another id"
@@ -236,7 +239,8 @@ def _choose_spaced_snapshots_to_keep(newest_first: Sequence[SnapshotHeader], cou
     At most `THINNED_MAX` are dropped, so more than `count` may be kept.
 
     Each round drops the snapshot whose removal leaves the smallest gap, measured in the square root of age. The oldest
-    snapshot of each incarnation is dropped last, because it determines how far back the archive reaches.
+    snapshot of each incarnation (the cluster's life between restores) is dropped last, because it determines how far
+    back the archived log reaches.
     """
     oldest = {each.incarnation.number: each.snapshot_id for each in newest_first}.values()
     kept = sorted(newest_first, key=lambda each: -each.taken_at_ms)
@@ -291,7 +295,7 @@ def find_first_indexes_to_keep(
 
 
 def trim_spans(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool) -> list[Span]:
-    """Return `spans` without the entries below `needed_from_index`.
+    """Return `spans` (contiguous ranges of archived log entries) without the entries below `needed_from_index`.
 
     Spans that become empty are dropped, except the last span if `keep_last` is set.
     """
@@ -304,10 +308,13 @@ def trim_spans(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool
 
 
 def find_obsolete_cutoff(newest_first: Sequence[StoredSnapshot], retention: Retention) -> tuple[int, int]:
-    """Return the (incarnation, index) below which an unfinished snapshot is obsolete and may be deleted.
+    """Return the position below which an unfinished snapshot is obsolete and may be deleted.
 
-    A snapshot is obsolete only once there are `count_min` newer complete ones, because its writer may still be active.
-    Nodes copy large states concurrently for seconds, and the first to finish must not make the others start over.
+    The position is (incarnation number, log index), where the first number rises with each restore.
+
+    An unfinished snapshot may still be being written, so it is obsolete only once there are `count_min` newer complete
+    ones. Several nodes may spend seconds copying a large state at once, and the first to finish must not make the
+    others start over.
     """
     if len(newest_first) < retention.count_min:
         return 0, 0

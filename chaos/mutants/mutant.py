@@ -8,16 +8,16 @@ from dataclasses import dataclass
 from garbagetruck.chaos.mutants.patch import Patch, patching
 
 Plant = Callable[[Patch], None]
-"""A function that plants a mutant's bug by patching the product's code."""
+"""A function that plants a deliberate bug by patching the product's code."""
 
 # The names of the simulators, as given to `chaos simulate --world`.
 CLUSTER = "cluster"
 RAFT = "raft"
 PROGRAMS = "programs"
 ANY_INVARIANT = r"\bI\d+: "
-"""A pattern that matches the violation of any invariant.
+"""A pattern that matches the simulator's report that any invariant was violated.
 
-It does not match a crash, because a crash may only mean that the mutant's patch is out of date.
+It does not match a crash, because a crash may only mean that the patch that plants a deliberate bug is out of date.
 """
 SEEDS_MAX = 150
 """The default number of simulation seeds to try. If none exposes a deliberate bug, that bug counts as undetected."""
@@ -25,11 +25,13 @@ SEEDS_MAX = 150
 
 @dataclass(frozen=True, slots=True)
 class Catcher:
-    """The simulation that must detect a mutant.
+    """The simulation that must detect a deliberate bug.
 
     Within `seeds` seeds, the simulator named by `world` must report a first violation that matches the regular
-    expression `names`. `faults` lists the kinds of faults and jobs, as `--faults` does, and an empty tuple sets no
-    limit. Choose them so that most seeds trigger the bug.
+    expression `names`.
+
+    `faults` lists the kinds of faults and jobs to simulate, as `--faults` does, and an empty tuple allows all. Choose
+    these kinds so that most seeds trigger the bug.
     """
 
     world: str
@@ -70,7 +72,7 @@ class Mutant:
 
     @contextmanager
     def planted(self) -> Iterator[Patch]:
-        """Patch the mutant's bug into this process's code for the duration of the `with` block."""
+        """Patch this deliberate bug into the current process's code for the duration of the `with` block."""
         with patching() as patch:
             self.plant(patch)
             yield patch

@@ -25,9 +25,10 @@ SERVICES = 20
 NAMESPACES = 10
 """The number of namespaces. Each gets only two services, which is too few to engage the namespace's own brake."""
 BEAT_S = 1.0
-# The cluster-wide brake must engage before the first grace ends. Only a third of the services have plain leases, which
-# is too few to engage it, so the silent sessions must count too. With the times below, every session counts as silent
-# by then, however late its heartbeats were. A session whose heartbeats were on time has not yet expired by then.
+# The cluster-wide brake must engage before the first grace ends. Only a third of the services have leases without a
+# session. They are too few to engage the brake, so the services with sessions must count too. The times below ensure
+# two things at the end of that grace. Every session counts as silent, however late its heartbeats were. And no session
+# whose heartbeats were on time has expired yet.
 TTL_MS = 3_000
 SESSION_TTL_MS = 15_000
 GRACE_MS = 10_000

@@ -261,7 +261,7 @@ def _spawn_python_process(
             stdout=subprocess.PIPE if piped else output,
             stderr=output,
             cwd="/",  # if it ran inside a checkout, Python would import that checkout's version
-            start_new_session=True,  # Ctrl-C must not reach the child, which is stopped only after the load
+            start_new_session=True,  # Ctrl-C must not reach the child, which has to outlive the benchmark's load
             env=variables | {"AWS_EC2_METADATA_DISABLED": "true"},
         )
 

@@ -536,7 +536,9 @@ def _exec_with_ticket(invocation: Acquiring, ticket: str, argv: list[str], ttl_m
     return run_with_client(allow_unusable_token(invocation), run_with_ticket, fresh_ids=True)
 
 
-if getattr(sys, "frozen", False):  # a standalone executable has no `python` to run the guardian, so it runs itself
+# The guardian is the process that supervises the command of `lease exec`. A standalone executable has no `python` with
+# which to start it, so the executable offers it as a hidden subcommand.
+if getattr(sys, "frozen", False):
     from garbagetruck.cli.processes import guardian
 
     app.command("guardian", hidden=True)(guardian.main)

@@ -190,7 +190,7 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
 
 
 def _copy_listed_grace_and_holds(line: ImportLine, fields: Fields) -> ImportLine:
-    """Complete a line that was printed by `resource list` or `resource get`, preserving its grace and its holds."""
+    """Return `line` with the grace and the holds from `fields`, the output of `resource list` or `resource get`."""
     if fields["state"] == ResourceState.CLEANED:
         raise InvalidLine("was cleaned, so its target may be somebody else's by now; leave it out")
     try:

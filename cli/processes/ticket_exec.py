@@ -1,7 +1,8 @@
 """Runs the command of `garbagetruck lease exec TICKET`, within a `Truck.use` block for that ticket.
 
 - The command starts only after the block has been entered. The ticket itself stays valid.
-- The block's lease is lost only when the cluster reports that, so the guardian process has no deadline (I15).
+- The block's lease counts as lost only when the cluster reports the loss. So the process that supervises the command
+  (the guardian) gets no deadline at which to end it (I15).
 - If the leased path can be locked, the command's processes inherit a separate file lock, which lasts until the last of
   them exits (I18).
 """

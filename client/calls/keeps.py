@@ -195,9 +195,7 @@ class Keeps:
         self._is_done.set()
 
     def _find_keeps_to_repeat(self) -> list[tuple[Key, Kept]]:
-        """Return the keeps that predate the latest restore or whose fencing token is still unknown, the newest
-        first.
-        """
+        """Return the keeps that predate the latest restore or whose fencing token is still unknown, newest first."""
         incarnation = self._caller.connection.incarnation.number
         return [
             (key, kept)

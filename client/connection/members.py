@@ -44,7 +44,7 @@ PAUSE_AFTER_REFUSAL_S = 10.0
 cluster.
 """
 PAUSE_AFTER_SLOW_FORK_S = 60.0
-"""How long clients make no optional connection attempts, after a fork had to wait for a connection attempt to end."""
+"""How long clients skip optional connection attempts, after any connection attempt has delayed a fork."""
 
 
 class Known(NamedTuple):
@@ -136,9 +136,9 @@ class Members:
                 self._start_task(address, partial(self._probe_member, address))
 
     async def _probe_member(self, address: str) -> None:
-        """Fetch the list of members from this address, and pause if the node refuses."""
+        """Fetch the list of members from this address, and sleep for a while if the node refuses the request."""
         found = self._endpoints.find(address)
-        # A new endpoint is not stored in a local, so that its channel is freed before the pause.
+        # A new endpoint is not stored in a local variable, so that its gRPC channel is freed before the sleep below.
         may_retry_soon = await self.fetch_members_from(
             found or self._endpoints.create_endpoint(address), wait_for_ready=not found
         )

@@ -271,7 +271,7 @@ class Portal:
         ended = threading.Lock()
         ended.acquire()
         if isinstance(error, GeneratorExit):
-            # `GeneratorExit` is not passed on, because it would make the exit handler move itself to the background
+            # The block's exit must not receive `GeneratorExit`, which would make it move itself to the background
             # again.
             error = asyncio.CancelledError()
         job = _Job(leave(error), on_exit_done)

@@ -68,7 +68,10 @@ class Brake:
     holders_min: int | None = None
     """The minimum number of holders whose leases must expire within `window_ms` for the brake to pause cleanups."""
     share: float | None = None
-    """The brake pauses cleanups only if the leases of more than this fraction of all holders expire. From 0 to 1."""
+    """A fraction from 0 to 1.
+
+    The brake pauses cleanups only if more than this fraction of all holders have leases that expire.
+    """
     window_ms: int | None = None
     """How long an expiry counts towards engaging the brake."""
     wait_ms_max: int | None = None
@@ -80,7 +83,7 @@ class BrakeState:
     """The current state of a namespace's brake."""
 
     engaged: bool
-    """True while cleanups wait for the missing holders to return, or for an operator to release the brake."""
+    """True while cleanups wait for holders that stopped renewing to return, or for an operator to release the brake."""
     since_ms: int
     """The cluster time at which the brake engaged, or 0 if it is not engaged."""
     missing_holders: int
@@ -233,7 +236,7 @@ class NodeStatus:
     clock_ms: int
     """The node's current cluster time."""
     feature_level: int
-    """The highest feature level that the node supports, or 0 if not yet reported.
+    """The highest feature level (version of the cluster's operations) that the node supports, or 0 if not yet reported.
 
     See docs/operations/upgrading.md.
     """
@@ -287,7 +290,7 @@ class Breaker:
     since_ms: int
     """The cluster time at which the breaker opened."""
     trial_ms: int
-    """The cluster time from which the next trial attempt may start."""
+    """The cluster time from which the next attempt may start, to test whether the paused handler works again."""
     trying: bool
     """True while a trial attempt is running."""
     failed_trials: int
@@ -586,7 +589,10 @@ class Worker:
     fences: bool
     """True if a delayed cleanup by this worker never deletes a target that was created again under the same name."""
     contested: bool
-    """True if another machine uses the same host id. The worker then gets no tasks."""
+    """True if another machine uses the same host id (the random id in a worker's root).
+
+    The worker then gets no tasks.
+    """
     namespaces: tuple[str, ...] = ()
     """The namespaces that the worker's grant allows. "*" means all."""
 
@@ -602,7 +608,10 @@ class AcceptedStores:
     places: tuple[str, ...]
     """The locations in which the handler deletes from now on."""
     keeps_lost: tuple[str, ...]
-    """The handler's former locations whose permanent files or objects are not recorded as permanent in the new ones."""
+    """The handler's former locations whose keeps do not carry over to its new locations.
+
+    What was permanent in such a location is not recorded as permanent in the new ones.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,8 +97,8 @@ class Scratch:
         The file or folder is deleted when the process exits, at the latest. It stays if the process is killed.
         """
         path = Path(tempfile.gettempdir()).resolve() / name
-        # This raises if the system's temporary folder is missing. The cluster may have cleaned that folder, and would
-        # not clean it a second time if it were created again.
+        # Raise if the system's temporary folder is missing, instead of creating it again. The cluster may have deleted
+        # that folder, and would not delete it a second time.
         path.parent.stat()
         needs_marker = DRAWN_NAME.search(str(path.parent)) or places.split_into_root_and_path(str(path.parent)).root
         places.create_file_or_folder(path, mode, is_folder=is_folder)
@@ -170,7 +170,7 @@ def find_containing_scratch(location: str, place: Place) -> Scratch | None:
             break
         if found := _OPEN.get(each):
             return found
-        if each in run_folders:  # `garbagetruck run` outlasts this process, so it counts as a user that never leaves
+        if each in run_folders:  # `garbagetruck run` uses this folder for longer than this process lives
             return Scratch(each, is_leased=run_folders[each])
         if DRAWN_NAME.search(Path(each).name) and os.path.lexists(_marker_path(Path(each))):
             problem = f"{each} is private scratch of another process, which deletes it even while in use"

@@ -85,10 +85,10 @@ class Grant:
     handlers: tuple[str, ...] = ()
     requests_per_second: int = REQUESTS_PER_SECOND
     longer: tuple["Grant", ...] = field(default=(), repr=False)
-    """The grants that may lease, and whose names begin with this grant's name and a dash, as `web-api` does for `web`.
+    """The other grants that may lease, and whose names are this grant's name plus a dash and a suffix.
 
-    `web` may not use the default holder names of `web-api`. This field is empty if the grant lists its own `holders`,
-    and does not affect the digest.
+    They are listed so that a grant `web` cannot use the default holder names of a grant `web-api`. The field is empty
+    if the grant lists its own `holders`. It does not affect the hash of the grants.
     """
     spelled: tuple[str, ...] = field(default=(), repr=False, compare=False)
     """The canonical targets that the paths and URLs in `cleanups` resolve to on this node. See `spellings.py`."""
@@ -320,9 +320,10 @@ def _parse_list(name: str, key: str, entries: object) -> tuple[str, ...]:
 
 
 def _parse_proof(place: str, entry: object) -> tuple[str, int]:
-    """Parse one entry of a grant's `proofs`, and return the proof and its expiry (0 if it never expires).
+    """Parse one entry of a grant's `proofs`: a token's hash, or a name in a certificate.
 
-    `place` is the entry's position in the file, for error messages.
+    Return that value and its expiry (0 if it never expires). `place` is the entry's position in the file, for error
+    messages.
     """
     expires_ms = 0
     if isinstance(entry, dict):

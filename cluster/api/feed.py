@@ -2,7 +2,7 @@
 
 Invariants:
 - Serialized events are cached. Watches with the same filter and position also share the work of filtering.
-- An event wakes only the watches for its namespace and resource. Other watches skip it, however late they next run.
+- An event wakes only the watches for its namespace and resource. Other watches never have to read that event.
 """
 
 import asyncio

@@ -41,10 +41,10 @@ PROBE_S = 0.1
 If the client is dead, a proxy notices when it forwards the response. The delay lets the proxy close the stream first.
 """
 PROBE_EVERY_S = 1.0
-"""The shortest interval between the probe responses that test whether a client is alive before its session is renewed.
+"""The shortest interval between the responses that a node sends to test whether a session's client is alive.
 
-A proxy may notice that a client was killed only when it forwards a response. The interval is long enough for an hour's
-responses to fit into the client's HTTP/2 flow control window.
+The node sends one before it renews the session, because a proxy may notice a killed client only when it forwards a
+response. The interval is long enough for an hour's responses to fit into the client's HTTP/2 flow control window.
 """
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 0.5
@@ -57,7 +57,7 @@ unable to open another one.
 
 
 async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIterator[AttachSessionResponse]:
-    """Keep a stream open for a session, and renew the session while its heartbeats are overdue.
+    """Keep a stream open for a session, and renew the session while its heartbeats are late.
 
     If the client's side closes the stream, `StreamCloses` decides whether to report that the holder has exited.
     """
@@ -85,7 +85,7 @@ async def attach_session(call: Call, request: AttachSessionRequest) -> AsyncIter
         except (asyncio.CancelledError, GeneratorExit):
             if not call.node.stream_closes.is_stopped:
                 own_streams.record_stream_end(stream_id)
-            if not call.has_deadline:  # A deadline can also end the stream of a program that is still running.
+            if not call.has_deadline:  # A gRPC deadline can end the stream although the program still runs.
                 call.node.stream_closes.add(stream)
             raise
 

@@ -81,10 +81,9 @@ def find_ticket_lease(call: Call, text: str) -> LeaseView | None:
 
 
 def is_lease_of_generation(lease: LeaseView, resource: Resource) -> bool:
-    """Return True if the lease belongs to the resource's current generation, and not to an earlier one of the same
-    name.
+    """Return True if the lease belongs to the resource's current generation, and not to an earlier one.
 
-    A generation that began after the lease has a number that is higher than the lease's fencing token.
+    The test relies on a generation that began after the lease having a number above the lease's fencing token.
     """
     return lease.resource == resource.name and resource.generation <= lease.fencing_token
 

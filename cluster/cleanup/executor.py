@@ -359,8 +359,8 @@ class CleanupExecutor:
             has_room = partial(self._slots.has_room, handler, ahead[handler])
             return self._pick_resources(handler, self._ledger.waiting(handler), has_room)
 
-        # A handler starts attempts only while it has a free slot, even if it may run extra attempts beyond its slots.
-        # New attempts therefore start together, and a batch that was split up does not stay fragmented.
+        # A handler starts attempts only while it is below its normal concurrency limit, even if it may exceed that.
+        # New attempts therefore start together in one batch, instead of staying scattered over small batches.
         handlers = (
             each for each in self._registry.names if self._slots.has_slot(each) and self._may_start_attempt(each)
         )
@@ -428,9 +428,7 @@ class CleanupExecutor:
         leadership.pipeline.start(attempt)
 
     def _adjust_running_count(self, handler: str, change: int) -> None:
-        """Add `change` to the handler's number of running attempts, and schedule an update of its metric and
-        breaker.
-        """
+        """Add `change` to the handler's count of running attempts. Schedule an update of its metric and breaker."""
         self._running[handler] += change
         if handler not in self._changed:
             self._changed.add(handler)

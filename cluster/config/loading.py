@@ -37,9 +37,9 @@ CLIENT_VARIABLES = ("GARBAGETRUCK_TIMEOUT", "GARBAGETRUCK_TLS_")
 """The prefixes of the client's environment variables, which must not be reported as misspelled node settings."""
 UNKNOWN_KEYS_SHOWN_MAX = 20
 SET_THE_VARIABLE = "set it, or name another"
-"""The remedy for a secret whose environment variable is not set.
+"""The advice in the error for a secret whose environment variable is not set.
 
-The restart check identifies that problem by this text, so no other problem may use it.
+The check of whether a node could restart recognizes that error by this text, so no other error may use it.
 """
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"

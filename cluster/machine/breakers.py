@@ -79,7 +79,7 @@ def begin_trial(state: State, handler: str, token: int) -> None:
 
 
 def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_target: bool = False) -> None:
-    """Update the handler's breaker with the result of a cleanup attempt, if that attempt was the breaker's trial.
+    """Update the handler's open breaker if this attempt was its trial, the one attempt allowed to test the handler.
 
     Pass `FAILED` for an attempt that timed out. `of_target` means that the failure was specific to this cleanup's
     target, and so is no evidence against the handler.

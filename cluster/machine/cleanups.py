@@ -353,9 +353,12 @@ def _record_possible_deletion(
 ) -> Resource:
     """Record that an attempt may have deleted the target, in case a later attempt finds the target gone.
 
-    If the target existed at the time of the claim and the handler never responded, the later outcome is "deleted". If
-    the handler does not observe its targets, or responded with a failure, the outcome is "unreported". If the target
-    was already missing at the time of the claim, this attempt had nothing to delete.
+    The outcome of the cleanup will then be:
+
+    - "deleted", if the target existed at the time of the claim and the handler never responded.
+    - "unreported", if the handler does not inspect its targets before a claim, or responded with a failure.
+
+    If the target was already missing at the time of the claim, this attempt had nothing to delete.
     """
     if not state.features.lost_reports:
         return resource
@@ -479,9 +482,10 @@ def _store_handler_answer(
 ) -> tuple[bool, int]:
     """Store a handler's response about an unfinished cleanup, and compute when the cleanup is due again.
 
-    Return (is_first, due time), where `is_first` is False if the previous response was of the same kind. After partial
-    progress the cleanup is due immediately. Otherwise, if the backend specified no delay, the total wait doubles each
-    time, within the namespace's limits for retry delays.
+    Return (is_first, due time), where `is_first` is False if the previous response was of the same kind.
+
+    After partial progress, the cleanup is due immediately. In other cases, the handler's backend may specify the delay.
+    If it does not, each delay doubles the total time waited, within the namespace's limits for retry delays.
     """
     key = resource.key
     previous = state.answers.get(key)
@@ -882,10 +886,10 @@ def mark_restored(state: State) -> None:
 
 
 def _recheck_first_step_if_restored(state: State, resource: Resource) -> Resource:
-    """Go back to the first of a restored resource's cleanups, before any later cleanup runs.
+    """Return a resource that was restored from a backup to its first cleanup, before any later cleanup runs.
 
-    The first cleanup's handler may decide to keep or postpone the whole resource. This applies only while the resource
-    is due. A dead letter stays at its failed cleanup until it is retried.
+    The reason is that the first cleanup's handler may decide to keep or postpone the whole resource. The resource is
+    reset only while it is due, so a dead letter stays at its failed cleanup until it is retried.
     """
     if not (resource.restored and resource.step and resource.state is ResourceState.DUE):
         return resource
@@ -1063,8 +1067,8 @@ def _refuse_if_held(resource: Resource, action: str = "finishing its cleanup") -
 def _refuse_if_attempted_before_restore(state: State, resource: Resource) -> Refused | None:
     """Return a refusal if a cleanup attempt from before a recent restore may still be running, otherwise None.
 
-    A restore cancels the claims, but cannot stop the old cluster's executors. So the refusal lasts until the wait after
-    the restore (the quarantine) has ended.
+    A restore cancels the claims, but cannot stop the attempts that the old cluster is running. So the refusal lasts
+    until the wait after the restore (the quarantine) has ended.
     """
     left_ms = quarantine.wait_left_ms(state)
     if left_ms is None or not resource.claims or resource.drawn_in == state.incarnation:

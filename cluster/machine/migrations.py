@@ -86,7 +86,7 @@ def _is_new_cluster(state: State) -> bool:
 
 
 def _enable_long_retries(state: State) -> None:
-    """Give a new cluster's default namespace the longer default retries, unless its settings have been changed."""
+    """In a new cluster, make the default namespace retry cleanups for longer, unless its settings have been changed."""
     if _is_new_cluster(state) and state.namespaces[DEFAULT_NAMESPACE] == Namespace(DEFAULT_NAMESPACE):
         state.namespaces.put(DEFAULT_NAMESPACE, Namespace(DEFAULT_NAMESPACE, cleanup=namespaces.DEFAULT_CLEANUP))
 

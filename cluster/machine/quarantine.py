@@ -33,7 +33,7 @@ Ttl = tuple[str, int]
 
 
 def set_waits_after_restore(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> None:
-    """Set the waits that follow a restore: one for the cluster, and one for each namespace that has to wait longer.
+    """Set how long cleanups wait after a restore: for the cluster, and for each namespace that has to wait longer.
 
     `claims` are the claims that were open in the backup. `left_out` has the TTLs from the log entries that were not
     restored.

@@ -70,17 +70,15 @@ Each client may use one share, and one share is reserved for operators.
 
 
 def advice_to_raise_limit(state: State) -> str:
-    """Return the advice on how to raise a cluster-wide limit, or "" if the feature level does not allow changing
-    limits.
-    """
+    """Return the advice on how to raise a cluster-wide limit, or "" if the cluster's version cannot change limits."""
     return "raise it with `namespace limits`" if state.features.settable_limits else ""
 
 
 def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
     """Return a refusal if the resource cannot be leased now, or else None.
 
-    `is_back` is True if quotas do not apply: the holder leases the resource again after its lease expired (a comeback),
-    or a ticket admits the lease.
+    `is_back` is True if quotas do not apply. That is so if the holder leases the resource again after its lease expired
+    (a comeback), or if it presents a valid ticket.
     """
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
@@ -352,7 +350,8 @@ def _merge_lease_end(state: State, resource: Resource, end: LeaseEnds) -> LeaseE
     """Return `resource.ends`, the summary of the resource's ended leases, updated with one more ended lease."""
     before = resource.ends
     if before is None:
-        # A revocation is always recorded, because it may be the operation that enables `lease_ends`.
+        # If someone other than the holder ended the lease, record the end even while the feature `lease_ends` is off.
+        # This very operation may be the one that turns the feature on.
         return end if state.features.lease_ends or end.relied_until_ms else None
     return LeaseEnds(end.last_holder, before.expired or end.expired, max(before.relied_until_ms, end.relied_until_ms))
 
@@ -615,7 +614,8 @@ def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int
     The result is later if a revoked lease still protects the resource until the lease's original deadline.
     """
     due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms  # `State.time_after_ms` explains the extra millisecond.
-    # A revoked lease protects the resource until its original deadline, because its holder may still rely on it.
+    # If someone other than its holder ended a lease, the holder may still rely on it. So the lease protects the
+    # resource until its original deadline.
     if ends is not None and ends.relied_until_ms:
         return max(due_ms, ends.relied_until_ms + 1 + grace_ms)
     return due_ms

@@ -79,7 +79,7 @@ def find_ownership(state: State, target: str) -> Ownership:
         below_owned = (each for each in target_and_parents if len(each) > len(owned_target))
         is_kept = any(keeps.stays_kept(state, owner, each) for each in below_owned)
         return Ownership(owner, is_part=owned_target != target, is_going=not owner.is_intact, is_kept=is_kept)
-    # Kept folders above the last generated name in the path are ignored: see `Ownership.is_kept`.
+    # If the path contains randomly generated names, ignore kept folders above the last one: see `Ownership.is_kept`.
     generated_name_end = max((each.end() for each in DRAWN_NAME.finditer(target)), default=0)
     return Ownership(
         is_going=any(state.embargoes.targets.owner(each) is not None for each in target_and_parents),

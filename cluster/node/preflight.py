@@ -170,7 +170,7 @@ def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
                 real_roots = map(os.path.realpath, list_configured_root_paths([each]))
                 yield from filter(None, map(find_mount_warning, real_roots))
         elif each.kind == "s3" and options.get("endpoint_url") and "uploads" not in options:
-            # This behaviour cannot be detected from the store's responses, so every custom endpoint gets the warning.
+            # A store's responses do not show whether it has the flaw described below, so warn for any custom endpoint.
             yield (
                 f"handlers.{each.name}: a store that lists unfinished uploads by exact key only, as MinIO does after a"
                 " restart, keeps them when a prefix is cleaned; let the store expire them, and set uploads = true"

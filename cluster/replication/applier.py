@@ -127,7 +127,9 @@ class Applier(LogListener):
 
     @property
     def backlog_entries(self) -> int:
-        """The number of committed entries that are waiting to be applied, plus items that only advance the index."""
+        """The number of queued items: committed entries to apply, and placeholders that only advance the applied
+        index.
+        """
         return len(self._backlog)
 
     def age_ms(self) -> int:

@@ -83,9 +83,7 @@ async def end_ticket(program: Program) -> None:
 
 
 async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
-    """Work on the object of a random recent ticket, through `use` if `is_explicit`, and otherwise through
-    `take_over`.
-    """
+    """Work on the object of a random recent ticket. Open it with `use` if `is_explicit`, and else with `take_over`."""
     queue = [each for each in program.oracle.tickets if each.text][-LATEST:]
     if not queue:
         return
@@ -114,14 +112,14 @@ async def _receive_ticket(program: Program, *, is_explicit: bool) -> None:
 
 
 async def keep_found(program: Program) -> None:
-    """Keep an untracked photo, although another job may lease its album as a temporary folder."""
+    """Keep an untracked object (a photo), although another job may lease its folder (an album) as temporary."""
     thing = program.new_name(program.pick_shared_name("albums"))
     if program.store.requests_in_flight and not program.application.by_workers:
         # The photo is written without a fencing token, so a delete request that is still in flight could remove it.
         return
     program.store.write(thing, 0)
     async with program.truck.use(f"{BUCKET}/{thing}", ttl=TTL_S) as held:
-        # Deleting the photo during this block is no violation, because a lease on its album makes it temporary.
+        # The cluster may rightly delete the photo during this block: a lease on its folder makes the photo temporary.
         block = Block(program.name, [thing], lambda: True)
         await _keep_and_report(program, held, block, is_maker=False)
 
@@ -183,7 +181,7 @@ async def _work_on_temporary_object(
 
 
 async def _keep_and_report(program: Program, held: AsyncTemporary, block: Block, *, is_maker: bool) -> None:
-    """Keep a temporary object, and report the keep to the oracle.
+    """Keep a temporary object, and report the keep to the simulator's checker of invariants (the oracle).
 
     A restore cannot undo the keep if the program stays up to repeat it, or if the backup has no record of the object.
     """

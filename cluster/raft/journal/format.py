@@ -87,10 +87,12 @@ class Metadata(msgspec.Struct, frozen=True):
     def with_commit_implied_by_voter_changes(self, changes: Sequence[int]) -> "Metadata":
         """Return a copy whose commit index is raised, if necessary, to the second-to-last voter change in the log.
 
-        `changes` are the indexes of the log's voter changes. A leader proposes a change only after applying the
-        previous one. So the last change proves that its predecessor was committed, even if the stored commit index is
-        lower. Without this correction, a restarted node could count votes by a set of voters that is two changes old. A
-        majority of that set need not overlap with a current majority.
+        `changes` are the indexes of the log entries that change the set of voters. A leader proposes a change only
+        after applying the previous one. So the last change proves that its predecessor was committed, even if the
+        stored commit index is lower.
+
+        Without this correction, a restarted node could hold an election among a set of voters that is two changes old.
+        A majority of that set need not overlap with a current majority.
         """
         if len(changes) < 2:  # noqa: PLR2004  # there is no second-to-last change
             return self
@@ -112,11 +114,11 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
     previous_term: Natural
     """The term of the entry before `first_index`, or 0 if there is no such entry."""
     previous_end: Natural
-    """The offset at which the previous segment ends, excluding its `SEAL` record. It is 0 in the first segment."""
+    """The offset at which the previous journal file ends, excluding its final `SEAL` record. 0 in the first file."""
     previous_chain: Natural
     """The last checksum in the previous segment, at the offset `previous_end`."""
     nonce: bytes
-    """Random bytes that give every segment a different sequence of checksums."""
+    """Random bytes that give every journal file a different sequence of checksums."""
 
 
 class ForeignFormat(Exception):
