@@ -81,8 +81,9 @@ class Stage:
         self._say = say
         self._timed_from_ns = 0
         self._starts_timing = True
-        """True if the next fault starts a new measuring period. `check_timing` excuses freezes of the machine in that
-        period.
+        """True if the next fault starts a new timed period.
+
+        If the machine freezes during that period, a failed `check_timing` does not fail the run.
         """
 
     @asynccontextmanager

@@ -70,12 +70,9 @@ SCALED_IN = "other holders still renew, as after a scale-in, so only the missing
 DEAD_LETTERS_READ_MAX = 8
 SET_KEEPS = "namespace limits --keeps-mib-max"
 KEEPS_WARNING_SHARE = 0.7
-"""The fill level of the table of kept targets at which `status` starts to check how long the table remembers a keep.
-
-The check is whether keeps are remembered for long enough.
-"""
+"""How full the table of kept targets must be before `status` may warn that the table forgets keeps too soon."""
 KEEPS_REACH_MS_MIN = 2 * DAY_MS
-"""How long a full table of kept targets should at least remember each target. Below this, `status` warns."""
+"""`status` warns if the table of kept targets, when full, would remember each target for less than this time."""
 FREE_SHARE_MIN = 0.1
 PURGED_INODES_SHARE_MIN = 0.025
 """A store whose trash is purged automatically counts as full if less than this share of its inodes is free.
@@ -418,7 +415,7 @@ def _restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     for_all_ms = machine.quarantine_left_ms
     if for_all_ms and for_all_ms > min(waits_ms.values(), default=for_all_ms):
         for_all_ms = None  # an operator has ended the wait of one namespace, so no wait applies to all
-    if for_all_ms:  # this is 0 if the backup had only timer leases, for which each namespace has its own wait
+    if for_all_ms:  # 0 if the backup had only timer leases: the wait is then set per namespace
         text = f"the cluster was restored, so cleanups{exception} wait for holders whose leases are not in the backup"
         yield make_notice(for_all_ms, text, f"{LIST} -A")
     in_doubt = machine.count_in_doubt()
@@ -514,7 +511,8 @@ def _summarise_silent_holders(
 ) -> Notice:
     """Build one notice that summarises the silent holders of a namespace.
 
-    If a network failure is suspected, `cut` is the text for how many holders went silent at the same time.
+    `cut` is given if a network failure is suspected. It is a phrase that says how many holders went silent at the same
+    time.
     """
     silent: list[Silence | IdleLoss] = [*sessions, *idle]
     name = silent[0].namespace

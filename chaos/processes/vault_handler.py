@@ -1,8 +1,8 @@
-"""A deliberately careless handler plug-in for the vault.
+"""A deliberately careless handler plug-in for the vault, a test store that enforces fencing tokens.
 
-The handler deletes with the claim's token, and waits at the vault's gates before and after the deletion. It never
-checks whether it may still proceed, and it ignores cancellation. So only the vault's token check can stop a stale
-attempt.
+The handler deletes with the claim's token. Before and after the deletion it waits at the vault's gates, where a test
+can hold it up. It never checks whether it may still proceed, and it ignores cancellation. So only the vault's token
+check can stop a stale attempt.
 """
 
 import asyncio

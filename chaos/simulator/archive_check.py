@@ -96,8 +96,9 @@ class ArchiveCheck:
             self.fail(f"I4: of {known} entries {self.archived_index} are archived, long after the last fault")
 
     def _rebuild_state(self, source: StoredSource) -> tuple[State, Succession]:
-        """Rebuild the state from the backup, as a restore would. Return it with the details of the cluster that would
-        result.
+        """Rebuild the state from the backup, as a restore would.
+
+        Return the state, and the record that describes the restored cluster.
         """
         wanted = Succession(source.incarnation + 1, (FOUNDER,), "the depot", "5f0c" * 8)
         state, succession = restoring.read_without_succession(

@@ -106,9 +106,10 @@ class Run:
         }
 
     async def measure(self, call: Call, in_flight: int, *, batch: int = 1, calls_max: float = math.inf) -> Row:
-        """Warm up, and then measure `call` in a closed loop with `in_flight` concurrent calls. Return the result row.
+        """Warm up, and then measure `call` with `in_flight` callers that each make one call after another.
 
-        Each call counts as `batch` operations. `calls_max` limits the total number of calls, including the warm-up.
+        Return the result row. Each call counts as `batch` operations. `calls_max` limits the total number of calls,
+        including the warm-up.
         """
         if self.operations is None:
             calls = math.inf

@@ -106,7 +106,7 @@ class Registration:
         self._release_lost_at_ms: int | None = None
         """The cluster time from which the leases of a lost session may be released.
 
-        The session would have expired at that time, if heartbeats had not continued for its open `with` blocks.
+        Heartbeats continue for a lost session's open `with` blocks. This is when it would have expired without them.
         """
         self._lock = asyncio.Lock()
         self._reacquired_count = 0
@@ -361,10 +361,11 @@ class Registration:
             self._untracked_lease_count = max(0, lease_count - len(still_active))
 
     def _find_unused_leases(self, clock_ms: int) -> list[TrackedLease]:
-        """Return the leases to release: those with `Wish.RELEASE`, and lost leases that no open `with` block uses.
+        """Return the leases to release: those marked with `Wish.RELEASE`, and lost leases that no open `with` block
+        uses.
 
-        If the whole session is lost, its leases are returned only after the time at which it would have expired without
-        heartbeats. Until then, the program may still make their resources permanent.
+        If the whole session is lost, its leases are left out until the time at which the session would have expired
+        without heartbeats. Until then, the program may still make their resources permanent.
         """
         if self._state.deadline.is_frozen and self._release_lost_at_ms is None:
             self._release_lost_at_ms = clock_ms + round(self._state.ttl * 1_000)
@@ -409,7 +410,8 @@ class Registration:
             if tracked.asked.unkeep:
                 self._leases.keeps.forget((self._caller.namespace, tracked.asked.resource))
             if answer.message.lease.kept or answer.message.lease.contains_kept:
-                # The resource is already permanent, but a restore may lose that. So a replacement lease must have no
+                # The resource is already permanent, but a restore may lose the record of that. So if this lease has
+                # to be acquired again, the new lease must have no
                 # cleanup.
                 tracked.asked = replace(tracked.asked, cleanup=None)
             tracked.incarnation = incarnation_from_response(answer.message)
@@ -442,8 +444,7 @@ class Registration:
         ):
             message = f"session {recovery.session_id} expired before the acquire was answered"
             # The cluster has already applied `unkeep`, which makes the resource temporary again. So do not retry:
-            # if the retry were refused, its error would wrongly suggest that
-            # nothing has changed.
+            # if the retry were refused, its error would wrongly suggest that nothing has changed.
             if tracked.asked.unkeep:
                 raise OutcomeUnknown(f"{message}, so the resource's keep may have been undone and it may be erased")
             raise SessionEnded(message, metadata={"end_reason": "expired"})

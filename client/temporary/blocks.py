@@ -127,7 +127,7 @@ class Held:
     block: Block | None = None
     lock: Lock | None = None
     scratch: Scratch | None = None
-    """The temporary file or folder with `fallback=True` that is at this location or contains it, if there is one."""
+    """The temporary file or folder that is at this location or contains it, if it was created with `fallback=True`."""
 
 
 class AsyncTemporary(Protocol):
@@ -966,8 +966,9 @@ class Temporary(ShortTracebacks, ABC):
             await scratch.delete_or_release_all(unused, on_thread=self._should_return_coroutines())
 
     def _stop_using_fallback_files(self) -> list[Scratch]:
-        """Stop counting this block as a user of files and folders with `fallback=True`. Return those with no users
-        left.
+        """Stop counting this block as a user of the files and folders that were created with `fallback=True`.
+
+        Return those that have no users left.
         """
         left = self._scratches
         self._scratches = []
@@ -1282,7 +1283,7 @@ class Existing(Temporary):
             with suppress(*retried_errors):
                 if found.resource:
                     fields = {"generation": found.generation, "ticket": self._ticket}
-                    # Using a file in the program's own open folder does not count as sharing that folder.
+                    # If a `with` block of this program leases the file's folder, using the file is not sharing the folder.
                     is_own = found.is_part and self._is_leased_by_open_block(location)
                     await self._acquire(held, found.resource, existing=True, drawn=is_own, **fields)
                 if found.ticket_was_used:

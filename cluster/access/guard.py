@@ -55,7 +55,7 @@ RECENT_MS = 3_600_000
 """How long the node's status reports that a client CA was removed."""
 PEER_AUTHORITY = "raft.tls_authority"
 ROWS_MAX = 200
-"""The most refusal counters, and the most expiring credentials of callers, that the node's status lists."""
+"""The length limit for two lists in the node's status: counts of refused calls, and callers' expiring credentials."""
 WARNINGS_MAX = 100
 NOBODY = Grant("", "monitor", ())
 """The grant of a caller that is not authenticated."""
@@ -188,10 +188,11 @@ class Access:
     async def reload_periodically(
         self, run_blocking: Callable[[Callable[[], None]], Awaitable[None]], has_caught_up: Callable[[], bool]
     ) -> None:
-        """Reload the files periodically until cancelled. Return immediately if there are no files to monitor.
+        """Reload the grants and certificates periodically until cancelled. Return immediately if there are no such
+        files.
 
-        Warnings about useless `cleanups` entries wait until the node has caught up with the Raft log, because only the
-        log records which stores have moved.
+        Warnings about useless entries in a grant's `cleanups` list are delayed until the node has caught up with the
+        Raft log. An entry may refer to a store that has moved, and only the log records such moves.
         """
         while self._path or self.tls or self._other_certificates or self.history.has_authorities:
             await asyncio.sleep(REFRESH_INTERVAL_S)
@@ -201,7 +202,9 @@ class Access:
                 self._log_grant_warnings()
 
     def refresh(self) -> None:
-        """Reload the grants and certificates from their files, and update the history and the expiry times."""
+        """Reload the grants and certificates from their files, and update the record of earlier ones and the expiry
+        times.
+        """
         if self._path is not None:
             self._grants_problem = _log_new_problem(
                 "grants_not_taken", self._reload_grants(self._path), self._grants_problem

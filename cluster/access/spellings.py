@@ -38,10 +38,10 @@ class Spellings:
     """The stores and resolved symlinks that a node needs to turn `cleanups` entries into canonical targets."""
 
     stores: Mapping[str, Sequence[StoreRecord]] = field(default_factory=dict)
-    """The stores of each handler, by handler name.
+    """The records of each handler's stores, by handler name.
 
-    If a record has no `prefix`, the store's location is unknown. Its `spelling` then tells only how some of its targets
-    begin.
+    If a record has no `prefix`, the store's location is unknown. The record's `spelling` (the prefix of the store's
+    canonical targets) then applies to only some of those targets.
     """
     routes: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """For each `cleanups` entry that is a path, the steps of resolving its symlinks. See `trace_symlinks`."""

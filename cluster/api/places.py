@@ -277,7 +277,8 @@ async def _fetch_voter_stores(call: Call) -> list[Sights | None]:
 
 
 def mount_may_hide_root(call: Call, mount_point: str) -> bool:
-    """Return True if a client's mount may be a subfolder of a root that the client cannot see.
+    """Return True if the folder that a client has mounted may lie inside a root, so that the client cannot see the
+    root.
 
     A mount that contains a root cannot also be inside one, because roots are never nested.
     """
@@ -287,7 +288,7 @@ def mount_may_hide_root(call: Call, mount_point: str) -> bool:
 
 
 def mounted_path_may_be_leased(call: Call, place: temporary_pb2.Place) -> bool:
-    """Return True if a path may be leased, when the client has mounted only a subfolder and cannot see the root.
+    """Return True if a path might have a lease, for a client that has mounted only a subfolder and cannot see the root.
 
     It is unknown where in the path the root ends. For example, `a/b/c` on the mounted file system may be `b/c` in a
     root that ends in `a`, or `c` in a root that ends in `a/b`. So every split is tried.
@@ -323,7 +324,8 @@ def check_root(call: Call, seen: lease_pb2.SeenRoot, cleanup: CleanupSpec) -> No
     validate_string_fields("root", seen)
     if cleanup.host:
         machines = call.node.worker_machines.get(seen.id, (0.0, set()))[1]
-        # Inode numbers are comparable only under the same boot id, because a sandbox has its own boot id and inodes.
+        # Compare inode numbers only with those of workers that have the client's kernel boot id. A sandbox has its
+        # own boot id, and its own inode numbers.
         here = {each for each in machines if each.partition(":")[0] == seen.machine.partition(":")[0]}
         if seen.id != cleanup.host or (here and seen.machine not in here):
             raise invalid_place_error(call, f"{seen.path} is only a copy of the root that its worker cleans now")
@@ -337,7 +339,8 @@ def check_root(call: Call, seen: lease_pb2.SeenRoot, cleanup: CleanupSpec) -> No
 async def prefetch_root_info(call: Call, root_id: str, machine: str) -> None:
     """Fetch from other nodes the information that `check_root` needs.
 
-    Raise `CallError` if the root has moved on this node but not on a majority, so that the client tries another node.
+    If this node has the root at a new path, but a majority of the voting nodes does not, raise `CallError`. The client
+    then tries another node.
     """
     if machine:
         return await _fetch_worker_roots(call, root_id, machine)

@@ -172,7 +172,7 @@ RENEWALS_MAX = 100_000
 """The most concurrent unary renewals. This only bounds memory, because the commit queue fills up much earlier."""
 READINESS_INTERVAL_S = 0.2
 STOP_GRACE_S = 0.1
-"""How long health watchers get to see the shutdown before their streams are closed."""
+"""How long clients that watch the gRPC health status get to see the shutdown, before their streams are closed."""
 DRAINED = "the node is shutting down; use another node"
 
 _log = structlog.get_logger(__name__)
@@ -449,11 +449,11 @@ class ApiServer:
             self._idle.set()
 
     async def _send_stream(self, call: Call, responses: AsyncGenerator[Any, None], context: Context) -> Any:
-        """Send a stream's responses until they end. Raise `Draining` if the server drains first.
+        """Send a stream's responses until they end. Raise `Draining` if the server drains (stops serving calls) first.
 
         A drain never interrupts a write, because gRPC sends no status while a write is pending, and the client would
-        wait forever. A drain does not interrupt a waiting session stream either, because ending ten thousand of them
-        would take seconds.
+        wait forever. Nor does a drain interrupt a session's stream that is waiting for its next response, because
+        ending ten thousand such streams would take seconds.
         """
         is_session_stream = call in self._node.session_streams
         async with aclosing(responses):
@@ -497,7 +497,7 @@ class ApiServer:
     def _is_plaintext(self, context: Context) -> bool:
         """Return True if the call came without TLS.
 
-        Only such callers get the leader's address, because a member's address may be a plaintext port.
+        The leader's address is sent only to callers without TLS, because that address may be a plaintext port.
         """
         return self._node.access.tls is None or not _has_tls(context.auth_context())
 

@@ -269,7 +269,9 @@ def _describe_last_handler_result(resource: Resource, answer: HandlerAnswer | No
 
 
 def describe_obstacle(obstacle: Obstacle) -> str:
-    """Return the obstacle's description, without the trailing colon that an empty reason leaves."""
+    """Return the text that says why a resource is not being cleaned, without the trailing colon left by an empty
+    reason.
+    """
     return obstacle.description.removesuffix(": ")
 
 
@@ -665,7 +667,7 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
     since += partly
     if resource.state is ResourceState.DEAD_LETTER:
         return f"{since}; {counted(resource.failures, 'attempt')} to clean it failed, and it waits for an operator"
-    found = [each for each in story.obstacles if each.kind not in REPEATED]  # `progress` already describes the others.
+    found = [each for each in story.obstacles if each.kind not in REPEATED]  # `progress` covers the REPEATED kinds.
     first = min(found, key=lambda each: each.kind.ended_by is not EndedBy.PERSON, default=None)
     if first is None:
         return f"{since}; {progress or 'its cleanup is due and waits for its turn'}"

@@ -56,8 +56,9 @@ class Pipeline:
         self._spawn = spawn
         self._on_end = on_end
         self._forming: dict[tuple[Step, object], Batch] = {}
-        """The batches that still accept attempts because their task has not started, by step and
-        `Attempt.batch_key`.
+        """The batches of cleanup attempts that more attempts can still join, because their task has not started.
+
+        The key is the batch's step and its `Attempt.batch_key`.
         """
         self._batches: dict[Attempt, Batch] = {}
         """The batch that each running attempt is currently in."""

@@ -8,14 +8,14 @@ This is called a *comeback*. Each expired lease allows one comeback, and a new s
   the record.
 - A holder may open one session beyond the limits for each lease that it lost with a session. Such a session counts
   against that allowance until it has reacquired a lease.
-- A restore leaves no record of the leases and sessions that it lost. So during the quarantine after a restore, any
-  session may be replaced, and a holder that names a lost lease may lease a resource that the restored cluster would
-  otherwise clean.
+- A restore leaves no record of the leases and sessions that it lost. So while cleanups wait after a restore, any
+  session may be replaced. During that wait, a holder that names a lost lease may also lease a resource that the
+  restored cluster would otherwise clean.
 
 The receiver of an open ticket also bypasses the limits, because its file would otherwise be deleted when the ticket
 expires. This is called an *admission*. Each ticket admits one lease at a time. While there is no such lease, the ticket
-also admits sessions in which to take it. While there is one, the ticket admits new resources in the same session as
-copies: `keep_as` needs a copy, and without it a full queue could never drain.
+also admits sessions in which to take it. While there is one, the ticket admits new resources in that lease's session,
+which count as copies of the file. `keep_as` needs such a copy, and without it a full queue could never drain.
 """
 
 from msgspec.structs import replace
@@ -131,7 +131,8 @@ def is_comeback(state: State, operation: AcquireLease | OpenSession) -> bool:
 def record_replacement_session(state: State, session: Session) -> None:
     """Record a session that a holder opened despite quotas in order to reacquire its lost leases.
 
-    Except after a restore, a holder may open only one such session for each lease that it lost with a session.
+    Each lease that a holder lost together with a session allows only one such new session. This limit does not apply
+    after a restore.
     """
     state.returning.put(session.id, Returning(session.id, session.namespace, session.holder))
 

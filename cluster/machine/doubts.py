@@ -40,8 +40,8 @@ def put_namespaces_in_doubt(state: State, namespaces: Iterable[str]) -> None:
 def mark_in_doubt_if_recreated(state: State, resource: Resource, lost_generation: int) -> Resource:
     """If a holder has re-created a resource that a restore lost, require an operator's approval for its cleanup.
 
-    Return the resource. The approval is required even if an operator has already approved the namespace's cleanups,
-    because that decision did not cover this resource.
+    The approval is required even if an operator has already approved the namespace's cleanups, because that decision
+    did not cover this resource. Return the resource.
     """
     restore_token = state.incarnation << TOKEN_COUNTER_BITS
     is_recreated = lost_generation < restore_token < resource.generation

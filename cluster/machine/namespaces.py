@@ -291,9 +291,10 @@ def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | R
 
 
 def _end_restore_wait(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    """End a namespace's wait after a restore, or refuse if it has none.
+    """End the waiting period that delays a namespace's cleanups after a restore. Refuse if there is no such period.
 
-    Any pause stays in force, so that the preview of deletions that the operator has seen remains accurate.
+    If cleanups are also paused, they stay paused, so that the preview of deletions that the operator has seen remains
+    accurate.
     """
     name = operation.namespace
     if not quarantine.can_end_wait_early(state, name):

@@ -137,7 +137,10 @@ class SessionView(Wire, frozen=True):
 
 
 class LeaseGranted(Wire, frozen=True, tag=10):
-    """The outcome of a successful acquire. The fields after `lease` are set only with `Features.generations`."""
+    """The outcome of a successful acquire.
+
+    The fields after `lease` are set only if the cluster has enabled `Features.generations`.
+    """
 
     lease: LeaseView
     generation: int = 0

@@ -403,7 +403,10 @@ class _OutlineOfCleanup(msgspec.Struct, array_like=True, gc=False):
 
 
 class _Outline(msgspec.Struct, array_like=True, gc=False):
-    """The first fields of a `Resource`, which are enough to index a live resource, and decode in half the time."""
+    """The first fields of a `Resource`, which are enough to index a live resource.
+
+    Decoding only these fields takes half as long as decoding the whole resource.
+    """
 
     namespace: str
     name: str
@@ -708,7 +711,7 @@ class Inspection:
     """
 
     def __init__(self, level: int = LEVEL_NEWEST) -> None:
-        """Create an inspection that accepts snapshots up to the feature level `level`."""
+        """Create an inspection that accepts snapshots whose feature level (data format version) is at most `level`."""
         self._level = level
         self._rest = State()
         """A state with the snapshot's scalars and other non-table data. Its tables stay empty."""
@@ -729,8 +732,9 @@ class Inspection:
         return self._header
 
     def add(self, chunk: bytes) -> None:
-        """Inspect the next chunk. Raises `Unreadable` if it is damaged, or `FormatTooNew` if its feature level is too
-        high.
+        """Inspect the next chunk.
+
+        Raises `Unreadable` if the chunk is damaged, or `FormatTooNew` if its data format is too new.
         """
         if self._is_over:
             raise Unreadable("the snapshot has extra data after its end marker")
@@ -762,9 +766,7 @@ class Inspection:
             self._add_to_totals(_strip_timers(state))
 
     def _add_to_totals(self, state: State) -> None:
-        """Add the digest, TTLs and counts of `state`, which contains the rows of a single chunk, to the running
-        totals.
-        """
+        """Add one chunk's hash, TTLs and counts to the running totals. `state` contains only that chunk's rows."""
         self._sum = (self._sum + state.digest.value) & DIGEST_MASK
         self.longest_ttls = quarantine.longest_by_namespace(
             chain(self.longest_ttls.items(), quarantine.ttls_in_state(state))

@@ -1,6 +1,7 @@
-"""Warns, when a new cluster's data folder is initialised, if an earlier cluster with the same id used its file roots.
+"""Warns if a new cluster's root folders were used by an earlier cluster with the same id.
 
-This is only a warning. The leader decides later whether such a root may be cleaned: see `cleanup/root_watch.py`.
+The check runs when the new cluster's data folder is initialised, and only warns. The leader decides later whether such
+a root may be cleaned: see `cleanup/root_watch.py`.
 """
 
 import os

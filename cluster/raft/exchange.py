@@ -124,8 +124,9 @@ class Watchdog:
 
     @property
     def is_ping_due(self) -> bool:
-        """True if a ping must be sent to the main loop on its own, because no batch of results has carried one for a
-        while.
+        """True if it is time to send a separate ping to check that the main loop is responsive.
+
+        Pings normally travel with a batch of results, so this happens only if no batch has carried one for a while.
         """
         return self._ping.answered and self._since_ping_ns > self._silence_ns_max // 2
 
@@ -342,7 +343,7 @@ class Exchange:
                     voters=self._voters,
                 )
                 if consensus.role is Role.LEADER:
-                    transport.mark_heartbeats_due()  # a follower's read waits for this commit index
+                    transport.mark_heartbeats_due()  # a read on a follower waits to learn the commit index
                     self._send_probes(self._round, transport)
             case Transfer(to):
                 candidates = transport.connected & self._voters.others

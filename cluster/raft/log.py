@@ -178,11 +178,12 @@ class ReplicatedLog(Protocol):
         """
 
     def set_members(self, members: Sequence[RaftMember]) -> None:
-        """Set the voters and learners to connect to, including this node. It may be called at any time.
+        """Set the nodes to connect to, both voting and non-voting, including this node. This may be called at any time.
 
-        It does not change which nodes vote. Without TLS or `insecure_plaintext`, members that are not on loopback are
-        left out and logged. A change of this node's own address takes effect at its next start. A learner is admitted
-        only with the disk that is named here, or with any disk if none is named.
+        - The call does not change which nodes vote.
+        - Without TLS or `insecure_plaintext`, members that are not on loopback are left out and logged.
+        - A change of this node's own address takes effect at its next start.
+        - If a non-voting member is listed with a disk id, it is admitted only with that disk. Otherwise any disk is accepted.
         """
 
     async def change_voters(self, change: Change, *, term: int) -> None:

@@ -196,8 +196,9 @@ _TRANSIENT_ACCEPT_ERRNOS = (errno.ECONNABORTED, errno.EINTR, errno.EPROTO)
 class ResolvingLoop(Loop):
     """A uvloop event loop on which a hanging DNS lookup does not delay other lookups.
 
-    libuv runs two look-ups at a time for all loops of a process, and cannot cancel one. Retries would fill a larger
-    pool, too. Here each look-up has its own thread, and identical concurrent look-ups share it.
+    libuv runs only two lookups at a time for all loops of a process, and cannot cancel one. A larger thread pool would
+    not help, because retries would fill it too. In this class each lookup has its own thread, and identical concurrent
+    lookups share that thread.
     """
 
     def __init__(self, make_thread: ThreadFactory) -> None:

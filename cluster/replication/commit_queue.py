@@ -1,6 +1,8 @@
 """The leader's commit queue, which groups operations into batches and proposes each batch as one log entry.
 
-This is station 3 of a write in ARCHITECTURE.md. `CommitQueue.submit` puts operations into the `WaitingRoom`. The queue
+ARCHITECTURE.md shows the path of a write, on which this queue is station 3.
+
+`CommitQueue.submit` puts operations into the `WaitingRoom`, where they wait for a batch. The queue
 then *seals* a batch: it takes waiting operations, stamps them with the cluster time, and has the `Proposer` encode them
 for the log (`raft/replica.py`). When the batch has been applied, `on_applied` returns the outcomes to the callers.
 
@@ -10,11 +12,11 @@ Under load, the queue waits a few milliseconds for more calls before it seals th
 Invariants:
 - At most `batches_in_flight_max` batches are in flight. A single caller is not delayed to wait for more calls, except
   for a few batches after others were calling.
-- A batch takes only heartbeats once its other work reaches `SLICE_ITEMS`, so that it does not delay renewals for long.
+- Once a batch has `SLICE_ITEMS` of other work, only heartbeats are added, so that it does not delay renewals for long.
 - The timestamp is read after the batch is closed, so no operation in a batch arrived later than its timestamp.
 - An operation that fails before it is sealed was not applied (`NotSealed`, `NotLeader`, `Overloaded`).
-- A sealed operation fails with `OutcomeUnknown` at its deadline. It fails with `NotLeader` if an entry of a later epoch
-  is applied first, because `apply` would then refuse it.
+- A sealed operation fails with `OutcomeUnknown` at its deadline. It fails with `NotLeader` if an entry of a later Raft
+  term is applied first, because `apply` would then refuse it.
 
 This module does not deal with what operations mean, which node the callers are on, or how this node became the leader.
 """
@@ -108,7 +110,7 @@ GATHERED_MIN = 8
 SMALL_BATCHES_MAX = 4
 """After this many small batches in a row, the queue stops keeping batches open for more calls.
 
-With only a few callers, that would just make them wait for each other.
+With only a few callers, keeping a batch open would just make them wait for each other.
 """
 GATHER_TRIAL_BATCHES = 16
 """How often the queue tries again to keep a batch open for more calls, after that had stopped paying off.
@@ -176,10 +178,10 @@ class CommitQueue:
 
     The queue runs on the node's main loop. Before `open` and after `close`, it refuses every call with `NotLeader`.
 
-    - `on_fatal` is called with any unexpected exception while a batch is being sealed.
+    - `on_fatal` is called with any unexpected exception while a batch is being closed and proposed.
     - `low_on_space` and `low_on_memory` return the ids of the nodes whose disk or memory is almost full.
-    - `not_enabled` returns a refusal for operations that need a higher feature level than the cluster has.
-    - `meter` is called when a batch is sealed. It returns a callback, which is called when that batch is applied.
+    - `not_enabled` returns a refusal for operations that need a newer data format (feature level) than the cluster uses.
+    - `meter` is called when a batch is proposed. It returns a callback, which is called when that batch is applied.
     - `call_after_pause` (see `TurnBudget`) pauses bulk work so that the event loop can accept new calls.
     """
 
@@ -424,7 +426,8 @@ class CommitQueue:
     def _gather_more_calls(
         self, steps: float = GATHER_STEPS_MAX, waiting_before: int = -1, due_s: float = math.inf
     ) -> None:
-        """Keep the next batch open for another step, if new calls have arrived or a batch is still in flight.
+        """Keep the next batch open for another timer step, if new calls have arrived or a batch is still being
+        committed.
 
         `steps` is the number of steps left. `waiting_before` is the number of operations that were waiting at the
         previous step, and `due_s` is when this step was scheduled to run.

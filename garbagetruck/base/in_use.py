@@ -25,15 +25,16 @@ from garbagetruck.base.mounts import find_equivalent_paths, find_mounts_of_devic
 from garbagetruck.base.platforms import F_OFD_GETLK, F_OFD_SETLK, IS_LINUX, fcntl
 
 SLOTS = 1 << 22
-"""The number of byte offsets in a root's id file that clients can lock to mark one path as in use.
+"""The number of bytes in a root's id file that stand for one path. Locking any of them marks the path as in use.
 
-Each client locks one of these bytes at random. With a 40-bit hash of the path, a file offset has 62 bits.
+Each client locks one of these bytes at random. A byte's offset combines this 22-bit choice with a 40-bit hash of the
+path, and so has 62 bits.
 """
 OWN_DESCRIPTORS_MAX = 16
-"""The maximum number of leasing `with` blocks that each get a separate file descriptor for their in-use lock.
+"""How many `with` blocks can each have their own file descriptor for the lock that marks their path as in use.
 
-Any further blocks share the newest descriptor of their root folder. The drawback of sharing is that a child process
-started by `os.system` can also inherit locks that are taken after it has started.
+Any further blocks share the newest descriptor of their root folder. Sharing has a drawback: a child process that
+`os.system` has started also holds the locks that are later taken on a descriptor that it inherited.
 """
 UNSUPPORTED = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
 """The error numbers with which a kernel reports that it does not support open file description (OFD) locks."""
@@ -99,9 +100,9 @@ def _run_lock_command(id_file: int, command: int, kind: int, path: str, slot: in
 
 
 class _IdFile:
-    """An open descriptor of a root folder's id file.
+    """An open descriptor of a root folder's id file, which is the file on which clients take their in-use locks.
 
-    It is closed when the last lock that uses it drops its reference.
+    The descriptor is closed when the last lock that uses it drops its reference.
     """
 
     def __init__(self, name: str) -> None:
@@ -125,7 +126,10 @@ def _close_if_still_ours(descriptor: int, mark: int) -> None:
 
 
 _FILES: weakref.WeakValueDictionary[tuple[str, int], _IdFile] = weakref.WeakValueDictionary()
-"""The most recently opened id file of each root folder, by path and inode. It is cleared at every fork."""
+"""For each root folder, the most recently opened file on which in-use locks are taken (the root's id file).
+
+The key is the file's path and inode. The dictionary is cleared at every fork.
+"""
 _OPEN: weakref.WeakSet[_IdFile] = weakref.WeakSet()
 
 

@@ -19,9 +19,9 @@ BETWEEN_S = (1.0, 5.0)
 REVOKE_NS = 6 * NS_PER_S
 """The longest time that an operator's command to close a session may need to take effect."""
 PING_S = 0.6 * TTL_S
-"""How long after a program is cut off or paused its streams time out.
+"""The time from when a program is cut off or paused until its streams time out.
 
-As in production, a heartbeat is overdue by then.
+As in production, the program has missed a heartbeat by then.
 """
 SILENT = 1 / 2
 """The share of `cut_off` faults that stop the program's requests. The others drop only the responses."""

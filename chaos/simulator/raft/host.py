@@ -116,7 +116,10 @@ class Host:
         return self.node is not None and not self.is_paused
 
     def is_voter(self, disks: Mapping[str, str]) -> bool:
-        """Return True if this machine, and not another machine with the same name, is among the voters in `disks`."""
+        """Return True if this machine, and not another machine with the same name, is a Raft voter.
+
+        `disks` maps each voter's name to the id of its disk.
+        """
         known = disks.get(self.name)
         is_founder = self.founders is not None and not self.is_bootstrapped_a_second_time
         return known == self.disk_id or (known == "" and is_founder)
@@ -293,9 +296,9 @@ class Host:
         self._cluster.world.note(f"{self.name} has {place} damaged")
 
     def heal(self) -> None:
-        """End this host's disk faults, pause and stall, and start its node.
+        """End this host's disk faults, resume it if it is paused or stalled, and start its node.
 
-        If an earlier fault still makes the node exit, it is restarted, unless it has refused to run.
+        If an earlier fault still makes the node exit, the node is restarted, unless it has refused to run.
         """
         self._is_healed = True
         self.disk.fault = lambda _operation, _path: None

@@ -164,7 +164,10 @@ class StorageService:
             await asyncio.wait(tasks, timeout=STOP_S_MAX)
 
     async def drain(self, timeout_s: float) -> None:
-        """Copy a fresh snapshot and wait until the log is archived, for up to `timeout_s`. Then flush the history."""
+        """Copy a fresh snapshot to the storage and wait until the log is archived, for up to `timeout_s`.
+
+        Then write the remaining records of past cleanups to the storage.
+        """
         if not self._open:
             return
         await self._run_with_timeout(timeout_s, self._copy_snapshot_and_wait_for_archive(), "not_archived_at_the_end")

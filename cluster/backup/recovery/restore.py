@@ -185,8 +185,10 @@ def restore(
 ) -> Restored[Source]:
     """Restore a cluster from the data folder or snapshot file `source`. The node in `settings` becomes its first node.
 
-    `data_dir` overrides `node.data_dir`. `incarnation` defaults to the next number. `random` should be a
-    `SystemRandom`. This takes about as long as starting a node from `source` would. Raises RecoveryError.
+    `data_dir` overrides `node.data_dir`. `incarnation` is the cluster's sequence number, which increases with each
+    restore, and defaults to the next number. `random` should be a `SystemRandom`.
+
+    The restore takes about as long as starting a node from `source` would. Raises RecoveryError.
     """
     require_feature_level(settings, Features.restores.level)
     folder = settings.node.data_dir if data_dir is None else data_dir
@@ -348,8 +350,8 @@ async def _encode_later_entries(storage: Storage, source: StoredSource, skips: S
 def to_blocking_iterator(pieces: AsyncIterator[bytes]) -> Iterator[bytes]:
     """Wrap `pieces` in a blocking iterator for use on another thread. The calling task's loop must keep running.
 
-    The iterator raises CancelledError once the calling task is cancelled or done, as after Ctrl-C. The loop then closes
-    `pieces`, which would otherwise be mistaken for the normal end of the data.
+    Once the calling task is cancelled or done, as after Ctrl-C, the iterator raises CancelledError. The event loop
+    closes `pieces` at that point, so without the error the reader would think that the data had ended normally.
     """
     loop = asyncio.get_running_loop()
     caller = asyncio.current_task()

@@ -63,7 +63,9 @@ class Entry:
     size: int | None
     """The file's size in bytes, or None for a folder."""
     is_partly_purged: bool = False
-    """True for a folder whose purge has begun in place, because the disk was too full to rename it first."""
+    """True for a folder whose purge began under its unchanged name, because the disk was too full to rename it
+    first.
+    """
     gain: Size = field(default_factory=Size)
     """The space that purging this entry frees, not counting its metadata or a folder's contents."""
 
@@ -106,7 +108,9 @@ class RootTrash:
             raise TrashError(f"{path!r} {problem}; {error.remedy}") from error
 
     def is_marked(self) -> bool:
-        """Return True if the folder contains a reserved name, which shows that it has been used as a root."""
+        """Return True if the folder has been used as a root, as shown by an entry whose name is reserved for
+        GarbageTruck.
+        """
         with _convert_to_trash_error(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
             return any(each.name.startswith(RESERVED_PREFIX) for each in entries)
 

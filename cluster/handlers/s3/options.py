@@ -79,9 +79,9 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     Each prefix ends with a slash, or is `*`.
     """
     fence: Fence
-    """The condition that keeps a late deletion from removing a newer object.
+    """The condition that is sent with a delete request, so that a delayed request cannot remove a newer object.
 
-    It is the object's version id, its Google generation, its ETag, or no condition at all.
+    It is the object's version id, its generation number in Google Cloud Storage, its ETag, or no condition at all.
     """
     credentials: CredentialOptions | None = None
     """The access keys that sign requests. Required unless `ambient_credentials` is set."""

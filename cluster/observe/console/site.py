@@ -187,8 +187,9 @@ class Console:
             return self._render_page(request, visit, page.__name__, code, **variables)
 
     async def _handle_action(self, request: web.Request, visit: Visit) -> web.Response:
-        """Show an action's confirmation form, or run the action if the form was submitted and its plan is still
-        current.
+        """Show an action's confirmation form, or run the action if the form was submitted.
+
+        The action runs only if what the form showed is still current.
         """
         await self._identify_visitor(visit)
         if why := _get_read_only_reason(request, visit):

@@ -95,10 +95,11 @@ class Journal:
     def align_to_snapshot(self, previous: LogTuple, last: LogTuple, *, keep_from: int | None = None) -> None:
         """Make the log start with `previous` and `last`, the last two entries that a durable snapshot covers.
 
-        The log starts at `keep_from` instead if that is earlier. Entries after `last` are kept, because they may have
-        been acknowledged (hazard 2 in `pysyncobj.py`). A log that does not contain `last` is replaced by `previous` and
-        `last`. Their commands do not matter, since the snapshot includes their effect. If this is interrupted, the next
-        start aligns the log again.
+        - If `keep_from` is earlier than those entries, the log starts there instead.
+        - Entries after `last` are kept, because they may have been acknowledged (see "hazard 2" in `pysyncobj.py`).
+        - If the log does not contain `last`, the whole log is replaced by `previous` and `last`. The commands in these two entries do not matter, since the snapshot includes their effect.
+
+        If this method is interrupted, the node aligns the log again at its next start.
         """
         _, index, term = last
         assert previous[1] == index - 1
@@ -339,7 +340,9 @@ class Journal:
             self._metadata = Metadata(self._metadata.term, self._metadata.vote, raftCommitIndex)
 
     def store_commit_index(self, *, even_if_same: bool = False) -> None:
-        """Queue the commit index for writing now, so that a restart does not undo an applied voter change."""
+        """Queue the commit index to be written now, so that a restart does not undo an applied change to the set of
+        voters.
+        """
         if even_if_same or self._metadata.commit_index != self._stored_commit_index:
             self._queue_metadata_write(self._metadata)
 
@@ -348,7 +351,10 @@ class Journal:
         self.writer.measure_space()
 
     def flush(self) -> None:
-        """Do nothing. The writer syncs in the background, and the transport delays messages until it has done so."""
+        """Do nothing.
+
+        Writes are synced in the background, and outgoing Raft messages are delayed until that is done.
+        """
 
     def _destroy(self) -> None:
         self.close()
