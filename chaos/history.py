@@ -184,15 +184,17 @@ class Standstill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """The result of a check that was made during the run, unlike those that the checkers make on its history."""
+    """The result of a check that a scenario made during the run. Other checks are made afterwards, on the run's
+    history.
+    """
 
     what: str
     holds: bool
     at_ns: int
     stalled_ms: int = 0
-    """The longest time for which the test machine froze during a check of timing. It is 0 for all other checks.
+    """For a check of timing, the longest time for which the test machine froze during it. For other checks, 0.
 
-    A freeze could explain why the check failed, so the run is then undecided instead of failed.
+    If such a check fails after a freeze, the freeze could be the cause. The run is then undecided instead of failed.
     """
 
 

@@ -170,7 +170,7 @@ class NodeStatus:
     """The number of batches that this node has proposed and that are not yet applied."""
     peers_connected: int = 0
     feature_level: int = 0
-    """The highest feature level whose log entries this node can read."""
+    """The newest version of the log's operations (feature level) that this node can read."""
     digest_agreed_index: int = 0
     """The last log index at which this node's state digest matched another node's, or 0 before the first match."""
     digest_differences: int = 0
@@ -182,5 +182,5 @@ class NodeStatus:
     refusals: Mapping[tuple[str, str], int] = field(default_factory=dict)
     """The number of refusals on connections between nodes, by (kind of connection, cause).
 
-    The set of causes is fixed.
+    Each cause is one of a fixed set of strings.
     """

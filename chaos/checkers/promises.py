@@ -26,7 +26,10 @@ class Promises(LeaseModel):
     possible: list[Attempt] = field(default_factory=list)
     """The acquires that never got a response. Each may have created a lease that no client knows about."""
     possible_ends_ns: dict[str, list[End]] = field(default_factory=lambda: defaultdict(list))
-    """By resource key, the latest possible end of each lease that an acquire without a response may have created."""
+    """By resource key, the latest possible end of each lease that may or may not exist.
+
+    Such a lease comes from an acquire request that got no response.
+    """
     kept_ns: dict[str, int] = field(default_factory=dict)
     """By lease id, when the cluster acknowledged the release that made the lease's resource permanent (a keep).
 

@@ -32,14 +32,17 @@ class Judged:
 
 
 class ProcessPool:
-    """Tests mutants in child processes, of which at most `jobs` run at a time."""
+    """Tests deliberate bugs (mutants) in child processes, of which at most `jobs` run at a time."""
 
     def __init__(self, jobs: int) -> None:
         self._slots = asyncio.Semaphore(jobs)
         self._jobs = jobs
 
     async def run_control(self, mutants: Sequence[Mutant]) -> str | None:
-        """Run seed 1 of the mutants' simulations without any mutant. Return the first failure, or None if all pass."""
+        """Check that the simulations for these deliberate bugs (mutants) pass with seed 1 when no bug is injected.
+
+        Return the first failure, or None if all pass.
+        """
         names = [each.name for each in mutants]
         shares = [names[at :: self._jobs] for at in range(self._jobs)]
         async with asyncio.TaskGroup() as group:

@@ -18,7 +18,7 @@ POLL_S = 0.25
 FIRST_INCARNATION = 1
 """The incarnation number of a cluster that has never been restored.
 
-A restore from a backup gives it a higher number.
+This number tells a cluster from its restored successors: each restore from a backup gives the cluster a higher one.
 """
 
 

@@ -63,8 +63,9 @@ async def worker_hosts(stage: Stage) -> None:
 
 
 class Site:
-    """A folder and the worker that cleans it, used to test one kind of fault. All its keys start with that fault's
-    name.
+    """A folder and the worker that cleans it, used to test one kind of fault.
+
+    The keys of all resources in the folder start with that fault's name.
     """
 
     worker: WorkerProcess
@@ -149,9 +150,9 @@ async def run_worker_fault_rounds(stage: Stage, program: str, steps: Sequence[St
         writing = []
         for number, step in itertools.product(range(1, stage.plan.times + 1), steps):
             kills_leader = number % 2 == 0
-            # Losing a worker before its Begin request must not use up a cleanup attempt, so those steps are tested in a
-            # namespace that allows only one attempt. If the leader dies too, its claim does count as an attempt. Then
-            # only the two steps before the claim can be tested there.
+            # Losing a worker before its Begin request must not use up a cleanup attempt. To check that, the steps
+            # before Begin run in a namespace that allows only one attempt. But if the leader dies too, its claim does
+            # count as an attempt. In such a round, only the two steps before the claim can use that namespace.
             free_steps = BEFORE_BEGIN[:2] if kills_leader else BEFORE_BEGIN
             namespace = ONE_ATTEMPT if step in free_steps else ""
             caller = RecordingCaller(f"{step}-{number}", stage.context, stage.random, namespace)

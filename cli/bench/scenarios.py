@@ -142,7 +142,7 @@ async def measure_batch_renew(subject: Subject, run: Run) -> list[Row]:
 
 
 async def measure_release(subject: Subject, run: Run) -> list[Row]:
-    """Measure releases of leases that were acquired beforehand. A row ends early if it runs out of leases."""
+    """Measure releases of leases that were acquired beforehand. A measurement stops early if no leases are left."""
     pool = RELEASES_MAX if run.operations is None else run.operations + min(run.operations, WARM_UP_CALLS_MAX)
 
     async def release_one(leases: deque[str]) -> None:
@@ -294,9 +294,9 @@ async def measure_failover(
 ) -> list[Row]:
     """Repeatedly kill the leader under load, and measure each outage.
 
-    The row's operations are kills, its percentiles are outage durations, and its rate is that of the acquires. An
-    outage lasts until the first success in a later term, because a response from the old term may already have been in
-    transit.
+    In the result row, each kill counts as one operation, the percentiles are outage durations, and the rate is that of
+    the acquires. An outage lasts until the first success in a later Raft term. A success from the old term does not
+    count, because its response may already have been in transit.
     """
     outages = Samples()
     acknowledged = 0
@@ -467,7 +467,7 @@ async def measure_growth(subject: Subject, run: Run) -> list[Row]:
 async def measure_listing(subject: Subject, run: Run) -> list[Row]:
     """Measure how fast one client lists all leases and resources.
 
-    Operations are items, and percentiles are per page.
+    In the result, each listed item counts as one operation, and the percentiles are the latencies of whole pages.
     """
     count = run.operations or LISTED
     leader = subject.leader

@@ -91,10 +91,10 @@ class Hosts:
 
 
 async def measure_workers(subject: Subject, run: Run) -> list[Row]:
-    """Run the scenario `workers`, and return a row for each of its three phases.
+    """Run the scenario `workers`, and return a result row for each of its three phases.
 
-    The percentiles are the delays until a worker starts a cleanup, measured from the release or, in the last phase,
-    from the start of the returning host's worker.
+    The percentiles are the delays until a worker starts a cleanup. A delay is measured from the release of the lease,
+    except in the last phase. There an absent host returns, and the delay is measured from the start of its worker.
     """
     count = run.operations or ORPHANS
     share = min(1.0, count / ORPHANS)

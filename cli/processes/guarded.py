@@ -57,7 +57,7 @@ async def start_guardian(
     ours, theirs = socket.socketpair()
     with ours, theirs:
         ours.setblocking(False)
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)  # the guardian inherits this mask
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON)  # the child process inherits this mask
         try:
             process = await asyncio.create_subprocess_exec(
                 *command_line(theirs.fileno()),

@@ -1,8 +1,8 @@
 """Normalizes names for the text search, by undoing escapes, wrong encodings, letter case and Unicode forms.
 
-Names and lists are decoded in the same way, so decoding too much is usually harmless. The exception is when decoding
-joins a name to the text before it, as after the backslash of a Windows path. That is why both a partly and a fully
-decoded spelling are searched.
+The names and the text in which they are searched for are decoded in the same way, so decoding too much is usually
+harmless. But decoding can join a name to the text before it, for example if the backslash of a Windows path is read as
+an escape. That is why both a partly and a fully decoded spelling are searched.
 """
 
 import base64

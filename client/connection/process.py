@@ -144,7 +144,7 @@ class ClientThread(threading.Thread):
         return f"the client's thread is stuck{where}"
 
     def _reset_stuck_time(self) -> None:
-        """Record that the event loop is responsive, unless a finalizer is blocking gRPC's poller."""
+        """Record that the event loop is responsive, unless an object's finalizer is blocking gRPC's polling thread."""
         if not any(map(_describe_program_frame, _grpc_poller_threads())):
             self._stuck_s = 0.0
 
@@ -190,7 +190,7 @@ def may_block_this_thread() -> bool:
 
 
 class _Process:
-    """The state that all portals of a process share, and the fork hooks that protect that state."""
+    """The state that all clients in a process share, and the fork hooks that protect that state."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
@@ -245,8 +245,9 @@ class _Process:
         return not self.portals
 
     def wait_for_background_block_exits(self) -> None:
-        """Wait up to `EXITS_S_MAX` for the blocks that are ending in the background, such as before a fork or an
-        exit.
+        """Wait up to `EXITS_S_MAX` for `with` blocks whose leases are being released in the background.
+
+        This is done, for example, before the process forks or exits.
         """
         until_s = monotonic_s() + EXITS_S_MAX
         while not is_forked() and self.exits and may_block_this_thread() and monotonic_s() < until_s:

@@ -29,7 +29,7 @@ class Wish(Enum):
     ABANDON = auto()
     """Release the lease on behalf of its holder.
 
-    The acquire failed or was cancelled, so the program never got it.
+    The acquire call failed or was cancelled, so the program never received the lease.
     """
 
 
@@ -45,7 +45,8 @@ class Event(Enum):
     KEEP_DELEGATED = auto()
     """The session becomes responsible for retrying the request that makes the resource permanent.
 
-    This happens if the session has `resume`, or if the caller has stopped waiting.
+    This happens if the session was opened with the `resume` option, or if the caller has stopped waiting for the
+    result.
     """
     KEEP_ENDED = auto()
     """The request to make the resource permanent has succeeded, or has failed and will not be retried."""
@@ -93,7 +94,8 @@ class TrackedLease:
     place: Place | None = None
     """The location of the temporary file or object.
 
-    If the file is made permanent and a restore loses that, the client needs the location to send the keep again.
+    A restore from backup may lose the record that the file was made permanent. The client then needs the location to
+    make the file permanent again.
     """
     lease: Lease = field(init=False)
     """The lease. This attribute does not exist until the acquire has been answered."""

@@ -62,7 +62,10 @@ CLOSE_S_MAX = 1.0
 """How long to wait for idle sessions to close, as before a fork or at exit. They would expire anyway."""
 SECRET_BYTES = 16
 UNWANTED_TICKET_MS = 60_000
-"""The longest TTL with which `end_undelivered_ticket` repeats a failed `hand_over`, to learn the ticket and end it."""
+"""The longest TTL of a ticket that is requested only in order to end it.
+
+After a failed `hand_over`, `end_undelivered_ticket` repeats the request to learn the ticket, and then ends it.
+"""
 TOO_OLD = "temp_dir, temp_file, use and take_over need version 0.4 on every node; upgrade the cluster"
 KEEP_LEVEL = 10
 KEEP_TOO_OLD = f"keep_as, and keep() without a lease, need version 0.5 on every node; {LOW_LEVEL_REMEDY}"
@@ -153,7 +156,7 @@ class Leasing:
     async def find_folder(self, place: Place | None, *, for_folders: bool) -> FindFolderResponse:
         """Ask the cluster which cleanup and resource name a new file or folder in `place` needs.
 
-        None means the default root.
+        If `place` is None, the default root is used.
         """
 
         def call() -> Awaitable[Reply[FindFolderResponse]]:
@@ -285,8 +288,8 @@ class Leasing:
     async def end_undelivered_ticket(self, fields: dict[str, Any], timeout: float) -> None:
         """End the ticket that a failed or cancelled `hand_over` may have created.
 
-        The same secret always gives the same ticket. So repeating the request reveals the ticket's text, and the
-        original request has no effect if it arrives later.
+        To learn the ticket's text, this method repeats the request: it contains a secret, and the same secret always
+        gives the same ticket. For the same reason, the original request has no effect if it arrives later.
         """
         try:
             ticket = await self.hand_over(fields | {"ttl_ms": min(fields["ttl_ms"], UNWANTED_TICKET_MS)}, timeout)

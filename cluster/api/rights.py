@@ -2,7 +2,7 @@
 
 Invariants:
 - Access to the names in a request is checked before any lookup, so a refusal does not reveal what exists. If a request
-  has a ticket or a place, the method itself checks access to the resource.
+  identifies its resource by a ticket or a file's location, the method itself checks access to the resource.
 - `observe` mode runs the same checks as `enforce` mode. It counts refusals, but raises no error and hides nothing.
 """
 
@@ -47,16 +47,19 @@ class Right(NamedTuple):
     """The access that a method requires, and how its calls are limited and audited."""
 
     verbs: tuple[str, ...]
-    """The grant must have at least one of these verbs. If there are none, any grant is enough."""
+    """The kinds of action, such as "read", of which the grant must allow at least one.
+
+    If empty, any grant is enough.
+    """
     scope: Scope
     rated: bool = True
     """True if calls count toward the grant's rate limit."""
     renews: bool = False
     """True if the method renews leases or sessions."""
     sustains: bool = False
-    """True if a refused call shows that a holder is alive, although the method is not a renewal.
+    """True for a method that holders call instead of a renewal, or before one.
 
-    Holders call such methods instead of a renewal, or before one. See `access.authorize`.
+    A call of such a method shows that its holder is alive, even if the call is refused. See `access.authorize`.
     """
     waits: bool = False
     """True if the method is a long poll.
@@ -131,8 +134,8 @@ class Rights:
     def former_grants(self, namespace: str, holder: str) -> list[Grant]:
         """Return the caller's earlier grants that allowed it to use this holder name in the namespace.
 
-        Return [] if the caller's credentials are valid, and its current grant still allows that. An empty `holder`
-        matches any holder name.
+        Return [] if the caller can still use the name, because its credentials are valid and its current grant allows
+        the name. An empty `holder` matches any holder name.
         """
         grant = self.grant
         is_still_allowed = (
@@ -213,8 +216,9 @@ class Rights:
             self.refuse(f"reason: is empty; say why you {action}", "INVALID_ARGUMENT", field="reason")
 
     def _deny_missing_access(self, verb: str, namespace: str, what: str) -> None:
-        """Deny the call because the grant lacks the verb, the namespace or the resource, and list what it does
-        allow.
+        """Deny the call because the grant does not cover the action, the namespace or the resource.
+
+        The message lists what the grant does allow.
         """
         grant = self.grant
         if verb and not grant.can(verb):

@@ -304,7 +304,10 @@ def _connection_warnings(
 
 
 def feature_level_warnings(members: Sequence[MemberRecord], level: int) -> list[str]:
-    """Return warnings about members that keep the cluster at feature level `level`, or are too old to follow it."""
+    """Return warnings about members whose support for newer log operations (their feature level) lags behind.
+
+    Such a member either holds the cluster back at `level`, or is too old to read the operations of that level.
+    """
     below = [member for member in members if 0 < member.feature_level < level]
     found = [
         f"{each.id} supports only feature level {each.feature_level}, but the cluster uses {level}" for each in below

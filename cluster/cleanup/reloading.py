@@ -90,7 +90,7 @@ class HandlerReloader:
     async def record_file_versions(self) -> None:
         """Record the current versions of the handlers' files.
 
-        Call this before they start, so that no change is missed.
+        Call this before the handlers start, so that no change is missed.
         """
         self._versions = await self._run_blocking(partial(_read_watched_file_versions, self._registry.handlers))
 

@@ -158,7 +158,7 @@ class Space:
     This counts both items that were purged from the trash and items that bypassed the trash.
     """
     purged_early_wall_ms: int = 0
-    """The time of the latest early deletion, in milliseconds since 1970."""
+    """When trash was last deleted early because free space was low, in milliseconds since 1970."""
     purges_failed: int = 0
     """The number of failed purges since the handler started."""
     purge_problem: str = ""
@@ -359,7 +359,10 @@ class CleanupCall:
     still_leading: Callable[[], bool]
     """Returns True while this node is the leader, the call has not ended, and the handler's stores are unchanged."""
     first_identity: str = ABSENT
-    """The first identity that any earlier attempt at this cleanup observed, or `ABSENT` if none found the target."""
+    """The first result of `observe` that showed an existing target, in any earlier attempt at this cleanup.
+
+    It is `ABSENT` if no earlier attempt found the target.
+    """
     overdue_s: float = 0.0
     """For how many seconds, at least, the cleanup has been due.
 

@@ -155,7 +155,7 @@ class KeepTable(Table[int, KeepBlock]):
         self.counts: Counter[str] = Counter()
         """The number of keeps in each namespace."""
         self.weights: Counter[str] = Counter()
-        """The number of bytes that each namespace's keeps count towards the memory budget."""
+        """For each namespace, how many bytes of the memory budget its records of permanent targets use."""
         self.size_bytes = 0
         self._blocks: dict[str, dict[int, None]] = {}
         """The numbers of each namespace's blocks, in ascending order."""
@@ -168,9 +168,9 @@ class KeepTable(Table[int, KeepBlock]):
     # -- reading ----------------------------------------------------------------------------------------------
 
     def blocks_containing(self, fingerprint: bytes) -> Iterable[KeepBlock]:
-        """Return the blocks that contain the fingerprint of this name, target or folder.
+        """Return the blocks that contain this hash of a name, target or folder.
 
-        Every acquire calls this, so the common case of no match quickly returns an empty tuple.
+        Every acquire calls this method, so the common case of no match quickly returns an empty tuple.
         """
         if self._index is None or fingerprint not in self._index:
             return ()
@@ -211,9 +211,9 @@ class KeepTable(Table[int, KeepBlock]):
     # -- changing ---------------------------------------------------------------------------------------------
 
     def add(self, namespace: str, keep: Keep, folders: Sequence[bytes]) -> None:
-        """Append a keep, replacing an earlier keep with the same name and target.
+        """Append a record that a target is permanent. It replaces an earlier record with the same name and target.
 
-        `folders` contains the fingerprints of the target's parent folders, nearest first.
+        `folders` contains the hashes of the target's parent folders, nearest first.
         """
         self.discard_by_name_and_target(keep.name, keep.target)
         numbers = self._blocks.get(namespace)
@@ -345,7 +345,7 @@ class KeepTable(Table[int, KeepBlock]):
 
 
 def _keep_positions_at_or_under(block: KeepBlock, target: bytes, folder: bytes) -> list[int]:
-    """Return the positions of the block's keeps whose target is `target` or lies anywhere under `folder`."""
+    """Return the positions of the block's records whose target is `target` or lies anywhere under `folder`."""
     parents = dict(FOLDER.iter_unpack(block.folders))
 
     def is_in_folder(each: bytes) -> bool:

@@ -84,7 +84,8 @@ ENTRY_LAG_MS = 1_500
 """The clock tolerance with which `ReleaseHolder` decides whether a lease is older than the release request.
 
 A lease that was acquired up to this long after the request was received is still released, because the receiving node's
-clock may lag. Renewals have no such tolerance, because failing to shorten a lease is harmless.
+clock may lag. A renewal that would shorten a lease gets a similar age check, but without a tolerance, because failing
+to shorten a lease is harmless.
 """
 RAISE_IT = "or raise the limit with `namespace set`"
 RELEASE_OR_RAISE = f"release leases, {RAISE_IT}"
@@ -196,8 +197,8 @@ def _check_lease_id_and_session(state: State, operation: AcquireLease) -> Refuse
 def _check_lease_quotas(state: State, operation: AcquireLease) -> Refused | None:
     """Return a refusal if the cluster is overloaded, or the new lease would exceed a quota. Otherwise return None.
 
-    The check is skipped if the requested generation of the resource can no longer be leased. The holder is then refused
-    for that reason instead, and so stops retrying.
+    The check is skipped if the requested generation of the resource can no longer be leased. The holder then learns
+    that the generation is gone, and stops retrying.
     """
     if comebacks.is_too_late_to_reacquire(state, (operation.namespace, operation.resource), operation.generation):
         return None
@@ -317,9 +318,9 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
         if (lease.kind is not HEARTBEAT or ttl_ms > HEARTBEAT_TTL_MS_MAX) and has_kinds:
             lease = kinds.update_kind_on_renewal(state, lease, ttl_ms)
         prolonged[lease_id] = replace(lease, ttl_ms=ttl_ms, deadline_ms=deadline_ms)
-        # Store when the caller's certificate expires, unless that time is already stored for this lease. Without a
-        # certificate, the lease must have no record at all. If the lease has a record of a refused call, its stored
-        # expiry is 0, which always differs, so the refusal gets cleared.
+        # Update the lease's record of when the caller's certificate expires, if that record is out of date. If the
+        # caller has no certificate, the lease must have no record at all. A record can also note a refused call. Its
+        # expiry is then 0, so it always counts as out of date, and this renewal clears the refusal.
         lockout = lockout_records.get(lease_id)
         recorded_expiry_ms = None if lockout is None else lockout.expires_unix_ms
         if recorded_expiry_ms != certificate_expiry_ms:
@@ -426,8 +427,8 @@ def _end_as_released(
 ) -> None:
     """End a lease that is released, either by its holder or by somebody else.
 
-    If somebody else releases it, the holder may still rely on the lease until its deadline, so that time is recorded.
-    Tickets are an exception, because no program relies on a ticket's deadline.
+    If somebody else releases it, the holder may still rely on the lease until its deadline, so that deadline is
+    recorded. It is not recorded for a ticket, because no program relies on a ticket's deadline.
     """
     relied_until_ms = 0
     detail = NOTHING
@@ -728,8 +729,9 @@ def end_session(
     *,
     was_silent: bool = False,
 ) -> None:
-    """End a session that expired or was closed. Its leases count as ended immediately, and the sweep removes them
-    later.
+    """End a session that expired or was closed.
+
+    Its leases count as ended immediately, but their records are removed later, by `sweep`.
     """
     heard_ms = state.last_heartbeat_ms(session)
     state.drop_session(session)

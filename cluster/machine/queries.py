@@ -136,7 +136,10 @@ class NamespaceUsage:
     dead_letters: int
     brake_missing_holders: int
     refused_keeps: int = 0
-    """How many resources without a lease have a hold because access control refused a request to keep them."""
+    """The number of resources that have no lease, but are protected by a hold after a refused keep.
+
+    The hold was placed because access control refused a request to make the resource permanent.
+    """
     refused_leases: int = 0
     """The number of resources that have no lease, but are protected by a hold after a refused renewal.
 
@@ -387,8 +390,9 @@ class Queries:
 
     @property
     def feature_level(self) -> int:
-        """The feature level that all members can read: the lowest of their levels, but never below a level already
-        used.
+        """The newest version of the log's operations (feature level) that all members can read.
+
+        It is the lowest of the members' levels, but never lower than a level that the cluster has already used.
         """
         return features.cluster_level(self._state.members.values(), self._state.level_used)
 
@@ -407,7 +411,9 @@ class Queries:
 
     @property
     def level_used(self) -> int:
-        """The feature level that is in effect for operations: see `AdoptLevel`."""
+        """The version of the state machine's behaviour (feature level) that is currently in effect: see
+        `AdoptLevel`.
+        """
         return self._state.level_used
 
     def time_of_day(self, at_ms: int) -> int:
@@ -423,7 +429,10 @@ class Queries:
         return time_of_event(self._state, event)
 
     def time_of_day_to_log(self, at_ms: int, unix_ms: int) -> int:
-        """Return the `unix_ms` that a batch with the timestamp `at_ms` must carry, or 0 if the state can derive it."""
+        """Return the wall-clock time to write into a log entry that has the cluster time `at_ms`.
+
+        That is `unix_ms`, or 0 if the state machine can derive the wall-clock time by itself.
+        """
         return unix_ms if needs_time_of_day(self._state, at_ms, unix_ms) else 0
 
     def voters(self) -> frozenset[str]:
@@ -434,9 +443,10 @@ class Queries:
         return frozenset(each.id for each in self._state.members.values() if each.role is not MemberRole.LEARNER)
 
     def check_feature_level(self, operations: Sequence[Operation]) -> Refused | None:
-        """Return a refusal if one of these operations needs a feature level that the cluster lacks, and otherwise None.
+        """Return a refusal if one of these operations is too new for the cluster's feature level, and otherwise None.
 
-        Call this before the operations enter the log, because a member with a lower level would stop at their entry.
+        Call this before the operations enter the log, because a member that cannot read an operation would stop at that
+        log entry.
         """
         if features.required_batch_format(operations) == features.LEVEL_OLDEST:
             return None
@@ -488,7 +498,9 @@ class Queries:
 
     @property
     def fleet_missing_holders(self) -> int:
-        """How many missing holders the cluster-wide brake is waiting for."""
+        """How many holders the cluster-wide brake is waiting for, because they have stopped renewing or lost a
+        lease.
+        """
         return len(self._state.fleet_missing)
 
     def count_missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
@@ -773,7 +785,7 @@ class Queries:
     # -- resources and cleanups -------------------------------------------------------------------------------
 
     def resource(self, namespace: str, name: str) -> Resource | Tombstone | None:
-        """Return the resource with this name, or its tombstone if it has been cleaned, or None if neither exists."""
+        """Return the resource with this name, or the record of its finished cleanup, or None if neither exists."""
         key = (namespace, name)
         return self._state.resources.get(key) or self._state.tombstones.get(key)
 
@@ -823,9 +835,10 @@ class Queries:
         return find_ownership(self._state, target)
 
     def was_keep_lost_in_restore(self, token: int, lease_id: str, key: ResourceKey) -> bool:
-        """Return True if a restore has lost this request to make a resource permanent (a keep).
+        """Return True if a restore has lost this request to make a resource permanent.
 
-        `token` is the fencing token of the keep, or of the lease whose release made the keep.
+        `token` is the fencing token of that request. If the resource was made permanent by releasing a lease, it is the
+        token of that lease.
         """
         return target_keeps.was_keep_lost_in_restore(self._state, token, self.lease(lease_id, self.clock_ms), key)
 
@@ -957,7 +970,9 @@ class Queries:
         return expectations.expected_end(self._state, resource, of_node)
 
     def expected_end_from_leases(self, resource: Resource) -> Obstacle:
-        """Return an obstacle that lasts until a live resource's last lease, and the grace after it, have ended."""
+        """Return a reason for waiting (`Obstacle`) that lasts until a live resource's last lease and its grace have
+        ended.
+        """
         return expectations.expected_end_from_leases(self._state, resource)
 
     def postponed_until_ms(self, resource: Resource, until_ms: int) -> int:
@@ -1047,8 +1062,8 @@ class Queries:
     ) -> Iterable[int]:
         """Return the generations above `after` of the resources that may match, in ascending order.
 
-        They come from the index by state, or from the index by name prefix if that has fewer. The results of the index
-        by name prefix have to be sorted, so that index is used only if there are few of them.
+        They normally come from the index by state. The index by name prefix is used instead if it has fewer results,
+        and only a small number of them, because its results have to be sorted.
         """
         index = self._state.generations
         if namespace is None:
@@ -1069,8 +1084,8 @@ class Queries:
         return build_page(record.after(after), lambda key: record[key] if matches(record[key]) else None, after, limit)
 
     def cleanup_target_of_event(self, event: Event) -> str:
-        """Return the target of the cleanup whose end this event reports, or "" if no tombstone is stored for the
-        event.
+        """Return the target of the cleanup whose end this event reports, or "" if no record of that cleanup is
+        stored.
         """
         cleaned = self._state.deletions.get(event.index)
         return "" if cleaned is None else cleaned.cleanup.target

@@ -100,8 +100,8 @@ def _list_lanes_with_work(state: State) -> list[Lane]:
 def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[str]) -> tuple[int, bool]:
     """Process up to `budget` due items of one lane (a namespace's timer queue).
 
-    Return the remaining budget, and whether any orphan's grace ended. Namespaces in which a holder may have gone
-    missing are added to `namespaces_to_check`.
+    Return the remaining budget, and whether any orphan's grace ended. If a holder may have stopped renewing or lost a
+    lease, its namespace is added to `namespaces_to_check`.
     """
     namespace, is_lease_lane = lane
     fell_due = False
@@ -143,7 +143,7 @@ def _fire_resource_timer(state: State, kind: TimerKind, key: ResourceKey) -> boo
 
 
 def has_backlog(state: State) -> bool:
-    """Return True if the sweep has a backlog: some expiry or timer is due, but has not been processed yet."""
+    """Return True if some expiry or timer is due, but has not been processed yet."""
     return bool(_list_lanes_with_work(state))
 
 

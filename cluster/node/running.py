@@ -243,7 +243,7 @@ class ServerNode(Node):
         self.tasks.start(self.board.run_periodic_checks(self.health), "routine-checks")
 
     async def _wait_for_peers(self) -> None:
-        """Keep the node unready until every running member has had time to reconnect.
+        """Delay reporting this node as ready until every running member has had time to reconnect.
 
         Otherwise a status report from this node would show those members as down.
         """

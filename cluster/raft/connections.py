@@ -5,12 +5,12 @@ listens and reconnects. One set of these objects handles one kind of connection.
 
 Invariants:
 
-- The first frame of either side is a `Hello` of at most `GREETING_BYTES_MAX`. No other frame is accepted before it,
-  except a `Refused`, or that of a probe (`probes.py`), whose link is then only echoed. There are at most `GUESTS_MAX`
-  probe links.
-- A peer has at most one established connection. A new one ends the former before any of its messages is delivered.
-- When two nodes dial each other at once, the attempt of the lesser id is refused.
-- A peer is disconnected once more than `outgoing_bytes_max` wait for it.
+- The first frame of either side is a `Hello` of at most `GREETING_BYTES_MAX`. Only two other frames are accepted
+  before it: a `Refused`, and the first frame of a test connection (a *probe*, see `probes.py`).
+- On a test connection, frames are only echoed back. There are at most `GUESTS_MAX` test connections.
+- A peer has at most one established connection. The old one is closed before any message of a new one is delivered.
+- When two nodes dial each other at once, the connection from the node with the lesser id is refused.
+- A peer is disconnected once more than `outgoing_bytes_max` bytes are waiting to be sent to it.
 - A *stranger* has not greeted yet. There are at most `strangers_max`, each for at most `handshake_ms_max`.
 - A *guest* is admitted without being a known member (`Admission.is_allowed_sender`). There are at most `GUESTS_MAX`.
 
@@ -76,10 +76,10 @@ class Disks(Protocol):
 class Admission:
     """Decides whether to accept a connection, by checking the peer's `Hello` and certificate. Both sides do this.
 
-    For Raft's connections, `voters` is given. A node is then also admitted if it claims to have become a voter through
-    a change that this node has not applied yet, even if the node or its disk is unknown. It may be the leader, which
-    alone can deliver that change, or it may need this node's vote. Its own votes and acknowledgements are ignored until
-    the change is applied (`should_count_responses`).
+    For Raft's connections, `voters` is given, and one more kind of peer is admitted: a peer that says it became a voter
+    through a change that this node has not applied yet. Such a peer is admitted even if its id or its data folder is
+    unknown. The reason is that the peer may be the leader, which alone can deliver that change, or may need this node's
+    vote. The peer's own votes and acknowledgements are ignored until the change is applied (`should_count_responses`).
     """
 
     def __init__(
@@ -165,9 +165,11 @@ class Admission:
         """Return the reason for refusing a peer's `Hello`, or None if the peer is admitted.
 
         `expected` is the node that was dialled, or None for an incoming connection. `names` come from the peer's
-        certificate. Without TLS they are None, and the `Hello` is trusted, which requires loopback or
-        `insecure_plaintext`. On Raft's connections, an initial voter's first `Hello` fixes its disk id. Errors from
-        reading or writing the recorded disk ids are propagated.
+        certificate. Without TLS they are None, and the `Hello` is trusted. Running without TLS requires loopback or
+        `insecure_plaintext`.
+
+        On Raft's connections, the first `Hello` of an initial voter sets the data folder id that is expected of that
+        voter from then on. Errors from reading or writing these ids are propagated.
         """
         own = self._identity
         mismatch = self._find_cluster_mismatch(hello)
@@ -431,7 +433,7 @@ class Connections:
 
     def on_message(self, link: Link, message: Frame) -> None:
         connection = self._by_link.get(link)
-        if connection is None:  # the link is a probe, or its connection was closed while this message was in flight
+        if connection is None:  # this is a test connection, or it was closed while this message was in flight
             if link in self._probe_links and isinstance(message, wire.Alive) and link.waiting_bytes < PROBE_BYTES_MAX:
                 link.send(message)
         elif connection.peer_id is None and isinstance(message, wire.Alive) and message.asks:

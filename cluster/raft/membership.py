@@ -1,4 +1,4 @@
-"""Keeps the voters, the members and their disk ids consistent, and proposes voter changes.
+"""Keeps the voters, the members and the ids of their data folders (disk ids) consistent, and proposes voter changes.
 
 Only the Raft thread may use this module.
 """
@@ -71,8 +71,9 @@ class Membership:
         )
 
     def get_disk_id(self, node_id: str) -> str:
-        """Return the disk id with which a node first connected (this node's own for itself), or "" if none is on
-        record.
+        """Return the id of the data folder with which a node first connected, or "" if none is on record.
+
+        For this node itself, return the id of its own data folder.
         """
         own = self._identity
         return own.disk_id if node_id == own.node_id else self.met.load().get(node_id, "")
@@ -243,9 +244,9 @@ class VoterChanger:
         return proposed
 
     def _check_removal(self, node_id: str, disks: Mapping[str, str]) -> str:
-        """Return the disk id of the voter to be removed.
+        """Return the id of the data folder of the voter that is to be removed.
 
-        Raise ChangeRefused if it is not a voter, or is this leader.
+        Raise ChangeRefused if the node is not a voter, or is this leader.
         """
         if node_id not in disks:
             raise ChangeRefused(f"{node_id} is not a voter")

@@ -126,10 +126,11 @@ def drop_known_entries(message: AppendEntries, log: Journal) -> Fitted:
 
 
 def rewind_to_last_matching_entry(refusal: NextIndex, log: Journal, commit_index: int) -> NextIndex:
-    """Make a rejected `AppendEntries` request everything after the last entry that is sure to match the leader's log.
+    """Change a follower's rejection of `AppendEntries`, so that the leader resends from far enough back.
 
-    pysyncobj steps back by only one entry (syncobj.py 1000), and a leader that keeps sending is rejected again at a
-    higher index. Under load, a log that ends with another leader's entries would never converge.
+    The rejection then asks for everything after the last entry that is sure to match the leader's log. pysyncobj alone
+    steps back by only one entry (syncobj.py 1000), while a leader that keeps sending is rejected again at a higher
+    index. So under load, a log that ends with another leader's entries would never come to match the leader's log.
     """
     ends_in_leaders_term = log.term_at(log.last_index) == refusal.term
     matching_index = log.last_index if ends_in_leaders_term else commit_index
@@ -264,7 +265,9 @@ class GuardedTransport(StockTransport):
 
     @property
     def connected(self) -> frozenset[str]:
-        """The ids of the connected peers whose node id and disk id are as expected, so that their responses count."""
+        """The ids of the connected peers whose responses count, because their node id and data folder id are as
+        expected.
+        """
         return self.connections.connected
 
     def tick(self) -> None:
@@ -299,7 +302,7 @@ class GuardedTransport(StockTransport):
     def on_timer(self) -> None:
         """Mark the queued heartbeats as due if no entry was appended since the last call.
 
-        Call this every `tick_ms`, before the tick.
+        Call this method every `tick_ms`, before calling `tick`.
         """
         last_index = self._consensus.journal.last_index
         if last_index == self._index_at_timer:

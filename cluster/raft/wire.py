@@ -53,8 +53,9 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     format: Natural
     """The newest format version of log entries that the sender can read."""
     voting_since: Natural = 0
-    """The log index at which the sender became a voter with its current disk. It is 0 for a learner or an initial
-    voter.
+    """The log index at which the sender, with its current data folder, became a voter.
+
+    It is 0 for a learner or an initial voter.
     """
     founding: str | None = None
     """A hash of the names of the cluster's initial voters, or "" if the sender joined later.

@@ -1,14 +1,14 @@
-"""Tracks whether this node is the leader, and runs the leader's tasks: clock probes, ticks and read confirmations.
+"""Tracks whether this node is the leader, and runs the leader's tasks: advancing cluster time and confirming reads.
 
 A node that wins an election does not serve immediately. It first proposes an `EnterEpoch` entry, and waits until that
 is applied, together with everything that earlier leaders committed. From then on the term is called an *epoch*. Cluster
-time then continues from the state machine's clock, and the commit queue opens.
+time then continues from the state machine's clock, and the queue for writes (the commit queue) opens.
 
 Invariants:
 - At any sign of lost leadership (another role, another term, or an entry of a later epoch), all of the leader's tasks
   are stopped synchronously, before anything else runs on the event loop.
-- After an epoch's first clock step, cluster time advances only after a probe has passed through the commit queue like a
-  renewal, and a majority has confirmed this node's term.
+- Except for its first step in an epoch, cluster time advances only after a successful *probe*. A probe is a test that
+  passes through the commit queue like a renewal, and has a majority confirm this node's term.
 
 This module does not deal with what operations mean, or with how followers reach the leader.
 """
@@ -49,10 +49,10 @@ SILENT_PROBES_MAX = 3
 Two round trips are added to that time. A write that was proposed any later would most likely have an unknown outcome.
 """
 STUCK_S_MAX = 10.0
-"""The timeout of a clock probe (the leader's test that renewals get through).
+"""The timeout for the leader's periodic test that renewals get through (a clock probe).
 
-After this time, the leader assumes that the log has dropped a batch. It gives up the batches in flight, and proposes
-`EnterEpoch` again to restart its leadership.
+After this time, the leader assumes that the Raft log has dropped a batch of operations. It gives up on all batches in
+flight, and restarts its leadership by proposing a new `EnterEpoch` entry.
 """
 
 
@@ -91,8 +91,8 @@ class Leadership(ApplyListener):
     `on_fatal` ends the node if a background task fails because of a bug.
 
     Cluster time stops while `clients_can_connect` returns False, so that no lease expires because its holder was unable
-    to connect (I12). That is the case while the API's certificate is invalid, and after a client CA has been removed
-    until the log has recorded the removal.
+    to connect (I12). The function returns False in two cases: while the API's certificate is invalid, and between the
+    removal of a client CA and the log entry that records that removal.
     """
 
     def __init__(
@@ -347,7 +347,9 @@ class Leadership(ApplyListener):
         self._wake_waiters_if_leadership_changed()
 
     def _restart_epoch(self) -> None:
-        """Abandon the batches in flight. If Raft still has this node as its leader, propose `EnterEpoch` again."""
+        """Give up on the batches in flight. If this node is still Raft's leader, restart its leadership with
+        `EnterEpoch`.
+        """
         self._stop_leading()
         self._entering = None
         self.on_status(self._log.status)
@@ -375,7 +377,8 @@ class Leadership(ApplyListener):
     async def _send_probes(self, epoch: int) -> None:
         """Test at regular intervals whether renewals would get through, until cancelled. Each test is called a probe.
 
-        Probes run concurrently. If each waited for the previous one, cluster time would lose the time that they take.
+        Cluster time advances only after a successful probe. Probes run concurrently, because cluster time would fall
+        behind by their duration if each waited for the previous one.
         """
         while True:
             self._probes.start(self._run_probe(epoch), f"clock-probe-{epoch}")
@@ -409,11 +412,12 @@ expire. A backlog of expiries is worked off without this pause.
 
 
 class Ticker:
-    """Requests a batch (a *tick*) from the commit queue whenever the state machine's clock must advance.
+    """Triggers a log entry (a *tick*) whenever the state machine's clock must advance.
 
     It ticks every `tick_ms` when the cluster is idle, at the state machine's next deadline, and continuously while
-    there is a backlog of expiries. Any waiting operations join the tick's batch. It does not tick while a batch with a
-    late enough timestamp is in flight, so a slow log is never flooded. It runs on the leader's main loop.
+    there is a backlog of expiries. Any operations that are waiting in the commit queue go into the same entry. If an
+    entry in flight will already advance the clock far enough, there is no tick, so a slow log is never flooded. The
+    ticker runs on the leader's main loop.
     """
 
     def __init__(

@@ -118,7 +118,7 @@ class InspectionInPieces:
     """
 
     def __init__(self, level: int = LEVEL_NEWEST) -> None:
-        """Start an inspection that accepts snapshots up to the feature level `level`."""
+        """Start an inspection that accepts snapshots up to the format version (feature level) `level`."""
         self.found = Inspection(level)
         """The result of the inspection, which is complete and verified only after `finish`."""
         self._buffer = bytearray()

@@ -39,7 +39,8 @@ KILLS_LEADER = 0.2
 LAST_S = (0.3, 1.2, 3.0, 2.0 * EMBARGO_S)
 """The possible durations of a worker's fault.
 
-A freeze may safely outlast the embargo, because the delete function sends its request as soon as it starts.
+It is safe to freeze a worker for longer than the embargo, because the delete function sends its request to the store as
+soon as it starts.
 """
 BETWEEN_S = (0.2, 2.0)
 LEADER_DOWN_S = 0.3

@@ -211,8 +211,9 @@ class RaftNode(LogListener):
         return listener
 
     def _make_random_stream(self, what: str) -> RandomStream:
-        """Create a separate random number generator for the purpose `what`, specific to this disk and this start of the
-        node.
+        """Create a separate random number generator for the purpose `what`.
+
+        Each disk, and each start of the node, gets a different generator.
         """
         return self.main.world.random(f"{what}-{self._host.disk_id.removeprefix('disk-')}-{self.number}")
 

@@ -48,7 +48,8 @@ GAP_WAIT_S = 15.0
 GAP_WAIT_DOUBLES_AT_BITS = 16
 """Scales the wait before a node records a gap in the history: with about 2**16 missing entries, the wait is doubled.
 
-The wait grows with the logarithm of the number of missing entries, so that a node that lacks far fewer writes first.
+The wait grows with the logarithm of the number of entries that the node lacks. So if one node lacks far fewer entries
+than the others, that node writes first.
 """
 EXPIRE_S = 60.0
 CLOCK_TRUSTED_AFTER_MS = 86_400_000
@@ -136,9 +137,10 @@ class Recorder(ApplyListener):
                 await asyncio.sleep(self.interval_s if self._is_current_writer() else FOLLOW_S)
 
     async def flush(self) -> None:
-        """Write the backlog at shutdown, without waiting for the leader to do it. The caller must set a timeout.
+        """At shutdown, write this node's buffered cleanup results to the history, without waiting for the leader to do
+        it.
 
-        If a write fails, the rest of the backlog is not written.
+        The caller must set a timeout. If a write fails, the remaining results are not written.
         """
         self.on_progress()
         await self.catch_up(stopping=True)
@@ -194,7 +196,7 @@ class Recorder(ApplyListener):
         return True
 
     async def _append_batch(self, incarnation: Incarnation, seen: Position | None, gap: Gap | None) -> None:
-        # The first append determines when the history starts, so it takes only one entry to start as early as possible.
+        # The very first append sets the history's start time. It covers only one entry, to make that time the earliest.
         last, endings = self._backlog.peek_batch(None if seen is None else RUN_BYTES_MAX)
         reached = Position(incarnation.number, last.entry, self._to_wall_ms(last.clock_ms))
         times_ms = {at_ms: self._to_wall_ms(at_ms) for at_ms in {each.at_ms for each in endings}}
@@ -214,7 +216,8 @@ class Recorder(ApplyListener):
         if self._expired_ns is not None and now_ns - self._expired_ns < EXPIRE_S * NS_PER_S:
             return
         self._expired_ns = now_ns
-        # Also extrapolate from an earlier wall-clock time, so that a recent forward jump deletes nothing early.
+        # If the wall clock has recently jumped forward, rows must not be deleted early. So also compute the current
+        # time from an earlier wall-clock time, and use the lower of the two results.
         now_ms = min(self._to_wall_ms(clock_ms), self._to_wall_ms(clock_ms - lookback_ms) + lookback_ms)
         if await self.storage.history.expire(incarnation, clamp_time_ms(now_ms - self.retention_ms)):
             self._expired_ns = None
@@ -227,7 +230,8 @@ class Recorder(ApplyListener):
         if position is not None and position.incarnation == self.machine.incarnation:
             self._backlog.drop_entries_up_to(position.index)
             self.progress.record_archived(position.index)
-        # While there is no leader, the nodes that have the missing entries may be down, so do not count this time.
+        # Time without a leader does not count towards the wait before a gap is recorded, because the nodes that have
+        # the missing entries may be down.
         must_wait = position is not None and not self._can_continue_without_gap(position) and not self.knows_leader()
         if position != before or self._stalled_ns is None or must_wait:
             self._stalled_ns = self.monotonic_ns()
@@ -246,7 +250,9 @@ class Recorder(ApplyListener):
         return None if self._extent is None else self._extent.position
 
     def _can_continue_without_gap(self, seen: Position) -> bool:
-        """Return True if this node's backlog starts exactly where the history ends, so that there would be no gap."""
+        """Return True if this node's buffered entries start exactly where the history ends, so that there would be no
+        gap.
+        """
         return (seen.incarnation, seen.index) == (self.machine.incarnation, self._backlog.base.entry)
 
     def _is_current_writer(self) -> bool:
@@ -271,8 +277,9 @@ class Recorder(ApplyListener):
         return self._has_stalled_for(self.gap_wait_s * (1 + bits / GAP_WAIT_DOUBLES_AT_BITS))
 
     def _build_gap_before_backlog(self, seen: Position) -> Gap:
-        """Return the gap between the end of the history and the start of this node's backlog."""
-        # A new leader's first entry may repeat the last cluster time. Its wall-clock time applies from 1 ms later.
+        """Return the gap between the end of the history and the first log entry that this node has buffered."""
+        # Add 1 ms, because a new leader's first entry may have the same cluster time as the entry before it. The new
+        # leader's mapping to wall-clock time applies only from 1 ms later.
         to_ms = self._to_wall_ms(self._backlog.first.clock_ms + 1)
         is_restored = seen.incarnation != self.machine.incarnation
         reason = RESTORED if is_restored else self._backlog.why_missing
@@ -292,11 +299,11 @@ class Recorder(ApplyListener):
         return None
 
     def _find_rollback_gap(self, seen: Position) -> Gap | None:
-        """Return the gap to record in the history if the cluster's disks were rolled back since the last append, or
-        None.
+        """Return the gap to record in the history if the cluster's disks were rolled back since the last append.
 
-        Rolled-back disks reuse log indexes. So a rollback shows as a mismatch between two times for the history's last
-        entry: the one in the log, and the one that the history recorded.
+        Return None if they were not. After a rollback, new log entries reuse old indexes. To detect that, this method
+        compares two times for the last index that the history covers: the time in the log, and the time that the
+        history recorded.
         """
         clock_ms = self._backlog.base.clock_ms
         if self.machine.time_of_day(clock_ms) and self._to_wall_ms(clock_ms) != seen.at_ms:

@@ -90,9 +90,10 @@ ACTIONS |= dict.fromkeys(BRAKE_WAITS, ("release-brake", "Release the brake"))
 LEVELS = {"critical": "bad", "warning": "warn", "info": "note"}
 """The CSS class for each severity, from the most severe to the least."""
 VIEWS: dict[str, str] = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed", Wait.BACKOFF: "failed"}
-"""The tab of the cleanups page that lists the cleanups waiting for each reason. Other reasons use the "due" tab.
+"""Maps the reason why a cleanup is waiting to the tab of the cleanups page that lists such cleanups.
 
-Holds map to "", the overview tab, because a held resource can be in any state.
+Reasons without an entry use the "due" tab. Holds map to "", the overview tab, because a held resource can be in any
+state.
 """
 VIEWS |= {Wait.CONTAINS_KEPT: "orphaned", Wait.SWEEP: "orphaned", Wait.HOLD: "", Wait.HOLDER_REFUSED: ""}
 EVENT_TYPES = {format_enum_constant(name): number for name, number in sorted(event_pb2.EventType.items()) if number}
@@ -233,9 +234,10 @@ def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
 
 
 def list_overdue_cleanups(status: Any, namespace: str = "") -> list[Overdue]:
-    """Return the overdue cleanups in a `CleanupStatus`, the worst first, optionally for only one namespace.
+    """Return the cleanups in a `CleanupStatus` that have been due for too long, the worst first.
 
-    Each row gives the age of the oldest cleanup for one namespace and reason.
+    Each row gives the age of the oldest cleanup for one namespace and one reason for waiting. If `namespace` is given,
+    only its rows are returned.
     """
     return [
         Overdue(
@@ -360,8 +362,9 @@ def _is_cleanup_expected_within(cleanup: Any, within_ms: int) -> bool:
 
 
 async def handlers(visit: Visit) -> Context:
-    """Fetch the handlers page: all handlers with a few workers each, or the handler selected by `name` with more
-    workers.
+    """Fetch the handlers page, which shows all handlers with a few of their workers each.
+
+    If the `name` parameter selects one handler, the page shows that handler with more of its workers.
     """
     status = (await visit.call("ClusterService.GetStatus")).status
     name = visit.get("name")

@@ -194,8 +194,8 @@ class Visit:
         `sizes` maps each namespace to its number of rows, and must be sorted by name. Empty namespaces are skipped.
         `after` is the cursor from a previous result's `more`.
 
-        Fetching stops early once both the scan budget (`LIST_ROWS_MAX`) and the time budget (`for_s` seconds) are used
-        up. If `is_slow` is set, the first call uses up the whole scan budget.
+        Fetching stops early once the calls have scanned an estimated `LIST_ROWS_MAX` rows and `for_s` seconds have also
+        passed. If `is_slow` is set, the first call counts as having scanned all of those rows.
         """
         first_namespace, _, token = after.partition(":")
         rows: list[tuple[str, Any]] = []
