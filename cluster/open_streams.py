@@ -73,8 +73,9 @@ class MemberStreams(Protocol):
     own_streams: OpenStreams
 
     async def query_stream_state(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
-        """Query a member for the state of a session's stream. The member must support feature level 12.
+        """Query a member for the state of a session's stream.
 
-        The caller must set a timeout. Raises `PeerUnreachable`.
+        The member must be new enough to support this query (feature level 12). The caller must set a timeout. Raises
+        `PeerUnreachable`.
         """
         ...

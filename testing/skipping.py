@@ -73,7 +73,8 @@ class SkippingClock(ClusterClock):
 class SkippingMachine(Machine):
     """The test cluster's state machine, which also records every cleanup.
 
-    Only during `advance` does it keep live sessions renewed, and offer due cleanups to the executor.
+    While `advance` is moving the simulated clock, this machine keeps live sessions renewed, and lets due cleanups
+    start. At other times it does neither.
     """
 
     def __init__(self, time: Time, *, level: int) -> None:
@@ -118,7 +119,8 @@ class SkippingMachine(Machine):
     def required_unchanged_ms(self, resource: Resource) -> None:
         """Return None, so that no cleanup checks whether its file is locked or was written recently.
 
-        A holder whose crash is simulated keeps running, and file timestamps follow real time.
+        Those checks would be misleading in a test: a holder whose crash is simulated keeps running, and file timestamps
+        follow real time instead of simulated time.
         """
 
     def renew_sessions(self) -> None:

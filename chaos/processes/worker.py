@@ -1,7 +1,7 @@
 """The code inside a chaos worker process: the product's worker, made to suspend itself at a chosen step.
 
-The order file names the step, as `STEP PATH` or `idle`. The worker suspends itself with SIGSTOP at most once, and is
-killed when its parent exits.
+The test chooses the step by writing `STEP PATH` or `idle` into a file (the "order file"). The worker suspends itself
+with SIGSTOP at most once, and is killed when its parent exits.
 """
 
 import asyncio

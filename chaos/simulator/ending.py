@@ -85,7 +85,10 @@ class Ending:
         return False
 
     def _has_caught_up(self) -> bool:
-        """Return True if all nodes run, no membership change is pending, and the nodes and the archive lag little."""
+        """Return True if all nodes are running, no membership change is pending, and nothing lags far behind the log.
+
+        The lag is checked for each node, and for the backup's copy of the log.
+        """
         applied = self._applied_index_by_node()
         archive = self._check.archive
         if len(applied) < len(self._hosts) or self._members.is_busy or len(self._applied) <= ARCHIVE_LAG_S:

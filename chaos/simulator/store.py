@@ -156,7 +156,8 @@ class StoreHandler(Handler):
         return self._store
 
     async def _send_request(self, effect: Callable[[ObjectStore], str]) -> str | None:
-        """Send a request to the store, and return the response. Raise `Keep` if the key is confirmed.
+        """Send a request to the store, and return the response. Raise `Keep` if the application has made the key
+        permanent.
 
         Return None on a timeout. In that case the request may have taken effect, or still may.
         """

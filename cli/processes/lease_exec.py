@@ -1,10 +1,11 @@
 """Runs the command of `garbagetruck lease exec` while holding its lease.
 
-- If the lease is lost, or the command exits after a stop signal, all of its processes are terminated. The lease is
-  renewed until they have exited (I15). The guardian process also terminates them if this process is killed, or is
-  suspended past the deadline.
+- If the lease is lost, or the command exits after a stop signal, all of the command's processes are terminated. The
+  lease is renewed until they have exited (I15). A separate supervising process (the guardian) also terminates them if
+  this process is killed, or is suspended past the deadline.
 - The lease is released at the end. If that fails, or a signal interrupts the acquire, the reason is printed.
-- With --resume, the command starts only after the cluster has been asked for a second lease (`second_lease.py`).
+- With --resume, the command starts only after the cluster has been asked for a second lease, which protects the
+  resource during an outage (`second_lease.py`).
 """
 
 import asyncio
@@ -156,7 +157,10 @@ class LeasedCommand(ExecCommand[Lease]):
             asyncio.get_running_loop().call_later(SIGN_OF_LIFE_S, self._send_deadline_periodically)
 
     def _send_deadline_or_terminate(self) -> None:
-        """Send the new deadline to the guardian or, if the lease is lost, have the guardian terminate the command."""
+        """Send the new deadline to the process that supervises the command (the guardian).
+
+        If the lease is lost, have that process terminate the command instead.
+        """
         if self._holding.loss:
             self._on_lease_lost(self._holding.loss)
         elif self._command is not None:

@@ -162,7 +162,7 @@ class Inventory:
         """
         current = self.lists[-1]
         current.count += 1
-        if written.endswith("/"):  # it covers the folder `a/` even if the bucket also has an object `a`
+        if written.endswith("/"):  # the reference `a/` covers that folder, even if there is also an object `a`
             self._covering.add(key)
         if thing := self.things.get(key):
             if thing.named_by != len(self.lists):
@@ -212,8 +212,9 @@ class Inventory:
             self._mark_reference_matched(key)
 
     def mark_parent_folders_used(self) -> None:
-        """Mark a listed entry such as `a/b` as used if a reference such as `a/b/c` shows that it may be a used
-        folder.
+        """Mark a listed entry as used if a reference points below it.
+
+        For example, the reference `a/b/c` shows that the entry `a/b` may be a folder that is in use.
         """
         for key in list(self.unmatched):
             for thing in filter(None, map(self.things.get, parent_folders(key))):

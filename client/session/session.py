@@ -317,7 +317,10 @@ class Session(Openable):
         return any(each.wish is Wish.KEEP for each in self._state.tracked.copy().values())
 
     def abandon(self, lease: Lease) -> None:
-        """Have a heartbeat release a lease that an interrupted synchronous caller never received. For internal use."""
+        """Have a later heartbeat release this lease. For internal use.
+
+        This is for a lease that a synchronous caller never received, because the caller was interrupted.
+        """
         if (tracked := self._state.tracked.get(lease.id)) is not None:
             self._holdings.abandon(tracked)
 
@@ -328,9 +331,9 @@ class Session(Openable):
         return await self.start()
 
     async def start(self) -> Self:
-        """Open the session without the `fail_fast` check for a known outage. For internal use.
+        """Open the session even during a known outage, by skipping the `fail_fast` check. For internal use.
 
-        When `keep_as` has to copy a file, it needs a session even if the cluster is known to be down.
+        This is for `keep_as`, which needs a session to copy a file even if the cluster is known to be down.
         """
         assert self._heartbeat is None, "a session must not be entered twice"
         try:

@@ -138,7 +138,8 @@ class Slots:
         return self.has_slot(handler)
 
     def take(self, handler: str, ahead: int = 0) -> bool:
-        """Reserve capacity for one attempt of the handler, which may exceed its slots by `ahead` attempts.
+        """Reserve capacity for one attempt of the handler. The handler may exceed its concurrency limit by `ahead`
+        attempts.
 
         Return False, and change nothing, if there is no capacity.
         """

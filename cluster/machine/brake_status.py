@@ -87,8 +87,8 @@ def _suspects_network_cut(state: State, review: BrakeReview) -> bool:
 def _is_outage_about_to_be_ruled_out(state: State, review: BrakeReview) -> bool:
     """Return True if the brake engaged recently, and an outage will probably be ruled out at the brake's next check.
 
-    That is the case if, in every namespace where an outage is still possible, some holder has renewed since the others
-    went missing. `scale_ins` runs the check.
+    This looks at each namespace where an outage is still possible. In every one of them, some holder must have renewed
+    since the missing holders disappeared. The brake's check itself is in `scale_ins`.
     """
     since_ms = brake_scopes.engaged_since_ms(state, review.scope) or 0
     if state.clock_ms >= since_ms + DEPLOYMENT_MS:

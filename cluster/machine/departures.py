@@ -45,7 +45,7 @@ holder's last heartbeat.
 REPLACED_SHARE = 0.75
 """The fraction of the original number of holders that must be renewing before missing holders count as replaced."""
 SWEEP_LAG_MS = 2_000
-"""The usual maximum delay between a session's deadline and the sweep that expires the session."""
+"""The usual maximum delay between a session's deadline and the moment when the cluster expires the session."""
 CLOSE_SHOWN_TTL_MS_MAX = 60_000
 """The longest session TTL for which the close of the session's stream is trusted to mean that the client exited.
 
@@ -153,7 +153,7 @@ def is_connected(state: State, session: Session) -> bool:
 def record_session_end(state: State, session: Session, heard_ms: int) -> None:
     """Store the time of an ended session's last heartbeat, and whether its stream was closed.
 
-    The sweep needs both later, when it removes the session's leases.
+    Both are needed later, when the session's leases are removed.
     """
     if (stream := state.streams.get(session.id)) is not None:
         state.streams.put(session.id, replace(stream, heard_ms=heard_ms, is_closed=is_stream_closed(state, session)))
@@ -283,7 +283,7 @@ def find_unrelated_silent_holders(state: State, recent: Mapping[str, Collection[
     holders whose leases expired.
     """
     spans = [_recent_silence_time_ranges(state, name) for name, holders in recent.items() if holders]
-    if not all(spans):  # an expiry from before feature level 11 has no recorded time range to compare with
+    if not all(spans):  # older behaviour (before feature level 11) recorded no time range to compare with
         return set()
     apart: dict[HolderKey, bool] = {}
     for each in state.overdue.values():

@@ -262,8 +262,11 @@ def misses_heartbeats(state: State, session: Session) -> bool:
 def _find_unheard_holders(state: State, name: str) -> Collection[str]:
     """Return the namespace's holders that have stopped renewing.
 
-    A holder counts if it is recorded as overdue, or if all of its sessions with leases have missed their heartbeats
-    and the stream of at least one of them has not been closed.
+    A holder counts in either of two cases:
+
+    - It is recorded as overdue, which means that its session is being kept alive beyond its TTL without heartbeats.
+    - All of its sessions that have leases have missed their heartbeats, and at least one of those sessions has a stream
+      that has not been closed.
 
     For a namespace with many sessions, return only the overdue holders. The cluster-wide brake estimates the others.
     """
@@ -294,7 +297,10 @@ def estimate_silent_holders(state: State) -> int:
 
 
 def _is_holder_included_in_estimate(state: State, key: HolderKey) -> bool:
-    """Return True if the cluster-wide brake counts this holder, and has not yet recorded it as missing or overdue."""
+    """Return True if the cluster-wide brake counts this holder, and has not yet recorded it as missing or overdue.
+
+    A holder is overdue if its session is being kept alive beyond its TTL without heartbeats.
+    """
     name, holder = key
     if not brake_scopes.can_brake_engage(state.namespaces[name]) or holder not in state.renewed_leases[name]:
         return False

@@ -1,10 +1,13 @@
 """The operations that the replicated log carries, with one type for each.
 
-The node that receives a request builds the operation. It enters the log unchanged, except that the leader may set
-`only_comeback`. Only `Machine.apply` decides its outcome. `entered_ms` is the cluster time at which the request was
-received: `apply` refuses an operation that is older than `Bounds.request_age_ms_max`.
+The node that receives a request builds the operation. The operation enters the log unchanged, except that the leader
+may set the flag `only_comeback` of an acquire. Only `Machine.apply` decides an operation's outcome.
 
-`forms` defines how each operation is encoded and which feature level it needs. `validation` checks the arguments.
+The field `entered_ms` is the cluster time at which the request was received. `apply` refuses an operation that is older
+than `Bounds.request_age_ms_max`.
+
+The module `forms` defines how each operation is encoded, and which feature level (format version) it needs. The module
+`validation` checks the arguments.
 """
 
 from enum import StrEnum
@@ -151,9 +154,9 @@ class KeepChronicles(Entry, frozen=True):
 
 
 class AdoptLevel(Entry, frozen=True):
-    """Switch the cluster to the behaviour of feature level `level` for all later operations.
+    """Switch all later operations to the behaviour of feature level `level`, a numbered set of features.
 
-    Earlier log entries still replay as they were first applied, because every change of behaviour checks
+    Earlier log entries still replay as they were first applied, because code whose behaviour has changed always checks
     `State.features`.
     """
 
@@ -345,7 +348,7 @@ class CloseSession(Entry, frozen=True):
     """True if somebody other than the holder closes the session. The holder may still rely on it until its deadline."""
     actor: str = ""
     if_silent_since_ms: int | None = None
-    """If set, close the session only if its holder last renewed it at this time, and more than a TTL ago."""
+    """If set, close the session only if its last renewal was at exactly this time, and that is more than a TTL ago."""
 
 
 class NoteRefusal(Entry, frozen=True):
@@ -406,7 +409,10 @@ class ForgetResource(OnResource, frozen=True):
 
 
 class ClaimCleanup(Entry, frozen=True):
-    """Claim a due cleanup before attempting it. The leader's executor proposes this only when it has a free slot."""
+    """Claim a due cleanup before attempting it.
+
+    The leader proposes this only when it has capacity for another attempt.
+    """
 
     namespace: str
     resource: str
@@ -463,8 +469,8 @@ class ReportCleanup(Entry, frozen=True):
     lifts_embargo: bool = False
     """True if the resource's name can be leased again without waiting for the embargo that the claim set.
 
-    That is so if the attempt succeeded, and the handler's settings guarantee that none of its requests can arrive
-    later.
+    The embargo is lifted if the attempt succeeded, and the handler's settings guarantee that none of the attempt's
+    requests can still reach the store later.
     """
     batches: BatchReport | None = None
     """For a cleanup that deletes database rows in batches, how many of the batches allowed by its claim were committed.
@@ -497,7 +503,8 @@ class KeepCleanup(Entry, frozen=True):
     whole: bool
     """True if the handler decided to keep the whole resource.
 
-    False if only the current cleanup is skipped, because its target is kept or it was already done before a restore.
+    False if only the current step of the cleanup is skipped. That happens if the step's target is kept, or if the step
+    was already done before a restore.
     """
     because: str = ""
 
@@ -649,7 +656,10 @@ class SetFleetBrake(OnCluster, frozen=True):
 
     settings: FleetSettings
     given: tuple[str, ...] = ()
-    """The names of the `settings` to apply; the others are ignored. Empty when the leader only creates the brake."""
+    """The names of the fields of `settings` to apply. The other fields are ignored.
+
+    Empty when the leader only creates the cluster-wide brake.
+    """
 
 
 class SetNamespace(Entry, frozen=True):
@@ -757,7 +767,10 @@ ClientOperation = NamespaceOperation | OfCluster
 """The operations that a node may submit on behalf of a client. All of them have `entered_ms` and `namespace`."""
 
 ForwardedOperation = ClientOperation | RegisterMember | ReportDigest
-"""The operations that any node may forward to the leader: those of clients, and the node's own record and digest."""
+"""The operations that any node may forward to the leader.
+
+These are the clients' operations, and the node's reports of its own member record and of its state's hash.
+"""
 
 LeadersOperation = (
     EnterEpoch
@@ -796,9 +809,9 @@ class Batch(Entry, frozen=True):
     """The operations of one log entry. The proposing node recognises its own batches by `(proposer, sequence)`."""
 
     format: int
-    """The feature level that a node needs to read this batch, which is at least that of each operation.
+    """The feature level (format version) that a node needs to read this batch. It is at least that of each operation.
 
-    It lets a node with a lower level report why it cannot apply the entry.
+    A node with a lower level uses this field to report why it cannot apply the entry.
     """
     epoch: int
     at_ms: int

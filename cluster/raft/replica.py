@@ -72,7 +72,7 @@ class Vitals:
     synced: int = 0
     answered: Mapping[str, int] = field(default_factory=dict)
     matched: Mapping[str, int] = field(default_factory=dict)
-    """On the leader, the match index of each voter that runs a version without health checks of its own."""
+    """On the leader, the last log index known to be replicated to each voter whose version has no health checks."""
     is_space_low: bool = False
     is_full: bool = False
     is_starved: bool = False

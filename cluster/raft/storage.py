@@ -124,10 +124,11 @@ class Founding(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 def load_or_create_founding_file(
     disk: Disk, folder: Path, *, node_id: str, members: Iterable[str], founders: Sequence[str] | None, has_log: bool
 ) -> Founding:
-    """Load `founding.json`, or create it if this is the node's first start.
+    """Load `founding.json`, which records the cluster's initial voters, or create it at the node's first start.
 
-    In a new file the initial voters are `founders`. If that is None, the node is joining, and they are the other
-    `members`. Raises JournalDamaged, DiskFailed, and ValueError if `founders` does not include this node.
+    A new file lists `founders` as the initial voters. If `founders` is None, the node is joining an existing cluster,
+    and the file lists all `members` except this node. Raises JournalDamaged, DiskFailed, and ValueError if `founders`
+    does not include this node.
     """
     path = folder / "founding.json"
     if (stored := _read_json(disk, path, Founding)) is not None:
@@ -162,13 +163,14 @@ REMOVED_MAX = 256
 
 
 class PeerDisks:
-    """A persistent record of the disk id with which each founder first connected, and of removed voters' disk ids.
+    """A persistent record of the disk ids (random ids of data folders) of the initial voters and of removed voters.
 
-    `peers.json` is `{"n2": "6f0c…", "": CHECKSUM}`, and is synced before a founder is first admitted. `removed.json`
-    lists pairs of name and disk, and last the checksum.
+    `peers.json` has the disk id with which each initial voter first connected, as in `{"n2": "6f0c…", "": CHECKSUM}`.
+    It is synced before that voter is first admitted. `removed.json` lists the removed voters as pairs of name and disk
+    id, followed by the checksum.
 
-    A removal frees the name for a new member with another disk. Until then the removed disk may connect, to learn of
-    its removal. It is never again recorded as that name's disk.
+    Removing a voter frees its name for a new member with another disk. Until the name is reused, the removed node may
+    still connect, so that it can learn of its removal. Its disk id is never again recorded under that name.
     """
 
     def __init__(self, path: Path, disk: Disk = REAL_DISK) -> None:
@@ -336,9 +338,11 @@ class Storage:
 def open_log(store: SnapshotStore, journal: Journal, decode: Callable[[Iterator[bytes]], object]) -> Restored | None:
     """Load the newest intact snapshot, open the journal, and align the journal to the snapshot.
 
-    This must happen before pysyncobj is created (hazards 2 and 6). A damaged snapshot is skipped only if no data is
-    lost: the journal must reach from an older snapshot, or from the first entry, to the damaged snapshot's index.
-    Returns None if there is no snapshot. Raises StorageRefused and DiskFailed.
+    This must happen before pysyncobj is created, to avoid two of that library's unsafe behaviours (hazards 2 and 6).
+
+    A damaged snapshot is skipped only if no data is lost: the journal must reach from an older snapshot, or from the
+    first entry, to the damaged snapshot's index. Returns None if there is no snapshot. Raises StorageRefused and
+    DiskFailed.
     """
     header, state, damaged = store.load_newest_intact(decode)
     index = 0 if header is None else header.index

@@ -26,9 +26,10 @@ class Versioned(Protocol):
 
 
 def format_feature_level_advice(voters: Iterable[Versioned]) -> str:
-    """Return the advice that ends an error message about a feature level that is too low.
+    """Return the advice that ends an error about a feature that not all nodes support (a too low feature level).
 
-    A founding node that has never started counts as running the oldest version, so the advice names such nodes.
+    One of the cluster's initial nodes may never have started, and then counts as running the oldest version. So the
+    advice names such nodes.
     """
     unstarted = [each.id for each in voters if not each.version]
     if unstarted:

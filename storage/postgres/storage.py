@@ -1,4 +1,8 @@
-"""The PostgreSQL storage backend, which has a row for each incarnation, snapshot, chunk, span and entry.
+"""The PostgreSQL storage backend, which has a row for each incarnation, snapshot, chunk, span and log entry.
+
+An *incarnation* is the cluster's life from its founding or a restore until the next restore. A restore *reserves* a
+higher incarnation number, which stops the lower ones from writing. The *archive* is the stored copy of the log, and a
+*span* is an unbroken run of its entries. A *chunk* is a piece of a snapshot.
 
 Invariants:
 
@@ -105,9 +109,10 @@ async def _lock_for_archive_write(session: Session, cluster_id: str, writer: Wri
 async def _fetch_reserved_id_and_highest_number(
     session: Session, cluster_id: str, incarnation: Incarnation
 ) -> tuple[str | None, int]:
-    """Return (the id reserved for this incarnation's number or None, the highest reserved incarnation number).
+    """Return two values that show whether an incarnation (the cluster between two restores) may still write.
 
-    The two values show whether the incarnation may still write.
+    The first is the id that is recorded for this incarnation's number, or None. The second is the highest incarnation
+    number that has been taken.
     """
     row = await session.fetch_row("incarnation_fence", cluster_id, incarnation.number)
     return row["reserved_id"], row["highest"]
@@ -177,10 +182,10 @@ class PostgresSink(SnapshotSink):
             return  # a later `begin` or `prune` deletes the snapshot
 
     async def _flush_chunks(self, session: Session) -> None:
-        """Write the buffered chunks, if there are any.
+        """Write the snapshot's buffered chunks, if there are any.
 
-        Raises Fenced if a restore has replaced the writer, and SnapshotUnknown if there are chunks but the snapshot is
-        gone.
+        Raises Fenced if a restore has replaced the cluster that is writing. Raises SnapshotUnknown if there are chunks
+        to write but the snapshot is gone.
         """
         await _lock_for_snapshot_write(session, self._cluster_id, self._header.incarnation)
         if not self._group:

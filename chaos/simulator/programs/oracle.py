@@ -55,9 +55,9 @@ class Intent:
     ends_all: bool = False
     """True if this is an unkeep that may also end the keeps that were made under other resource names."""
     renews: bool = False
-    """True if this keep was made without a lease.
+    """True if this keep request was made without a lease.
 
-    Such a keep renews an earlier keep, and takes over its resource name.
+    Such a request renews an earlier keep, and takes over the resource name of that earlier keep.
     """
     may_be_undone: bool = False
     outlasts_restore: Callable[[], bool] = lambda: False
@@ -258,7 +258,8 @@ class ApplicationOracle:
         )
 
     def find_leftovers(self, named: Collection[str]) -> list[str]:
-        """Return the objects that still exist but should be deleted by the end of the run (rule 3).
+        """Return the objects that still exist but should be deleted by the end of the run (rule 3 in this module's
+        docstring).
 
         `named` lists the objects and folders that `status` reports as blocked, which may remain.
         """

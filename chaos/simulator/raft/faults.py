@@ -266,9 +266,9 @@ class Faults:
         self._call_after_ms(last_ms, _make_callback_for_hosts(many, lambda each: each.speed.end_stall()))
 
     def power_of_slow(self, host: Host, last_ms: int) -> None:
-        """Stall several disks, and then cut the power while their writes are pending.
+        """Stall several hosts' disks, and then cut the power while their writes are pending.
 
-        `host` tends to stay down longest.
+        Of the hosts that lose power, `host` tends to restart last.
         """
         slow = self._choose_two_or_all_hosts(host)
         powered_off = self._choose_two_or_all_hosts(host)

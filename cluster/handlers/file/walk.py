@@ -480,8 +480,8 @@ def empty_tree(  # noqa: PLR0917 - a released version takes six positional argum
     `on_removed` after it. An entry that cannot be removed is skipped, and an `OSError` at the end names the first such
     entry. Also raises `StoppedError` and `ForbiddenError`. Nothing is rolled back after an error.
 
-    When running as the superuser, this stops if a user moves the current folder out of the real path `within`, which
-    defaults to the path of `directory`.
+    When running as the superuser, the removal stops if a user moves the folder that is being emptied to a place outside
+    `within`. `within` is a path without symbolic links, and defaults to the path of `directory`.
     """
     with _enter_subfolder(directory, name, device) as top:
         if os.fstat(top).st_ino == inode:

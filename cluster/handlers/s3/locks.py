@@ -173,8 +173,8 @@ class Locks:
     def _compute_poll_delay_s(self, locks: Collection[Lock], waited_s: float) -> float:
         """Return the seconds until the locks should be polled again.
 
-        The delay grows with the time waited so far. It is extended if no lock can end earlier, and shortened if all
-        locks expire earlier.
+        The delay grows with the time waited so far. If no lock can end within that delay, the delay is extended. If all
+        locks expire within it, it is shortened.
         """
         now_s = self._store.now_s()
         delay_s = min(max(waited_s, POLL_S_MIN), POLL_S_MAX)

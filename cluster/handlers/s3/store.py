@@ -40,7 +40,7 @@ from garbagetruck.cluster.handlers.s3.options import Fence, Place
 PAGE_MAX = 1_000
 """The maximum number of entries requested per page of a listing.
 
-It is AWS's limit, and parsing a page blocks the loop.
+AWS allows no more, and a larger page would also block the event loop for longer while it is parsed.
 """
 BUCKET_UPLOADS_MAX = 100_000
 """The maximum number of unfinished uploads to scan in a whole bucket, for stores that cannot list uploads by prefix."""
@@ -49,7 +49,8 @@ SHARED_WAIT_S = 2.0
 SETTLED_S = 2.0
 """How old an object must be before overwriting it is certain to change its modification time.
 
-Modification times have a resolution of one second. The other second allows for a server whose clock lags slightly.
+One of the two seconds covers the resolution of modification times. The other allows for a server whose clock lags
+slightly.
 """
 
 NULL_VERSION = "null"

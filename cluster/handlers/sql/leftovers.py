@@ -60,7 +60,10 @@ class Leftovers:
             self._suspects[step] = {table: after[table] + rows for table, rows in (after - before).items()}
 
     async def find_incomplete_step(self) -> Step | None:
-        """Return a step whose leftover rows still exist, or None. Call this after the last step has run."""
+        """Return a SQL step that stopped at its LIMIT and whose remaining rows still exist, or None.
+
+        Call this after the last step has run.
+        """
         for step, needed in self._suspects.items():
             now = await self._transaction.read_change_counters()
             too_few_rows_changed = bool(needed) and all(now[table] < count for table, count in needed.items())

@@ -172,7 +172,10 @@ WireAddresses = tuple[str, str, str, str, str]
 
 
 class StreamRequest(msgspec.Struct, frozen=True, array_like=True, tag="stream"):
-    """A request to any node for the state of a session's stream on that node. It needs feature level 12."""
+    """A request to any node for the state of a session's stream on that node.
+
+    The node must be new enough to support this request (feature level 12).
+    """
 
     id: int
     session_id: str
