@@ -78,7 +78,7 @@ async def run_scenario(
                 history.add(_check_no_node_exited(cluster))
             # `except*` is needed because task groups wrap their exceptions in groups.
             except* FaultUnavailable:
-                pass  # The history already has a record that makes the run undecided.
+                pass  # The history already records that the run can neither pass nor fail.
             except* ClusterFailed as errors:
                 for error in _flatten_exceptions(errors):
                     history.add(Finding(what=f"the run can continue: {error}", holds=False, at_ns=boottime_ns()))

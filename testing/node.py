@@ -61,9 +61,9 @@ START_POLL_S = 0.001
 class TestNode(Node):
     """The node for one test. Call `begin` to start it, and `stop` at the end.
 
-    `number` counts the tests that have used this port, from 0. To a client, each test's cluster looks like a restore of
-    the previous one. So a client that outlives its test, such as a global one, registers its sessions again
-    automatically.
+    `number` counts the tests that have used this port, from 0. To a client, each test's cluster looks like the previous
+    test's cluster after a restore from a backup. So a client that outlives its test, such as a global one,
+    automatically registers its sessions with the new cluster.
     """
 
     def __init__(

@@ -1,4 +1,7 @@
-"""All mutants, by name. `garbagetruck chaos mutants --list` prints the table."""
+"""All mutants (deliberate bugs that the tests must detect), by name.
+
+`garbagetruck chaos mutants --list` prints them.
+"""
 
 from collections.abc import Mapping
 from types import MappingProxyType

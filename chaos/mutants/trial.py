@@ -26,10 +26,11 @@ class Trial:
 
 
 def run_simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
-    """Simulate one seed after another with the mutant's bug planted, until a seed shows the expected violation.
+    """Simulate one seed after another with a deliberate bug (`mutant`), until a seed shows the expected violation.
 
-    The mutant counts as caught only if the same seed passes without the bug. If the mutant's catcher does not limit the
-    faults, that second run is skipped for the seeds in `passing`, which the caller already tests on unmodified code.
+    The bug counts as caught only if the same seed passes in a second run without the bug. The caller already tests the
+    seeds in `passing` on unmodified code. So the second run is skipped for those seeds, unless the simulation for this
+    bug is limited to certain faults.
     """
     catcher = mutant.catcher
     world = WORLDS[catcher.world]
@@ -56,7 +57,10 @@ def run_simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
 
 
 def run_control(catchers: Iterable[Catcher]) -> str | None:
-    """Run seed 1 of each simulation without any mutant. Return the first violation, or None if there is none."""
+    """Run seed 1 of each simulation without any deliberate bug.
+
+    Return the first violation, or None if there is none.
+    """
     for catcher in dict.fromkeys(Catcher(each.world, each.faults) for each in catchers):
         violations = WORLDS[catcher.world](1, catcher.faults).violations
         if violations:

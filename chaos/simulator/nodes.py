@@ -1,4 +1,4 @@
-"""A whole simulated node: the product's `Node` in a simulated `World`, with hooks that report to the oracles.
+"""A whole simulated node: the product's `Node` in a simulated `World`, with hooks that report to the checkers.
 
 This module does not deal with which components a node has, how they are connected, or which tasks they run. That is
 left to `cluster.node.compose` and `cluster.node.running`.

@@ -21,9 +21,9 @@ FLEET = "fleet"
 WORKERS = "workers"
 OUTAGE = "store_outage"
 SHARES = {MEMBERS: 0.2, CORRUPT: 0.15, STORAGE: 0.6, FLEET: 0.3, WORKERS: 0.25, OUTAGE: 0.2}
-"""The optional features of a run, each with the probability that it is drawn when `--faults` is not given.
+"""The optional features of a run, each with the probability that it is chosen when `--faults` is not given.
 
-`FLEET` is drawn only for even seeds, and `CORRUPT` also enables `MEMBERS`.
+`FLEET` is chosen only for even seeds, and `CORRUPT` also enables `MEMBERS`.
 """
 LANE_SHARE = 0.5
 LONG_GRACE_SHARE = 0.4

@@ -1,4 +1,4 @@
-"""Reports the clients' requests and the nodes' responses to the lease oracle.
+"""Reports the clients' requests and the nodes' responses to the simulator's lease checker (the oracle).
 
 A response counts when a node sends it, whether or not it arrives. A client stops relying on a lease when it sends the
 release.
@@ -22,7 +22,7 @@ DENIED = (errors.PermissionDenied, errors.Unauthenticated)
 
 
 class Witness:
-    """Observes the gRPC calls of all clients, and reports them to the lease oracle."""
+    """Observes the gRPC calls of all clients, and reports them to the simulator's lease checker (the oracle)."""
 
     def __init__(self, oracle: Oracle) -> None:
         self._oracle = oracle

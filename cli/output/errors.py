@@ -119,7 +119,10 @@ REMEDY_OF_REASON = {
     "SNAPSHOT_NOT_FOUND": "`snapshot list` shows the existing ones",
     "STORAGE_ABSENT": "name a storage in its configuration, or try it with `garbagetruck up --storage postgres`",
 }
-"""The advice that is appended to an error message, by the error's reason. Its commands are expanded before printing."""
+"""The advice that is appended to an error message, by the error's reason.
+
+Before it is printed, the commands in it are completed so that they can be run as shown.
+"""
 REMEDY_OF_RESOURCE = {"CLEANUP_NOT_FOUND": "shows who holds it", "HOLD_NOT_FOUND": "shows its holds"}
 """For errors whose hint suggests running `resource get`, the words that say what it shows, by error reason."""
 

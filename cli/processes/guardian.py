@@ -50,9 +50,9 @@ CLOCK_CHECK_S_MAX = 1.0
 NOT_EXECUTABLE = 126
 NOT_FOUND = 127
 SIGNAL_BASE = 128
-"""A command that is killed by signal N exits with this plus N.
+"""If signal N kills a command, the exit code is this number plus N, as in a shell.
 
-Like 126 and 127, this follows the shell's convention.
+The exit codes 126 and 127 follow the shell's convention too.
 """
 
 NAME = b"guardian"
@@ -77,23 +77,28 @@ class Order(IntEnum):
     DISMISS = auto()
     """Exit without killing anything. The command has exited normally, and its background processes may keep running."""
     ABORT = auto()
-    """Kill all of the command's processes, and exit. Without `LINGER`, closing the socket has the same effect."""
+    """Kill all of the command's processes, and exit.
+
+    Unless `LINGER` was sent earlier, closing the socket has the same effect.
+    """
     SIGNAL_OTHERS = auto()
     """Send the given signal to the processes that the command left behind, except those that `SIGNAL` reaches.
 
     The parent sends this message after the command has exited.
     """
     LINGER = auto()
-    """Tells the guardian to stop the command gracefully, as for `END`, if the socket to the parent closes.
+    """Tells the guardian (the command's supervisor) to stop the command gracefully if the socket to the parent closes.
 
-    Without this message, the command would be killed immediately. SIGKILL is still sent no later than the initial
-    deadline plus the kill delay. The argument is the descriptor of a pipe that the command writes to. The guardian
-    drains that pipe once the parent is gone.
+    The guardian then acts as for `END`. Without this message, it would kill the command immediately. SIGKILL is still
+    sent no later than the initial deadline plus the kill delay.
+
+    The argument is the descriptor of a pipe that the command writes to. The guardian drains that pipe once the parent
+    is gone.
     """
 
 
 class GuardianReport(IntEnum):
-    """The messages that the guardian sends to its parent process. Each has one integer argument."""
+    """The messages that the guardian (the command's supervisor) sends to its parent. Each has one integer argument."""
 
     STARTED = auto()
     """The command has started. The argument is its process id."""
@@ -123,11 +128,11 @@ def now_ms() -> int:
 def command_line(
     line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: Sequence[str], *signals: Collection[int]
 ) -> list[str]:
-    """Build the command line of a guardian that runs `argv`, and talks to its parent over the socket `line`.
+    """Build the command line of a guardian: a process that runs and supervises `argv`.
 
-    After the deadline, the guardian waits `patience_ms` for a new one before it sends SIGTERM. SIGKILL follows
-    `kill_after_ms` later. `signals` is empty, or has two sets: the signals that the command starts with as ignored, and
-    those that it starts with as blocked.
+    The guardian talks to its parent over the socket `line`. After the deadline, it waits `patience_ms` for a new
+    deadline before it sends SIGTERM. SIGKILL follows `kill_after_ms` later. `signals` is empty, or has two sets: the
+    signals that are initially ignored in the command, and those that are initially blocked.
 
     If the guardian is started as the leader of a process group, the command gets its own group too. Otherwise the
     command joins the caller's group.
@@ -253,7 +258,7 @@ class Guardian:
         return Order.END, 0
 
     def _execute_parent_order(self, order: Order, number: int) -> bool:
-        """Execute one order from the parent. Return False if the guardian should exit."""
+        """Act on one message from the parent process. Return False if this process should exit."""
         match order:
             case Order.SIGNAL:
                 self._signal_command(number)

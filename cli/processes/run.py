@@ -168,7 +168,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
 
     @override
     def _on_start(self, command: Command) -> None:
-        os.setsid()  # this comes after the start, because the command has to inherit the job's process group
+        os.setsid()  # not before the command starts, because it must inherit the shell job's process group
         super()._on_start(command)
         if lease := self._block.lease:
             self._terminate_when_lease_is_lost(lease)

@@ -158,7 +158,7 @@ def render_storage_table(dsn: str) -> str:
 
 
 def render_initial_grants_file(roots: Sequence[str], **proofs: str) -> str:
-    """Return the initial text of grants.toml for machines. `proofs` has the token hash for each grant, by its name."""
+    """Return the initial grants.toml for a cluster on machines. `proofs` maps each grant's name to its token's hash."""
     after_a_change = " After a change, run the script `send`."
     template = _GRANTS + _WORKER_GRANT
     return template.format(

@@ -143,8 +143,8 @@ class Sessions(Service):
     async def call_close(self, session_id: str, timeout: float | None, *, on_behalf: bool, actor: str = "") -> int:
         """Send the close request, and return the number of leases that the session had. For internal use.
 
-        A holder that closes its own session must not pass `actor`. The cluster would treat the close as an operator's
-        action, and would then delete even files that open `with` blocks have locked.
+        A holder that closes its own session must not pass `actor`. Otherwise the cluster would treat the close as an
+        operator's action, and would delete even files that open `with` blocks have locked.
         """
         answer = await self._caller.mutate(
             lambda stubs: stubs.session.CloseSession,

@@ -465,7 +465,10 @@ def _find_folder_denying_deletion(root: Path, last: Path, uid: int, gids: Collec
 
 
 def create_file_or_folder(path: Path, mode: int | None, *, is_folder: bool) -> None:
-    """Create a file or folder, and any missing parents. It gets `mode` regardless of the umask, or else is private."""
+    """Create a file or folder, and any missing parents.
+
+    It gets the permissions `mode`, regardless of the umask. If `mode` is None, only its owner can access it.
+    """
     create_with_parents(
         path, lambda: path.mkdir(0o700) if is_folder else path.touch(0o600, exist_ok=False), like_root=True
     )

@@ -1,4 +1,7 @@
-"""Finds out whether a cleanup is waiting because its handler or worker is missing, which the state does not record."""
+"""Finds out whether a cleanup is waiting because its handler or worker is missing.
+
+The replicated state does not record that reason.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress

@@ -4,8 +4,8 @@ A "sign of life" is a `NoteRefusal` operation. It records that a holder is alive
 
 Invariants:
 - A sign is committed even if its caller disconnects, and is retried while there is no leader.
-- Only signs that change the state enter the Raft log. An unauthorized caller can therefore add at most one id for each
-  renewal by the real holder.
+- Only signs that change the state enter the Raft log. So each time that the real holder renews, an unauthorized caller
+  can add at most one lease or session id to the log.
 """
 
 import asyncio
@@ -70,8 +70,11 @@ class SignsOfLife:
         """Queue a record that a refused holder is alive, and return an event that is set once the record is committed.
 
         The event is also set if the record turns out to change nothing. Raise `Overloaded` if the queue rejects the
-        record (see `WAITING_IDS_MAX`). Pass `owns` if the call's access check was not finished. The ids that the caller
-        owns are then dropped from the record, because those would not have been refused.
+        record (see `WAITING_IDS_MAX`).
+
+        If the call's access check was not finished, pass `owns`, which tests whether the caller may use a holder name.
+        The caller's own leases and sessions are then dropped from the record, because the check would not have refused
+        those.
         """
         if sign.proven and not self._machine.features.wide_lockouts:
             sign = replace(sign, proven=False)
@@ -122,11 +125,10 @@ class SignsOfLife:
             await asyncio.sleep(ROUND_PAUSE_S)
 
     async def _commit_signs(self, waiting: list[tuple[NoteRefusal, Owns | None]]) -> bool:
-        """Commit those queued `NoteRefusal` operations that would change the state. Return False if they must be
-        retried.
+        """Commit those queued `NoteRefusal` operations that would change the state.
 
-        If some members are too old to decode an operation, pause the cleanups of its namespace, or of the whole
-        cluster, instead.
+        Return False if they must be retried. If some nodes are too old to decode an operation, it is not committed.
+        Instead, cleanups are paused in the operation's namespace, or in the whole cluster.
         """
         await self._gateway.read(Consistency.LINEARIZABLE, timeout_s=ROUND_TIMEOUT_S)
         signs = (self._drop_ids_owned_by_caller(sign, owns) if owns else sign for sign, owns in waiting)

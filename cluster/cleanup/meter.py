@@ -51,13 +51,13 @@ class CleanupMeter(Protocol):
         del handler, lateness_s
 
     def report_lost(self, handler: str) -> None:
-        """Count a report that was not confirmed before its claim expired. The attempt will be repeated."""
+        """Count an attempt whose result was not confirmed as recorded before its claim expired. It will be repeated."""
         del handler
 
     def handler_unknown(self, handler: str) -> None:
         """Count a handler that cleanups need but this leader lacks.
 
-        It is called once per handler and term as leader.
+        This is called once per handler each time that this node is the leader.
         """
         del handler
 

@@ -349,8 +349,9 @@ def _build_handler_config(folder: Path, options: UpOptions) -> tuple[dict[str, A
 def _may_delete_directories(folder: Path, options: UpOptions) -> bool:
     """Return True if the `file` handler should be allowed to delete directories.
 
-    That is allowed only if its sole root is the folder that `up` created, and only if this cluster has always allowed
-    it. Otherwise an old dead letter that names a directory could delete the whole tree.
+    Two conditions must hold. The handler's only root must be the folder that `up` created. And this cluster must always
+    have allowed it to delete directories, or else an old dead letter that names a directory could delete the whole
+    tree.
     """
     if options.file_roots:
         return False

@@ -302,7 +302,7 @@ def evaluate_namespace_brake(state: State, namespace_name: str) -> None:
 
 
 def evaluate_fleet_brake(state: State, *, alarmed: bool) -> None:
-    """Engage or release the cluster-wide brake as needed. Call this once per expiry sweep.
+    """Engage or release the cluster-wide brake as needed. Call this once after each pass that processes expiries.
 
     `alarmed` is True if a holder may have gone missing, or a grace period has ended. Only then can the brake engage.
     """

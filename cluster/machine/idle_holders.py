@@ -5,7 +5,8 @@ not failed. If they stopped too, it probably has. So an idle holder can be evide
 
 - It is *present* if it sent a heartbeat after the others stopped, and is not a replacement for one of them.
 - It is *silent* if it stopped renewing at about the same time, and its stream gave no sign of an exit.
-- If it has exited, it counts as missing only if no holder is left, because the only proxy may have stopped.
+- If it has exited, it counts as missing only if no holder is left. In that case, a proxy that all holders use may have
+  stopped.
 - Any other idle holder is *doubtful*. It never engages a brake, but it cancels out one present holder (I18).
 
 If there are too many sessions to read, the brakes count only holders with leases.
@@ -21,7 +22,10 @@ from garbagetruck.cluster.machine.model import HolderKey, IdleLoss, Session
 from garbagetruck.cluster.machine.state import State
 
 COUNTED_MAX = 5_000
-"""The most sessions that are read to count holders without leases, and the most such holders recorded as expired."""
+"""A limit on the work of counting holders that have no leases.
+
+At most this many sessions are read for the count, and at most this many such holders are recorded as expired.
+"""
 AWAITED_MS_MIN = 600_000
 """The minimum time for which a holder without leases is reported as missing after it has stopped renewing.
 

@@ -63,9 +63,9 @@ def _is_idle(state: State, session: Session) -> bool:
 
 
 def renew_by_stream(state: State, session: Session) -> int:
-    """Renew a session on behalf of its open stream, and return the time until its deadline.
+    """Renew a session because its gRPC stream is still open, and return the time until the session's deadline.
 
-    The session is left as it is if no renewal is due, because a heartbeat may have arrived in the meantime.
+    If no renewal is due, the session is left as it is. That can happen if a heartbeat has arrived in the meantime.
     """
     if stream_renewal_due_in_ms(state, session, state.clock_ms) > 0:
         return max(0, session.deadline_ms - state.clock_ms)
@@ -78,14 +78,15 @@ def renew_by_stream(state: State, session: Session) -> int:
 
 
 def _stream_renewal_limit_ms(state: State, session: Session) -> int:
-    """Return the latest deadline that renewals by its stream can give the session."""
+    """Return the latest deadline that the session can get without a heartbeat, just because its gRPC stream is open."""
     return state.last_heartbeat_ms(session) + session.ttl_ms + POSTPONED_MS_MAX
 
 
 def _mark_overdue(state: State, session: Session) -> bool:
-    """Record that the session is overdue. Return True if the caller must evaluate the brakes.
+    """Record that the session's heartbeats are overdue. Return True if the caller must evaluate the brakes.
 
-    The brakes need to be evaluated only if the session has just become overdue, and had leases at its last heartbeat.
+    The brakes need to be evaluated only if the delay was not recorded before, and the session had leases at its last
+    heartbeat.
     """
     if session.id in state.overdue:
         return False
@@ -161,9 +162,9 @@ def promised_deadline_ms(state: State, session: Session) -> int:
 
 
 def promised_remaining_ms(state: State, session_id: str) -> int:
-    """Return the session's remaining time to report in the response to a repeated request.
+    """Return the session's remaining time, to be reported in the response to a repeated request.
 
-    The result is never negative, although the deadline may have passed before the sweep reaches the session.
+    The result is never negative, even if the deadline has passed and the expiry has not been processed yet.
     """
     return max(0, promised_deadline_ms(state, state.sessions[session_id]) - state.clock_ms)
 
@@ -262,7 +263,7 @@ def find_silence(state: State, session_id: str) -> Silence | None:
 def list_silences(state: State, resource: Resource | None = None) -> list[Silence]:
     """Return the silent sessions that have a lease on `resource`, the longest silent first.
 
-    Without a resource, return all silent sessions, which reads every overdue session.
+    Without a resource, return all silent sessions. That requires reading every session whose heartbeats are late.
     """
     session_ids: Iterable[str] = state.overdue
     if resource is not None:

@@ -38,9 +38,12 @@ SUSPECTS_MAX = 100
 If there are more, no list is stored, and every missing holder that has not exited is assumed to be still working.
 """
 SAMPLED_MAX = 256
-"""The most sessions, and the most holders, that a brake's periodic check for a scale-in samples in each namespace."""
+"""The most sessions, and the most holders, that a brake samples in each namespace.
+
+An engaged brake periodically takes such a sample, to check whether its missing holders were shut down on purpose.
+"""
 LEASES_SAMPLED_MAX = 4
-"""The most leases that a brake's periodic check for a scale-in reads for each sampled holder."""
+"""The most leases to read per sampled holder, when a brake checks whether holders were shut down on purpose."""
 LOST_BY_MAX = 4
 """The maximum length of `Resource.lost_by`, the list of holders whose leases on the resource have expired.
 
@@ -77,10 +80,11 @@ def copy_with_expired_holder_recorded(state: State, resource: Resource, lease: L
 
 
 def is_unrelated_to_missing_holders(state: State, resource: Resource) -> bool:
-    """Return True if no missing holder has a lease on the resource, or has lost one by expiry.
+    """Return True if no missing holder has a lease on the resource, or had one that expired.
 
-    For a resource that is already due, return the answer that was recorded when it became due. That answer must not
-    change, because due cleanups are queued by it, and a brake blocks or allows a whole queue.
+    For a resource that is already due, return the answer that was recorded when it became due. The answer must not
+    change afterwards, because it determines which queue the cleanup waits in, and a brake blocks or allows a whole
+    queue.
     """
     if resource.state is LIVE:
         holders = [state.leases[each].holder for each in resource.leases]
@@ -278,9 +282,9 @@ def _find_new_mass_silence(state: State, scope: str, renewing: dict[str, dict[st
 
 
 def _sample_newly_silent_holders(state: State, name: str) -> Iterator[str]:
-    """Yield a sample of the namespace's holders that went silent within the brake's window.
+    """Yield a sample of the namespace's holders that went silent within the last `window_ms` of its brake.
 
-    Such a holder has either lost a lease without exiting, or begun to miss its session's heartbeats.
+    Such a holder has either let a lease expire without exiting, or begun to miss its session's heartbeats.
     """
     earliest_ms = state.clock_ms - state.namespaces[name].brake.window_ms
     for holder, lost_ms in islice(reversed(state.expired_holders.get(name, {}).items()), SAMPLED_MAX):

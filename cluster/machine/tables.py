@@ -304,7 +304,7 @@ _hash_bytes = xxhash.xxh3_64_intdigest
 
 
 BACKLOG_MAX = 128
-"""The number of unhashed changes that a table may collect before it adds them to the digest, after a log entry."""
+"""How many changes a table may collect before it adds them to the state's hash. This is checked after a log entry."""
 
 
 class DigestSum:
@@ -373,7 +373,7 @@ class BaseTable(ABC):
         """Return a view of the table's current rows, which stays the same while the table changes."""
 
     def close_view(self) -> None:
-        """Close the table's view, so that changed rows are no longer saved for it."""
+        """Close the table's copy-on-write view, so that the old versions of changed rows are no longer saved for it."""
         self._view = None
 
     def _open_view(self, order: Numbered[K], row_of: Callable[[K], Row]) -> TableView[K, Row]:
@@ -646,8 +646,9 @@ class HistoryTable(Table[K, R]):
             self.flush_pending()
 
     def shrink(self, bytes_max: int, rows_max: int) -> None:
-        """Evict the oldest rows until the table's estimated size is at most `bytes_max`, but no more than `rows_max`
-        rows.
+        """Evict the oldest rows until the table's estimated size is at most `bytes_max`.
+
+        One call evicts at most `rows_max` rows.
         """
         dropped = 0
         for number, key in self.after(0):
@@ -699,7 +700,8 @@ class HistoryTable(Table[K, R]):
 def encode_and_estimate_sizes(records: Sequence[Any]) -> tuple[list[bytes], list[int]]:
     """Encode records of one type, and return the encoded rows and the estimated memory of each.
 
-    FORMAT: the estimates decide which rows are evicted, so all nodes must compute the same values.
+    FORMAT: the estimates decide which rows are evicted from the replicated state, so all nodes must compute the same
+    values.
     """
     written = [each.fields_to_write() for each in records]
     rows = list(map(_encode, written))
@@ -778,12 +780,12 @@ class DeadlineTable(Table[K, D]):
     """A table of leases or sessions, optimised for renewals, which are by far their most frequent change.
 
     A record's hash is the sum of two hashes. One covers the fields that a renewal leaves unchanged. The other covers
-    the TTL, the deadline and the record's unique token. A renewal therefore hashes only three numbers instead of the
-    whole record. A row's number is its token.
+    the TTL, the deadline and the record's token (a unique number, which is also its row number). A renewal therefore
+    hashes only three numbers instead of the whole record.
     """
 
     def bulk_load(self, keys: Sequence[K], tokens: Sequence[int], rows: Sequence[D]) -> None:
-        """Add many records from a snapshot, sorted by token. Raises ValueError if a key appears twice."""
+        """Add many leases or sessions from a snapshot, sorted by `tokens`. Raises ValueError if a key appears twice."""
         before = len(self.rows)
         self.rows.update(zip(keys, rows, strict=True))
         if len(self.rows) != before + len(rows):
@@ -877,7 +879,7 @@ class ResourceRows:
         self._order.extend(numbers, list(map(_pack_row, names, rows)))
 
     def bulk_load(self, numbers: Sequence[int], rows: Sequence[bytes]) -> None:
-        """Append rows from a snapshot as one block, without packing them. Their numbers must be increasing."""
+        """Append rows from a snapshot as one block, without compressing them. Their numbers must be increasing."""
         self._order.extend(numbers, [_RowBlock(numbers, rows)] * len(rows))
 
     def at(self, number: int) -> bytes:
@@ -961,9 +963,10 @@ DECODED_BYTES_MAX = 2 << 20
 About 10,000 typical resources fit.
 """
 UNWRITTEN_MAX = 1_024
-"""The number of changed resources that may stay unencoded. At this number, they are encoded after the log entry.
+"""How many changed resources may wait to be encoded.
 
-Encoding this many resources stalls the event loop for a few milliseconds.
+Once this many are waiting, they are encoded after the current log entry has been applied. Encoding this many resources
+stalls the event loop for a few milliseconds.
 """
 
 
@@ -1268,7 +1271,10 @@ PAIR = b"\x92"
 """The MessagePack header of an array with two elements."""
 
 _decompress_cached = lru_cache(maxsize=8)(isal_zlib.decompress)
-"""A cached `decompress`. Eviction, snapshots and retried batches each read many consecutive rows of one block."""
+"""A cached `decompress`.
+
+Eviction, snapshots and retried batches each read many rows of one compressed block in turn.
+"""
 _decode_key = msgspec.msgpack.Decoder(RequestKey).decode
 _decode_record = msgspec.msgpack.Decoder(RequestRecord).decode
 
@@ -1441,8 +1447,9 @@ class RequestTable(BaseTable):
         return self._last
 
     def after(self, number: int) -> Iterator[tuple[int, int]]:
-        """Iterate over the row numbers after `number`, as (number, number) pairs. A view uses the number as the row's
-        key.
+        """Iterate over the rows after `number`, as (number, number) pairs.
+
+        Callers expect (number, key) pairs, and a view of this table uses a row's number as its key.
         """
         return ((each, each) for each in range(max(number + 1, self._first), self._last + 1))
 
@@ -1453,8 +1460,9 @@ class RequestTable(BaseTable):
         return self._collisions.get(encoded_key) if self._collisions else None
 
     def _read_row(self, number: int) -> tuple[bytes, bytes]:
-        """Return a row's encoded key and record. All blocks but the last are full, so the row number determines the
-        block.
+        """Return a row's encoded key and record.
+
+        The row number determines which block holds the row, because all blocks but the last are full.
         """
         return self._blocks[(number - self._blocks[0].first) // BLOCK_ROWS].get_row(number)
 

@@ -217,7 +217,10 @@ class Election:
         return PreVoteAnswer(now.term, request.round_, granted)
 
     def _is_better_candidate(self, candidate: str, request: PreVote, now: ElectionState) -> bool:
-        """Return True if this node is running its own PreVote round, and outranks `candidate` by log and then by id."""
+        """Return True if this node is running its own PreVote round, and ranks above `candidate`.
+
+        The nodes are ranked by their logs, and their ids break a tie.
+        """
         if self._round is None or self._monotonic_ns() - self._round.sent_ns > self._minimum_ns:
             return False
         own = (now.last_term, now.last_index, self._node_id)

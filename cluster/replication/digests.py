@@ -32,8 +32,9 @@ from garbagetruck.cluster.replication.leadership import BackgroundProposal, Lead
 from garbagetruck.cluster.replication.submit import NodeGateway
 
 EVERY_ENTRIES = 32
-"""A digest is computed at each log index that is a multiple of this number, unless that is an internal Raft entry.
+"""The interval, in log entries, at which each node computes a digest (hash) of its state.
 
+The digest is computed at each log index that is a multiple of this number, unless the entry there is internal to Raft.
 The number must be the same on all nodes.
 """
 OWN_DIGESTS_MAX = 1_024
@@ -41,9 +42,9 @@ OWN_DIGESTS_MAX = 1_024
 NOTED_AFTER_ENTRIES = 1_024
 """The number of log entries after which the leader writes its next digest to the log."""
 NOTED_AFTER_MS = 30_000
-"""The time after which the leader writes a newer digest to the log, even if there have been few entries."""
+"""The time after which the leader writes a newer hash of its state to the log, even if there have been few entries."""
 REPORT_WAIT_MS = 5_000
-"""How long the leader waits for another node's digest report to be applied, before proposing that report itself."""
+"""How long the leader waits for a node's report of its state hash to be applied, before proposing the report itself."""
 
 _log = structlog.get_logger(__name__)
 
@@ -79,9 +80,9 @@ class DigestWatch(ApplyListener):
         self._own_digests: dict[int, int] = {}
         """This node's recent digests by log index, oldest first."""
         self._last_note = (0, monotonic_ns())
-        """The index of the last digest that a leader wrote to the log, and the time when this node first saw it."""
+        """The index of the last state hash that a leader wrote to the log, and when this node first saw it."""
         self._mismatch_index: int | None = None
-        """The log index of the digest mismatch for which cleanups are stopped, or None."""
+        """If cleanups are stopped because the nodes' state hashes differ, the log index at which they differ."""
         self._paused_since_mismatch = False
         """True if the state machine has paused cleanups since the mismatch was found."""
         self._forwarded_report: tuple[ReportDigest, int] | None = None

@@ -1,9 +1,9 @@
 """Runs GarbageTruck's fork hooks in the order of `ForkStep`, and disables gRPC's. Importing it has no side effects.
 
-gRPC's fork handlers restart its threads in the child process, where they crash on the parent's calls even if the child
-never uses gRPC. However, other libraries rely on those handlers. gRPC also reads the setting only once per process: on
-import, or in older versions when the first channel is created. The client therefore disables the handlers as late as
-possible, just before it first needs gRPC.
+gRPC's fork handlers restart its threads in the child process. There the threads crash on the parent's calls, even if
+the child never uses gRPC. An environment variable disables the handlers, but other libraries rely on them. gRPC reads
+the variable only once per process: on import, or in older versions when the first channel is created. The client
+therefore disables the handlers as late as possible, just before it first needs gRPC.
 """
 
 import os

@@ -47,7 +47,7 @@ async def rerun(program: Program) -> None:
 async def reuse(program: Program) -> None:
     """Lease a temporary file's name a second time, and take nested leases on it inside the outer `with` block.
 
-    The nested step is repeated if it fails, or if the outer lease was lost or replaced.
+    The nested leases are taken again if that part of the job fails, or if the outer lease was lost or replaced.
     """
     file = program.new_name("reused")
     async with program.block(file, [file]) as lease:
@@ -131,8 +131,9 @@ async def erase(program: Program) -> None:
 
 
 async def retract(program: Program) -> None:
-    """Store a document as the `duplicate` job does, and unkeep it again. Other documents may still need its shared
-    blob.
+    """Store a document as the `duplicate` job does, and then make it temporary again.
+
+    Other documents with the same content may still need the blob that they share with it.
     """
     row = program.new_name("rows")
     blob = program.pick_shared_name("blobs")
@@ -147,8 +148,8 @@ async def retract(program: Program) -> None:
 async def record(program: Program) -> None:
     """Write a file and a row, commit them in the application's database, and then read the file.
 
-    The commit protects them from their cleanup, as with `keep_if`. The job may run twice, and then stops before the
-    commit the first time.
+    The commit protects them from their cleanup, as with `keep_if`. The job may run twice. In that case, its first run
+    stops before the commit.
     """
     make_name = program.chance.choice((program.new_name, program.pick_shared_name))
     file = make_name("records")

@@ -1,8 +1,8 @@
 """Simulated TCP, in which bytes arrive in order, but may be delayed, held back, or lost in a reset.
 
-A cut, a lost segment or a machine without power holds bytes back until they are retransmitted. The kernel closes or
-resets the connections of a dead process. A machine that lost power forgets its connections, which stay half open until
-it is back and receives data on them. A paused process does not read.
+A network partition, a lost packet or a machine without power holds bytes back until they are retransmitted. The kernel
+closes or resets the connections of a dead process. A machine that lost power forgets its connections, which stay half
+open until it is back and receives data on them. A paused process does not read.
 
 Each direction between two machines has a separate random stream, so the order in which a node writes to its peers does
 not affect the run.

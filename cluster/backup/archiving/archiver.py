@@ -68,9 +68,9 @@ from garbagetruck.storage.records import SnapshotHeader as StoredHeader
 class StorageConfirmation:
     """Tracks when the storage last confirmed that the cluster has not been restored elsewhere.
 
-    This implements `storage.cleanups_pause_after`. Only a successful write by this process counts as a confirmation. It
-    is dated to when the write was sent, because a restore could reserve a later incarnation at any time after that. The
-    clock includes time spent suspended. Runs on the node's main loop, but any thread may read `is_overdue`.
+    This implements `storage.cleanups_pause_after`. Only a successful write by this process counts as a confirmation.
+    Its time is when the write was sent, because a restore could happen at any moment after that. The clock includes
+    time spent suspended. Runs on the node's main loop, but any thread may read `is_overdue`.
     """
 
     def __init__(self, pause_after_ms: int, boottime_ns: Callable[[], int]) -> None:
@@ -91,8 +91,9 @@ class StorageConfirmation:
 
     @property
     def is_overdue(self) -> bool:
-        """True if the storage has not confirmed within `pause_after_ms`, or ever, that no restore replaced this
-        cluster.
+        """True if the storage has not recently confirmed that the cluster has not been restored elsewhere.
+
+        That is the case if the last confirmation is older than `pause_after_ms`, or there has been none yet.
         """
         if not self._pause_after_ns:
             return False
@@ -168,7 +169,8 @@ class IncarnationKeeper:
     async def reserve(self) -> Incarnation:
         """Reserve this cluster's incarnation number in the storage, so that no other cluster writes under that number.
 
-        Returns the incarnation. Raises IncarnationNotReady, IncarnationTaken, StorageFailed, OperatingError.
+        An incarnation is one life of the cluster, and each restore begins a new one. Returns the incarnation. Raises
+        IncarnationNotReady, IncarnationTaken, StorageFailed, OperatingError.
         """
         machine = self.machine
         if not machine.incarnation_id:
@@ -190,12 +192,12 @@ class IncarnationKeeper:
     async def handle_refused_write(self, error: Fenced | IncarnationTaken) -> str:
         """Return an explanation of why the storage refused a write.
 
-        Pause cleanups if another incarnation is the cause.
+        Pause cleanups if the cause is another incarnation of this cluster, such as a copy that was restored elsewhere.
         """
         own = self.machine.incarnation
         highest = error.highest if isinstance(error, IncarnationTaken) else error.incarnation
         if isinstance(error, Fenced) and highest == own and error.term:
-            return str(error)  # a newer leader of the same incarnation has taken over, which is normal
+            return str(error)  # a normal change of leader within this cluster, and not a restore
         if highest < own:
             return str(error)
         if highest > own:
@@ -338,8 +340,9 @@ class SnapshotCopier:
     async def _require_log_matches_archive(self, incarnation: int, index: int) -> None:
         """Raise NothingToCopy if this node's log has diverged from the archive at or before the snapshot's `index`.
 
-        Comparing at the archive's end is not enough. A rolled-back log may not have reached that index again, and a
-        restore would replay the archived entries on top of this snapshot.
+        It is not enough to compare the archive's last entry, because a log that was rolled back may not have reached
+        that entry's index again. If the divergence went unnoticed, a restore would replay the archived entries on top
+        of this snapshot.
         """
         for span in await self.storage.archive.spans(incarnation):
             if await log_diverges_from_archive(
@@ -428,7 +431,8 @@ SAMPLES_MAX = 512
 class ArchiveProgress:
     """Tracks how far the archive lags behind the applied log, by this node's clock. Runs on the main loop.
 
-    To limit memory use during a long outage, only the oldest samples and the newest sample are kept.
+    The lag is computed from samples of when entries were applied. To limit memory use during a long outage, only the
+    oldest samples and the newest sample are kept.
     """
 
     def __init__(self) -> None:
@@ -560,8 +564,7 @@ class Archiver(LeadershipObserver):
         return not await log_diverges_from_archive(self.storage, self.cursor, writer.incarnation.number, span, reason)
 
     async def _archive_pending_entries(self, writer: Writer, span: Span | None) -> Span | None:
-        """Archive the entries that have been applied so far, and return the archive's last span (contiguous range of
-        entries).
+        """Archive the log entries applied so far, and return the archive's last contiguous range of entries.
 
         Entries that are applied meanwhile are left to the next call, so that this call ends even on a busy cluster.
         """

@@ -97,7 +97,8 @@ class Source:
 def read_source(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterator[Source]:
     """Read a snapshot file or a data folder. A data folder stays locked during the block. Raises RecoveryError.
 
-    `level` is the highest feature level to accept, and `skips` lists the entries to skip, as on a running node.
+    `level` is the highest feature level (version of the cluster's features) to accept. `skips` lists the log entries to
+    skip, as on a running node.
     """
     if path.is_file():
         yield _read_snapshot_file(path, cluster_id, level)
@@ -200,7 +201,10 @@ _log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The point to restore to: a log index, a time by the writers' wall clocks, or the end if neither is given."""
+    """The point to restore to: a log index, a wall-clock time, or the end of the backup if neither is given.
+
+    A time refers to the clocks of the nodes that wrote the backup.
+    """
 
     index: int | None = None
     wall_ms: int | None = None
@@ -281,8 +285,9 @@ async def make_restore_plan(storage: Storage, reserved: Sequence[Reservation], p
 
 
 def _require_index_exists(point: Point, known: Sequence[int]) -> None:
-    """Raise NothingToRestore if `point.index` is beyond the last stored entry, as when a date is typed without
-    dashes.
+    """Raise NothingToRestore if `point.index` is beyond the last stored entry.
+
+    That can happen if the user types a date without dashes, which is then read as a log index.
     """
     if point.index is not None and known and point.index > max(known):
         raise NothingToRestore(
@@ -415,9 +420,10 @@ def _creates_cluster(payload: bytes) -> bool:
 async def find_longest_omitted_ttls(storage: Storage, plan: Plan, source: StoredSource) -> dict[str, int]:
     """Return each namespace's longest known TTL among the leases that the restore omits.
 
-    Such a lease may still be held, and its holder need not renew it until most of the TTL has passed. This includes the
-    leases of later incarnations, which are omitted entirely. The TTLs come from the requests in the archive. In case
-    the archive was trimmed or has a gap, the leases in a later snapshot are counted too.
+    Such a lease may still be held, and its holder need not renew it until most of the TTL has passed. The omitted
+    leases include all those of later incarnations (lives of the cluster that began with a later restore). The TTLs come
+    from the requests in the archive. In case the archive was trimmed or has a gap, the leases in a later snapshot are
+    counted too.
     """
     ttls = await _find_longest_ttls_in_snapshot(storage, plan.incarnation, source.last_index)
     bounds = Bounds() if source.found is None else source.found.header.bounds
@@ -454,7 +460,7 @@ async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, aft
                 pieces.add(piece)
             pieces.finish()
         except (SnapshotDamaged, SnapshotUnknown, SnapshotUnfit):
-            ttls.update(pieces.found.longest_ttls.items())  # some TTLs may be missing, so read another snapshot
+            ttls.update(pieces.found.longest_ttls.items())  # this may be incomplete, so read another snapshot too
         else:
             return ttls.union(pieces.found.longest_ttls.items())
     return ttls

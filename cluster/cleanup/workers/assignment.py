@@ -78,9 +78,9 @@ class StandIn(Handler):
 
 
 class NoWorker(StandIn):
-    """A handler for a cleanup that has no worker.
+    """A placeholder handler for a cleanup that has no worker.
 
-    It postpones or fails the cleanup by raising `answer` from `observe`.
+    Its `observe` method raises the exception `answer`, which postpones or fails the cleanup.
     """
 
     def __init__(self, registered: Handler, answer: NotYet | ObservationError) -> None:
@@ -246,7 +246,7 @@ def format_worker_reason(answer: worker_pb2.TaskAnswer, who: str) -> str:
 def convert_worker_answer(answer: worker_pb2.TaskAnswer, reason: str) -> CleanupResult:
     """Convert a worker's answer to a `CleanupResult`, with `reason` as its message.
 
-    The task must have been begun, and the answer must not be a keep.
+    The worker must have begun the task, and must not have answered that the target is to be kept.
     """
     is_sized = answer.HasField("removed_bytes") and 0 <= answer.removed_bytes <= BYTES_MAX
     removed_bytes = answer.removed_bytes if is_sized else None

@@ -105,12 +105,12 @@ class Markers:
     """Manages the marker and id files that distinguish a real root from an empty mount point at the same path.
 
     Every node, leader or not, creates an empty marker file in each root, and records this in its data folder. From then
-    on, a folder at that real path without the marker is refused. The marker's name contains a digest of the path, so
-    the disk of a different root is refused too.
+    on, a folder at that real path without the marker is refused. The marker's name contains a hash of the path, so the
+    disk of a different root is refused too.
 
-    The root's id shows whether all nodes see the same folder. It is random, and moves with the folder. A marker without
-    an id means that an operator has confirmed the folder, so the folder gets the id that this node last saw at its
-    path.
+    The id file holds a random id, which moves with the folder, and shows whether all nodes see the same folder. If a
+    folder has a marker but no id, an operator has confirmed that it is the right folder. It then gets the id that this
+    node last saw at that path.
 
     Methods block, and may run on any thread.
     """

@@ -27,7 +27,7 @@ class Survey:
     size: Size = field(default_factory=Size)
     """The total size measured so far, including one inode for each trash entry's metadata."""
     file_bytes: int = 0
-    """The total file length to show in reports. Unlike `size`, it includes trashed files with other hard links."""
+    """The total length of the trashed files, for reports. Unlike `size`, it includes files with other hard links."""
     folders: dict[str, Size] = field(default_factory=dict)
     """The size of each trashed folder's contents, by entry name."""
     oldest: list[Entry] = field(default_factory=list)

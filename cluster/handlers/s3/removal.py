@@ -31,7 +31,7 @@ from garbagetruck.cluster.handlers.settings import UNFENCED
 REQUESTS_IN_FLIGHT_MAX = 8
 """The maximum number of concurrent requests for one cleanup attempt."""
 RESERVE_SHARE = 0.25
-"""The fraction of an attempt's time that is reserved at its end for reporting progress. No deletion starts then."""
+"""The final fraction of an attempt's time, in which no deletion starts, so that there is time to report progress."""
 BATCH_SHARE = 0.6
 """The timeout of a batch deletion, as a fraction of the attempt's remaining time.
 

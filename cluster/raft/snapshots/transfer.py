@@ -1,8 +1,9 @@
-"""Sends a snapshot from the leader to a follower that needs compacted entries (hazards 7 and 18).
+"""Sends a snapshot from the leader to a follower that needs log entries which the leader has already compacted away.
 
-On the leader, `SnapshotTransfer` withdraws that peer from pysyncobj, and `Sender` offers the newest snapshot until the
-peer has it. On the follower, `Receiver` stores and verifies it. Then the journal, pysyncobj and the machine continue
-from it, in that order.
+This guards against two unsafe behaviours of the Raft library pysyncobj (hazards 7 and 18). On the leader,
+`SnapshotTransfer` takes that peer away from pysyncobj, and `Sender` offers the newest snapshot until the peer has it.
+On the follower, `Receiver` stores and verifies the snapshot. It is then installed in the on-disk log, in pysyncobj and
+in the state machine, in that order.
 
 Invariants:
 
@@ -11,7 +12,8 @@ Invariants:
   reconnect.
 - A follower receives one snapshot at a time. It never mixes the parts of two, or writes a part twice.
 - A snapshot is installed only when it is verified, durable under its name, and ahead of the applied index.
-- It is acknowledged after that, and only up to its index: later entries here may be another leader's.
+- The follower acknowledges a snapshot only once it is installed, and only up to its index, because the follower's later
+  entries may come from another leader.
 - A peer's answers during a transfer count towards the majority that keeps the leader from stepping down.
 
 This code runs on the Raft thread, and reads and writes files on a background thread.

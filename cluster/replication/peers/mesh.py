@@ -52,7 +52,7 @@ CHECK_MS = 200
 STOP_GRACE_S = 1.0
 """How long a stopping node waits to finish the peers' requests that it is still serving."""
 ENVELOPE_BYTES_MAX = 1_024
-"""The space reserved in a response frame for everything other than the encoded outcomes."""
+"""The space reserved in a response to a peer for everything other than the encoded results of the operations."""
 RUNS_MAX = 16
 """How many random process ids `PeerRuns` remembers for each peer's data folder. Beyond this, the oldest is dropped."""
 
@@ -73,9 +73,10 @@ class PeerRuns:
         self._runs: dict[str, list[str]] = {}
 
     def detect_duplicate_process(self, disk_id: str, run: str) -> bool:
-        """Record a request from the process `run`, and return True if another process also uses the disk `disk_id`.
+        """Record a request from the process with the id `run`. Return True if another process also uses the disk
+        `disk_id`.
 
-        Each duplicate is reported only once, because the process that receives the report exits.
+        True is returned only once for each duplicate, because a process exits when it is told that it is a duplicate.
         """
         runs = self._runs.setdefault(disk_id, [])
         if not run or run in runs[-1:]:
@@ -286,8 +287,8 @@ class PeerMesh(ConnectionListener):
     ) -> StatusRequest:
         """Build a status request.
 
-        With a `request_id` of 0, the request only announces this node's memory alarm. That uses a message type which
-        every version can decode.
+        With a `request_id` of 0, the request only tells the peer whether this node is low on memory. A status request
+        is used for that purpose because every version can decode it.
         """
         is_low = self._node_id in self.low_on_memory
         run = self.run if request_id else ""
