@@ -188,7 +188,8 @@ class Described:
         self.cleanup: CleanupArgument = None
         """The cleanup that was passed to `acquire`, for a lease without a session.
 
-        If the resource is made permanent and a restore loses that, the client needs the cleanup to send the keep again.
+        A restore from a backup can lose the fact that the resource was made permanent. The client then needs this
+        cleanup to send the keep again.
         """
         self._decoded: LeaseSummary | None
         if isinstance(record, LeaseSummary):
@@ -288,7 +289,7 @@ class HeldLease:
 
     @property
     def state(self) -> LeaseState:
-        """The state of the lease when it was acquired or read. It does not reliably show a later end: use `lost`."""
+        """The state of the lease when it was acquired or read. To find out whether it has ended since, use `lost`."""
         return LeaseState.ACTIVE if self.described.is_active else self.record.state
 
     @property

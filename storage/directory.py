@@ -610,8 +610,9 @@ class DirectoryArchive(ArchiveStorage):
         sync_folder(folder)
 
     def _require_current_writer(self, writer: Writer) -> Head:
-        """Return the index (`Head`) of the writer's archive. Raise Fenced if a restore or a newer leader replaced
-        `writer`.
+        """Return the `Head` that describes the log entries in the writer's archive.
+
+        Raise Fenced if a restore or a newer leader has replaced `writer`.
         """
         self.cluster.require_latest_incarnation(writer.incarnation)
         folder = self.cluster.archive_folder(writer.incarnation.number)

@@ -1,11 +1,13 @@
-"""Clocks for a chaos node that can be made wrong through an order file (see the `orders` module).
+"""Clocks for a node in a chaos test. The test makes them wrong by writing a command to a file (see `orders`).
 
-The order `wall SECONDS` shifts the wall clock, and `rate PPM` makes the monotonic clocks drift. Without an order, the
-clocks are the system's. Wrong readings are recorded as proof of the fault. As on a real machine, only the wall clock
-jumps. The monotonic clocks only change their rate, and keep the time that they gained. Any thread may read the clocks.
+The command `wall SECONDS` shifts the wall clock, and `rate PPM` makes the monotonic clocks drift. Without a command,
+the clocks are the system's. Wrong readings are recorded, to prove that the fault took effect. As on a real machine,
+only the wall clock jumps. The monotonic clocks only change their rate, and keep the time that they gained. Any thread
+may read the clocks.
 
-`install` makes all GarbageTruck modules read this wall clock. It does not affect the timers of event loops and the
-kernel, which are only used for waiting, or pysyncobj's clock, on which no decision depends (cluster/raft/README.md).
+`install` makes all GarbageTruck modules read this wall clock. The timers of event loops and the kernel are not
+affected, but they are only used for waiting. Nor is pysyncobj's clock, but no decision depends on that clock
+(cluster/raft/README.md).
 """
 
 import sys
@@ -24,7 +26,10 @@ FOLLOWED = "followed"
 """The line that a node writes to confirm that it has read the request for a new clock fault."""
 PPM = 1_000_000
 ORDER_POLL_NS = 20 * NS_PER_MS
-"""How often at most the file that requests a clock fault is read. A read on every clock access would be too slow."""
+"""The minimum time between reads of the file that requests a clock fault.
+
+Reading the file on every clock access would be too slow.
+"""
 
 
 class Oscillator:

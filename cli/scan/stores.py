@@ -33,9 +33,9 @@ class Store:
     prefix = ""
     """The prefix to scan. Names that do not begin with it are ignored."""
     origin = ""
-    """A phrase that describes where the scanned names come from, or "" if the scan can verify the targets itself.
+    """A phrase that says where the scanned names come from, for a note that asks the user to check an example target.
 
-    The phrase is used in a note that asks the user to check an example target.
+    It is "" if the scan can verify the targets itself.
     """
     recheck_batch_max = 10_000
     """The most names to pass to one call of `fetch_change_times`."""

@@ -263,7 +263,7 @@ class Holder:
     silent_ms: int
     """The time since the holder last acquired or renewed a lease, estimated from a sample of its leases."""
     remaining_ms: int
-    """The time until the first of the sampled leases expires."""
+    """The time until the first lease expires, among the sample of this holder's leases that the cluster examined."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,8 +289,8 @@ class ExpectedEnd:
     kind: str
     """What determines when the cleanup starts, such as "timer", "ticket", "hold" or "grace".
 
-    "lease" means that a lease is being renewed, so the start will move. "due" means that the cleanup only waits for its
-    turn. If the cleanup will not start by itself, this is the kind of the obstacle that blocks it.
+    "lease" means that a lease is being renewed, so the expected start keeps moving later. "due" means that the cleanup
+    only waits for its turn. If the cleanup will not start by itself, the value names what blocks it.
     """
     description: str
     """A human-readable explanation, such as "the ticket ends, then 2s of grace"."""

@@ -42,9 +42,9 @@ UNANSWERED_S_MAX = 10.0
 HEALTHY_S_MIN = 1.0
 """The minimum duration of a healthy stream. A stream that ends sooner counts as failed."""
 REOPEN_S = 60.0
-"""The interval at which the stream is replaced while heartbeats are failing.
+"""The interval at which the session's stream is replaced while heartbeats are failing.
 
-Opening a stream renews the session, and restarts the hour for which a node renews the session by itself.
+This keeps the session alive. Opening a stream renews the session, and the node then keeps renewing it for another hour.
 """
 RETRY_S_MIN = 0.05
 RETRY_S_MAX = 30.0

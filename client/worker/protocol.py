@@ -57,12 +57,12 @@ CONCURRENCY_MAX = 100
 BATCH_TASKS_MAX = 1_000
 NAME_BYTES_MAX = 128
 NOT_OBSERVED = "not-observed"
-"""The identity that a worker without an `observe` function reports for every target."""
+"""The value that a worker without an `observe` function reports as the identity (version) of every target."""
 
 POLL_S_MAX = 12.0
-"""The timeout of a Poll.
+"""The timeout of a Poll request.
 
-A node answers within 10 s, so after this time it counts as frozen and the next is tried.
+A working node answers within 10 s. After this timeout, the node counts as frozen, and the next node is tried.
 """
 FIRST_POLL_S_MAX = 3.0
 """The timeout of a Poll before the worker has been accepted. The leader answers such a Poll immediately."""
@@ -421,8 +421,8 @@ class _Worker:
     async def _report_observe_timeout(self, message: worker_pb2.Task, observation: Awaitable[object]) -> None:
         """Report a timed-out call of the program's `observe` function as failed, and wait for that call to end.
 
-        Until then the call still counts against `concurrency`. The worker therefore reports a placeholder task to the
-        leader, so that the leader does not overload the worker.
+        Until it ends, the call still counts against `concurrency`. The worker therefore tells the leader that it is
+        busy with a placeholder task, so that the leader does not overload it.
         """
         placeholder = worker_pb2.Task(id=secrets.token_hex(16))
         self._held[placeholder.id] = self._held[message.id]

@@ -1,7 +1,7 @@
 """The audit log: writes one log line for each operator call, with the caller, the arguments and the outcome.
 
 Invariants:
-- A method that needs the `operate` or `admin` verb is logged, unless its `Right` in `server.py` exempts it.
+- A method that needs the `operate` or `admin` permission is logged, unless its `Right` in `server.py` exempts it.
 - Audit lines are written at any log level. Their length is bounded, whatever the request contains.
 - A line never contains a ticket, or the id of a lease, session or request, since these let a reader act for a holder.
 """

@@ -43,9 +43,9 @@ RETRY_S = 0.2
 def on_time_ms(heartbeat_ms: int) -> int:
     """Return how long after a heartbeat the next one counts as late. Callers also cap this at half of the TTL.
 
-    This time plus the interval between heartbeats should be less than the timeout of gRPC's keep-alive pings. Otherwise
-    a stream that was closed because of a lost ping could be mistaken for the program's exit, since a heartbeat can
-    still arrive after the ping was lost.
+    The result plus the interval between heartbeats should be less than the timeout of gRPC's keep-alive pings. The
+    reason is that a heartbeat can still arrive after a ping was lost. If that heartbeat still counted as recent when
+    the ping timed out and closed the stream, the close could be mistaken for the program's exit.
     """
     if not heartbeat_ms:
         return int(ON_TIME_MS_MAX)
@@ -126,7 +126,7 @@ class StreamCloses:
         task.add_done_callback(partial(self._remove_report, stream.session_id))
 
     def cancel_reports(self, session_id: str) -> None:
-        """Cancel the session's pending reports. Call this when a heartbeat of the session has been answered.
+        """Cancel the pending reports that this session's stream has closed. Call this after answering its heartbeat.
 
         The heartbeat proves that the program is alive, because a dead program's calls are cancelled together with its
         stream.

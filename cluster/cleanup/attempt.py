@@ -13,11 +13,12 @@ Invariants:
 - A target that must not be cleaned yet is postponed without a claim, and can still be leased.
 - If observing a target fails, the cleanup is claimed and reported as failed, or it would never become a dead letter
   (I4). A kept target is postponed instead.
-- A kept target is never claimed (I14). Its step is skipped. But if its handler may keep the whole resource, the handler
-  is queried first, because the later steps would delete what it protects. While that target exists, the handler's
-  decision can still change, so the later steps wait.
+- A kept target is never claimed (I14), and its step is skipped. But some handlers can decide to keep the whole
+  resource. Such a handler is asked first, because the later steps would delete what it wants to keep. It can change its
+  decision as long as the kept target exists, so the later steps wait during that time.
 - After a restore, a target that differs from what earlier attempts left behind is deleted only if an operator decides
-  so (I9). If the restore repeats a resource's first step, that step is only observed, unless it may keep the resource.
+  so (I9). If a resource's first step runs again because of the restore, it only observes its target. The exception is a
+  step whose handler can decide to keep the resource.
 - A handler's result is valid only for the stores that it had when the attempt began (I16). Once the stores have changed
   or the handler is disabled, nothing is claimed or started, and a failure does not count towards the circuit breaker.
 
@@ -200,7 +201,10 @@ class Attempt:
         self._is_cached = False
         """True if other hosts may still reach the deleted target through a cache. See `CachedIdentity`."""
         self._tally: Tally | None = None
-        """The count of reserved and committed row batches, or None unless the cleanup deletes rows in batches."""
+        """The counts of row batches that this attempt has been allowed to run, and that it has committed.
+
+        None unless the cleanup deletes rows in batches.
+        """
         self._claim: CleanupClaimed | None = None
         self._claimed_ns = 0
         self._may_delete = False
@@ -473,10 +477,10 @@ class Attempt:
         )
 
     def _may_still_delete(self) -> bool:
-        """Return True if the handler may still delete.
+        """Return True if the handler is still allowed to delete.
 
-        That requires that its `clean` call has not ended, that this node is the leader, and that the handler's stores
-        are unchanged.
+        It is allowed while its `clean` call is running, this node is the leader, and the handler's stores are
+        unchanged.
         """
         return self._may_delete and self._context.leads() and self.is_handler_unchanged()
 
@@ -508,8 +512,9 @@ class Attempt:
         self._log_and_store_report(report)
 
     def _add_size_and_embargo_to_report(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:
-        """Add two fields to the report if the cluster supports them: the deleted bytes, and whether the embargo can
-        end.
+        """Add to the report how many bytes were deleted, and whether the embargo can end.
+
+        The report is returned unchanged if the cluster does not support these fields yet.
         """
         if not self._context.ledger.features().sizes:
             return report

@@ -14,9 +14,9 @@ from garbagetruck.cluster.store_comparison import Stores
 
 
 def build_store_records(settings: HandlerSettings, stores: Sequence[Store], ids: Mapping[str, str]) -> Stores:
-    """Return a handler's stores as the records that the cluster stores, with the given ids.
+    """Convert a handler's stores to the records that the cluster keeps for them, with the given ids.
 
-    A handler that lists no stores gets one record, which covers all its options except secrets.
+    If the handler lists no stores, the result is a single record that represents all its options except secrets.
     """
     stores = stores or [
         Store("", "the place that its options name", options=ascii(_sort_keys_recursively(settings.options)))

@@ -421,8 +421,8 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
     async def _exists_with_slash_toggled(self, path: str, call: CleanupCall) -> bool:
         """Return True if the target exists only when its trailing slash is added or removed.
 
-        Many services treat the two forms as different URLs. Both forms are requested, because a catch-all page would
-        respond with success to any path.
+        Many services treat the two forms as different URLs. The original form must also be reported as missing, because
+        a catch-all page would respond with success to any path.
         """
         for variant, expected in ((_toggle_slash(path), FOUND), (path, GONE)):
             async with self._request("HEAD", variant, call) as response:
@@ -484,7 +484,8 @@ class ConnectionBrokenError(aiohttp.ClientError):
 async def send_once(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
     """An aiohttp middleware that prevents the automatic retry of a `DELETE` whose connection broke.
 
-    Such a retry would be sent without checking `may_proceed` again (I8).
+    Such a retry would be sent without checking again, with `may_proceed`, that the attempt is still allowed to delete
+    (I8).
     """
     try:
         return await send(request)

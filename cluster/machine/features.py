@@ -105,8 +105,9 @@ class Features:
     late_attempts = Since(5)
     """The state records until when a failed cleanup attempt might still delete its target."""
     guarded_drops = Since(5)
-    """Discarding or forgetting a resource is refused while it has a hold, or an attempt from before a restore may
-    run.
+    """A resource cannot be discarded or forgotten while it has a hold.
+
+    The same applies while a cleanup attempt that began before a restore may still be running.
     """
     delay_checks = Since(5)
     """An operation that was delayed in transit cannot undo the effect of a more recent operation."""
@@ -190,7 +191,7 @@ class Features:
     them.
     """
     untouched_claims = Since(8)
-    """A resource can be leased again after a cleanup attempt, if no attempt has deleted anything or still could."""
+    """A resource can be leased again after cleanup attempts, if none has deleted anything and none can still do so."""
     first_identities = Since(8)
     """A resource records its target's identity at the first cleanup attempt, so that retries can skip a re-created
     target.
@@ -224,10 +225,10 @@ class Features:
     waiting_erasures = Since(9)
     """`cleanup now` also applies to a cleanup that is already due or has already been attempted."""
     lost_reports = Since(9)
-    """If an attempt's response is lost and the target is later found gone, the outcome depends on the attempt's claim.
+    """Defines the outcome of a cleanup if an attempt's response is lost, and the target is later found to be gone.
 
-    It is "deleted" if the target existed at that claim, "unreported" if the handler did not check, and "already gone"
-    if the target was missing.
+    The outcome is "deleted" if the target existed when that attempt was claimed, "already gone" if it was missing then,
+    and "unreported" if the handler did not check.
     """
     lifted_embargoes = Since(9)
     """A cleanup attempt that is known to have deleted nothing does not block new leases on the resource's name."""
@@ -264,14 +265,14 @@ class Features:
     See the module `overdue`.
     """
     departures = Since(10)
-    """Brakes distinguish holders that exited from holders that went silent, and detect replacements: see `departures`.
+    """Brakes distinguish holders that exited from holders that went silent, and detect when new holders replace them.
 
-    The cluster-wide brake applies only to namespaces that lost holders.
+    With this feature, the cluster-wide brake also applies only to namespaces that lost holders. See `departures`.
     """
     lease_kinds = Since(10)
     """Each lease records whether it is a heartbeat, a timer or a ticket: see `kinds`.
 
-    A ticket that somebody other than its holder releases ends immediately.
+    The feature also makes a ticket end immediately when somebody other than its holder releases it.
     """
     ticket_admissions = Since(10)
     """The receiver of a ticket may take one lease at a time despite alarms, quotas and rate limits: see `comebacks`."""
@@ -342,7 +343,8 @@ class Features:
     timed_waits = Since(12)
     """A handler that postpones a cleanup can state that the delay will end by itself, so that no alert is raised.
 
-    Also, a cleanup that was postponed because its file was still being written keeps waiting after a new lease.
+    The feature has a second effect. If a cleanup was postponed because its file was still being written, a new lease
+    does not end that wait.
     """
     scale_ins = Since(12)
     """If holders were shut down on purpose, a brake delays only the cleanups of their resources: see `scale_ins`."""
@@ -356,7 +358,10 @@ class Features:
     This applies as long as the cleanups of that holder's resources need an operator's approval.
     """
     moved_steps = Since(12)
-    """A resource with several cleanups raises no "nothing found" alarm if a holder reported its target as moved."""
+    """The alarm about cleanups that find nothing to delete ignores a target that a holder reported as moved.
+
+    This feature applies that rule to resources with several cleanups.
+    """
 
 
 @lru_cache(maxsize=16)
@@ -407,9 +412,9 @@ def member_level(member: MemberRecord) -> int:
 
 
 def _voting_members(members: Iterable[MemberRecord]) -> Iterable[MemberRecord]:
-    """Return the members that determine the cluster's feature level, which is all members except learners.
+    """Return the members that determine the cluster's feature level: all except new members that cannot vote yet.
 
-    A learner can be ignored, because it becomes a voter only after it has read the whole log.
+    A new member can be ignored, because it becomes a voter only after it has read the whole log.
     """
     return (each for each in members if each.role is not MemberRole.LEARNER)
 

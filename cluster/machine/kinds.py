@@ -111,7 +111,7 @@ def _infer_kind_and_renewal(state: State, lease: Lease) -> tuple[LeaseKind, Rene
 def _infer_legacy_kind(
     state: State, lease: Lease | EndedLease | AcquireLease, *, is_promised: bool, was_renewed: bool = False
 ) -> LeaseKind:
-    # A reserved holder name identifies tickets. At feature levels without tickets any client may use that name, so the
-    # name is ignored there.
+    # Tickets are recognised by a reserved holder name. Until the cluster supports tickets, any client may use that
+    # name, so it is ignored.
     holder = lease.holder if state.features.tickets else ""
     return infer_older_lease_kind(holder, lease.ttl_ms, is_promised=is_promised, was_renewed=was_renewed)

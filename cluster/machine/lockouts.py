@@ -7,20 +7,21 @@ resource therefore gets a hold instead of being cleaned. Three facts show that a
 - The certificate of the holder's last accepted call has expired. Such a holder cannot even connect.
 - A node has reported that holders could not connect to it, and the lease has not been renewed since.
 
-An accepted renewal overrides these facts. They lead to a hold instead of a cleanup, so a stranger who knows an id can
-at worst prevent a deletion. Only an operator removes the hold, because a new lease under the same holder name may
-belong to another process.
+An accepted renewal overrides these facts. Their only effect is a hold, so a stranger who sends a refused call with a
+known lease or session id can at worst prevent a deletion. Only an operator removes the hold. A new lease under the same
+holder name does not remove it, because that lease may belong to another process.
 
 These refused calls place a hold immediately:
 - A call of a holder whose lease has already expired, or that tries to lease its orphan again.
-- A release with `keep_resource`, because its lease may still be renewed, or may end with its session.
+- A release with `keep_resource`. The hold cannot wait for the lease to expire, because the lease may still be renewed,
+  or may end with its session.
 - A call that repeats a lease or keep that a restore has lost. If the restore has also lost the resource, the hold is
   *awaited*: it is placed when the resource is registered again.
 
-Each fact is stored as a `Lockout` record, called a *mark*. Its key is either a lease id, or contains a control
-character, which no id does. A mark is removed with its lease, its session, or its holder's last lease. The few marks
-that cover many holders are never removed: there is one for each `LockoutCause`, and one for each holder prefix of a
-refused grant. They have no effect on newer leases.
+Each fact is stored as a `Lockout` record, called a *mark*. A mark's key is either a lease id, or contains a control
+character so that it cannot collide with an id. A mark is removed with its lease, its session, or its holder's last
+lease. The few marks that cover many holders are never removed, but have no effect on newer leases. There is one such
+mark for each `LockoutCause`, and one for each holder name prefix of a refused grant.
 """
 
 from collections.abc import Iterator
@@ -60,7 +61,7 @@ MARK_UPDATE_INTERVAL_MS = 1_000
 Such a record covers only leases that were last renewed before the refusal, so repeated refusals have to update it.
 """
 TIMERS_MS_MAX = 86_400_000
-"""How long a report that the API's certificate is invalid protects timer leases.
+"""How long timer leases are protected after a node has reported that its API certificate is invalid.
 
 If a timer expires within this time after the latest report, its resource can get a hold instead of being cleaned.
 """
@@ -285,10 +286,11 @@ def _find_keys_without_refusal_record(
 
 
 def _find_expired_leases(state: State, refusal: NoteRefusal) -> Iterator[EndedLease]:
-    """Yield the expired leases that belong to the refused caller, by lease id, session id or holder name.
+    """Yield the expired leases of a caller that access control refused, found by lease id, session id or holder name.
 
-    A lease must have expired within `LATE_REFUSAL_MS_MAX`. With `Features.wide_lockouts`, that limit does not apply to
-    a caller that knows an id or has proved its holder name, because the grace exists to let such a holder return.
+    Normally, only leases that expired within the last `LATE_REFUSAL_MS_MAX` are yielded. With `Features.wide_lockouts`,
+    older ones are yielded too if the caller knows an id or has proved its holder name, because the grace exists to let
+    such a holder return.
     """
     ended_leases = state.ended_leases.rows
     recent_ms = state.clock_ms - LATE_REFUSAL_MS_MAX
@@ -446,7 +448,10 @@ def _needs_hold(state: State, resource: Resource, hold_id: str) -> bool:
 
 
 def remove_keep_refused_hold(state: State, resource: Resource, holder: str) -> Resource:
-    """Remove the hold that a refused keep placed, because a later keep has succeeded. Return the updated resource."""
+    """Remove the hold that was placed when a request to keep the resource was refused, and return the updated resource.
+
+    The hold is no longer needed, because a later keep has succeeded.
+    """
     other_holds = tuple(each for each in resource.holds if each.id != KEEP_REFUSED_HOLD)
     if other_holds == resource.holds:
         return resource

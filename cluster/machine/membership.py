@@ -156,7 +156,10 @@ def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) 
 
 
 def remove_member(state: State, operation: RemoveMember) -> MemberChanged | Refused:
-    """Mark a member as leaving, or delete its record immediately if it is a learner that never had a data folder."""
+    """Mark a member as leaving.
+
+    If the member cannot vote yet and has never registered a data folder, delete its record immediately instead.
+    """
     member = state.members.get(operation.member_id)
     if member is None:
         return Refused(
@@ -283,7 +286,7 @@ INDEX_MAX = (1 << 63) - 1
 
 
 def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
-    """Record the leader's digest for a log index, so that the other nodes can compare their own digests with it."""
+    """Record the leader's digest (hash of its state) at a log index, so that the other nodes can compare theirs."""
     index = operation.index
     noted_indexes = tuple(state.digest_notes)
     last = noted_indexes[-1] if noted_indexes else 0
@@ -348,7 +351,7 @@ def digests_by_node(noted: DigestNote) -> dict[str, int]:
 
 
 def majority_digest(noted: DigestNote, voters: frozenset[str]) -> int | None:
-    """Return the digest that more than half of the voters are known to have, or None if there is no such digest."""
+    """Return the state hash that more than half of the voters are known to have, or None if there is no such hash."""
     counts = Counter(digest for node_id, digest in digests_by_node(noted).items() if node_id in voters)
     for digest, number in counts.items():
         if 2 * number > len(voters):
@@ -357,7 +360,7 @@ def majority_digest(noted: DigestNote, voters: frozenset[str]) -> int | None:
 
 
 def _pause_cleanups_for_digest_mismatch(state: State, detail: str) -> None:
-    """Pause all cleanups of the cluster because of a digest mismatch, keeping the reason of any earlier pause."""
+    """Pause all cleanups because the nodes' state hashes differ. The reason of any earlier pause is preserved."""
     earlier_reason = state.cleanups_pause_reason if state.cleanups_paused else ""
     reason = sentences.combine_pause_reasons(detail, earlier_reason)
     state.cleanups_pause_reason = reason

@@ -63,10 +63,10 @@ class Record(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """
 
     def fields_to_write(self) -> Sequence[object]:
-        """Return the field values to write to the log, the digest and snapshots.
+        """Return the field values to write to the log and to snapshots, and to include in the hash of the state.
 
         Trailing fields that were added later are omitted while they have their default values. An older node that lacks
-        those fields can then read the record, and computes the same digest.
+        those fields can then read the record, and computes the same hash.
         """
         fields = astuple(self)
         always = self.FIELDS_ALWAYS
@@ -371,14 +371,16 @@ class CutVerdict(Record, frozen=True):
     """
 
     in_namespace: int | None = None
-    """The namespace's total number of holders, if enough of them went silent together to engage its brake.
+    """The decision for one namespace on whether holders went silent because of a network failure.
 
-    0 means that too few went silent, and None that no decision has been made yet.
+    If enough holders went silent together to engage the namespace's brake, the value is the namespace's total number of
+    holders. It is 0 if too few went silent, and None if no decision has been made yet.
     """
     in_fleet: int | None = None
-    """The cluster's total number of holders, if enough of them went silent together to engage the cluster-wide brake.
+    """The decision for the whole cluster on whether holders went silent because of a network failure.
 
-    0 means that too few went silent, and None that no decision has been made yet.
+    If enough holders went silent together to engage the cluster-wide brake, the value is the cluster's total number of
+    holders. It is 0 if too few went silent, and None if no decision has been made yet.
     """
 
     def known_holders(self, scope: str) -> int | None:
@@ -448,7 +450,7 @@ class Losses(Record, frozen=True):
     newcomers_after_ms: int = 0
     """The time after which a newly arrived holder may be a replacement for one of the silent holders."""
     is_held: bool = False
-    """True if the cluster-wide brake applies to this namespace, both while engaged and shortly after its release."""
+    """True if the cluster-wide brake applies to this namespace. It stays True for a short time after the release."""
     checked_ms: int = 0
     """When the engaged brake last checked whether its missing holders have been replaced."""
     replaced_ms: int = 0
@@ -631,7 +633,7 @@ class LeaseEnds(Record, frozen=True):
     The holder of an expired lease may be cut off but still working, so brakes apply to the resource.
     """
     relied_until_ms: int = 0
-    """The latest deadline among the leases that somebody other than their holder released, or 0 if there were none."""
+    """The latest deadline of any lease that was released by somebody other than its holder, or 0 if none was."""
 
 
 class Why(Record, frozen=True):
@@ -747,18 +749,19 @@ class Resource(Record, frozen=True):
     drawn_in: int = 0
     """The cluster's incarnation number (raised by each restore) when the resource's random name was generated.
 
-    Added in feature level 10. 0 means that the number is not recorded. At level 10, it is recorded only after a recent
-    restore.
+    It is 0 if the number was not recorded. Added in feature level 10. A cluster at exactly that level records the
+    number only if it was recently restored.
     """
     quiet_ms: int = 0
     """How long the target must stay unmodified before it is deleted: see `witnesses`. Added in feature level 11.
 
-    This is set when a holder dies, because a child process may still be writing.
+    The field is set when a holder dies, because the holder's child process may still be writing to the target.
     """
     doubt_token: int = 0
-    """The namespace's `Doubt.token` at the time when a holder re-created this resource, which a restore had lost.
+    """Identifies the restore that lost this resource, if a holder has re-created the resource since.
 
-    It determines whether the cleanup needs an operator's approval: see `doubts`. Added in feature level 11.
+    The value is the namespace's `Doubt.token` at the time of the re-creation. It determines whether the cleanup needs
+    an operator's approval: see `doubts`. Added in feature level 11.
     """
     erased_in: int = 0
     """The cluster's incarnation number (raised by each restore) when an operator ran `cleanup now` on this resource.
@@ -768,11 +771,14 @@ class Resource(Record, frozen=True):
     is_scratch: bool = False
     """True for a temporary resource that only the program which created it has leased. Added in feature level 11."""
     kept_as: bool = False
-    """True if `moved_away` is set because `keep_as` renamed the target to a kept name. Added in feature level 11."""
-    lost_by: tuple[str, ...] | None = None
-    """The renewing holders whose leases on this resource expired, or None if they are not recorded.
+    """True if the target has moved away (`moved_away`) because `keep_as` renamed it in order to keep it.
 
-    Added in feature level 12.
+    Added in feature level 11.
+    """
+    lost_by: tuple[str, ...] | None = None
+    """The holders that were expected to renew their leases on this resource, but whose leases expired.
+
+    None if they are not recorded. Added in feature level 12.
     """
     is_unrelated: bool = False
     """True if, when the grace ended, the brakes counted none of the holders in `lost_by` as missing.
@@ -819,9 +825,9 @@ class Resource(Record, frozen=True):
 
     @property
     def is_intact(self) -> bool:
-        """True if no cleanup attempt has deleted anything, or still can.
+        """True if no cleanup attempt has deleted anything, and none can still do so.
 
-        Only an intact resource can be leased again.
+        The resource can be leased again only while this is True.
         """
         return self.claims == self.untouched_claims and not self.step and self.interrupted is None
 
@@ -947,9 +953,9 @@ class LateAttempt(Record, frozen=True):
 
 
 AGAIN_MS_MAX = 86_400_000
-"""The cap on the retry delay that a handler's backend can request, so that it is polled at least once a day."""
+"""The longest retry delay that a handler's store can request, so that the cleanup is retried at least once a day."""
 LONG_MS = 7 * 86_400_000
-"""A cleanup that has been postponed for this long is reported separately, because it may have been forgotten."""
+"""A cleanup that has been postponed for this long is reported separately, because people may have overlooked it."""
 
 
 class AnswerKind(StrEnum):
@@ -966,8 +972,9 @@ class AnswerKind(StrEnum):
 class HandlerAnswer(Record, frozen=True):
     """A handler's latest response about a cleanup that has neither finished nor failed.
 
-    A failure or a new lease removes this record. `NOT_YET` is given before a claim, and so does not prevent a new
-    lease. The other kinds come from an attempt, and prevent a new lease unless it is known to have deleted nothing.
+    A failure or a new lease removes this record. A response of the kind `NOT_YET` is given before a claim, and so does
+    not prevent a new lease. The other kinds come from an attempt, and prevent a new lease unless that attempt is known
+    to have deleted nothing.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 6
@@ -1054,7 +1061,10 @@ class Cleaned(Record, frozen=True):
     trashed: int = 0
     """How many cleanups moved their target into a trash. Each of a resource's cleanups counts separately."""
     moved_away: int = 0
-    """How many of the `already_gone` targets a program had renamed or removed itself. `recent` leaves these out."""
+    """How many of the `already_gone` targets were missing because a program had renamed or removed them itself.
+
+    These cleanups are not recorded in the field `recent`.
+    """
 
     @property
     def sample_size(self) -> int:
@@ -1311,10 +1321,10 @@ class Event(Record, frozen=True):
 
 
 class Chronicle(Record, frozen=True):
-    """The stored events about failures, operator actions and the cleanup's end, for a resource's latest generation.
+    """The stored events of a resource's latest generation: failures, operator actions and the end of the cleanup.
 
-    `explain` can still show these events after they have left the ring buffer of all events. Acquires and releases are
-    not stored here, and each new generation begins without a chronicle.
+    They are stored so that `explain` can still show them after they have left the cluster's ring buffer of all events.
+    Acquires and releases are not stored here, and each new generation begins with no stored events.
     """
 
     namespace: str
@@ -1382,7 +1392,10 @@ class FleetBrake(Record, frozen=True):
     checked_ms: int = 0
     """When the engaged brake last checked whether its holders have returned."""
     cleanups_not_before_ms: int = 0
-    """When the wait after a release of the brake ends. Until then, returning holders can lease their orphans again."""
+    """When cleanups may start again after the cluster-wide brake was released.
+
+    Until then, returning holders can lease their orphans again.
+    """
 
 
 class StoreRecord(Record, frozen=True):
@@ -1446,11 +1459,14 @@ class DigestNote(Record, frozen=True):
     digest: int
     noted_by: str
     reports: tuple[tuple[str, int], ...] = ()
-    """The reported (node id, digest) pairs, sorted by node id. Empty as long as no node's digest differs."""
+    """The (node id, state hash) pairs that nodes have reported, sorted by node id.
+
+    Empty as long as all hashes agree.
+    """
 
     @property
     def has_mismatch(self) -> bool:
-        """True if any node has reported a digest that differs from the leader's."""
+        """True if any node has reported a hash of its state that differs from the leader's."""
         return any(digest != self.digest for _, digest in self.reports)
 
 
@@ -1460,7 +1476,7 @@ class Quarantine(Record, frozen=True):
     """
 
     wait_ms: int
-    """The length of the wait, which starts when an operator resumes cleanups."""
+    """How long cleanups still wait after a restore from a backup, counted from when an operator resumes them."""
     until_ms: int | None = None
     """The cluster time from which cleanups may be claimed again, or None until an operator has resumed cleanups."""
 
@@ -1499,7 +1515,10 @@ class Doubt(Record, frozen=True):
 
 
 class Conflict(StrEnum):
-    """The ways in which the progress file that the leader writes in each root can contradict the cluster's log."""
+    """The ways in which a root's progress file can contradict the cluster's log.
+
+    In that file, the leader records how far the log has advanced.
+    """
 
     AHEAD = "ahead"
     """The root's progress file refers to log entries that this cluster once wrote, but that its log no longer has."""
@@ -1563,7 +1582,10 @@ class AwaitedHold(Record, frozen=True):
 
 
 class Restore(Record, frozen=True):
-    """The record of a restore from a backup, which begins a new incarnation of the cluster."""
+    """The record that the cluster was restored from a backup.
+
+    Each restore begins a new *incarnation* of the cluster.
+    """
 
     incarnation: int
     clock_ms: int

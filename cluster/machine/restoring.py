@@ -169,7 +169,8 @@ def encode_end_marker(count: int) -> bytes:
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
     """Load a snapshot and return its state. If a restore wrote the snapshot, finish the restore (`begin_incarnation`).
 
-    Raises `Unreadable` if the snapshot is damaged, and `FormatTooNew` if it needs a feature level above `level`.
+    Raises `Unreadable` if the snapshot is damaged, and `FormatTooNew` if its format version (feature level) is above
+    `level`.
     """
     former, succession = read_without_succession(chunks, level)
     if succession is not None:

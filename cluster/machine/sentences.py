@@ -1,8 +1,8 @@
 """FORMAT: all text that the state machine stores in its state. Do not reword any of it.
 
-The text of events, errors and reasons is part of the digest and the snapshots, and counts towards the size of the
-history. A node with different wording would diverge from the other nodes, which pauses all cleanups, and could no
-longer replay its own log. The pinned logs in `tests/released` contain every sentence.
+The text of events, errors and reasons is part of the snapshots and of the state hash that nodes compare. It also counts
+towards the size of the history. A node with different wording would diverge from the other nodes, which pauses all
+cleanups. That node could also no longer replay its own log. The logs saved in `tests/released` contain every sentence.
 
 Avoid adding sentences: new state should store codes and values, which the API turns into text. Refusals and obstacles
 (the reasons why a cleanup is waiting) are not stored, so their text is written where they arise, and may change.
@@ -91,7 +91,9 @@ def describe_forgotten(actor: str, reason: str) -> Sentence:
 
 
 def describe_replaced_generation(generation: int) -> Sentence:
-    """Describe why a restored resource is forgotten: its name had been leased again after the backup was taken."""
+    """Describe why a restored resource is forgotten: after the backup, its name was leased again as a new
+    generation.
+    """
     return Sentence(f"it had ended before generation {generation}, which the restore lost")
 
 

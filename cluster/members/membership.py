@@ -366,7 +366,7 @@ class Enrolment(ApplyListener):
                 (outcome,) = await gateway.submit(
                     (RegisterMember(self._build_supported_record()),), timeout_s=REGISTER_TIMEOUT_S
                 )
-                # A refusal is raised only in the next round, after checking that this node has not been removed.
+                # Raise a refusal only in the next loop iteration, which first checks whether this node was removed.
                 refusal = outcome if isinstance(outcome, Refused) else None
             except OperatingError as error:
                 self._log_registration_wait_once(str(error))
@@ -375,8 +375,9 @@ class Enrolment(ApplyListener):
     async def keep_record_current(self, gateway: NodeGateway) -> None:
         """Register this node's record again whenever it is out of date. Return only if the cluster refuses the record.
 
-        The record is out of date when someone else has changed it, or the feature level first allows the peer address.
-        Raise `CopyServed` if a process with a copy of this data folder keeps changing the record.
+        The record becomes out of date when someone else changes it, or when a cluster upgrade first allows it to
+        include the peer address. Raise `CopyServed` if a process with a copy of this data folder keeps changing the
+        record.
         """
         while True:
             await self._record_outdated.wait()

@@ -80,8 +80,8 @@ class RaftSettings:
     outgoing_bytes_max: int = 24 * 1024 * 1024
     """The size limit of each peer's write buffer.
 
-    Above half of the limit, the peer gets no entries, and Raft resends them later. Above the limit, the connection is
-    closed.
+    While the buffer is more than half full, no log entries are sent to the peer, and Raft resends them later. If the
+    buffer exceeds the limit, the connection is closed.
     """
     strangers_max: int = 16
     """The maximum number of incoming connections that have not sent a `Hello` yet. Each further one evicts an older
@@ -94,9 +94,10 @@ class RaftSettings:
     snapshot_entries: int = 100_000
     """The number of new log entries that triggers a snapshot. It is randomly lowered by up to a quarter."""
     snapshot_log_bytes: int = 32 * 1024 * 1024
-    """The amount of new log payload that triggers a snapshot. A restart replays the default in a few seconds.
+    """The amount of new log payload that triggers a snapshot.
 
-    About twice this much of the log is kept on disk and in memory, and more while entries are not archived yet.
+    With the default value, a restart replays that much log in a few seconds. About twice this much of the log is kept
+    on disk and in memory, and more while entries still have to be copied to the backup.
     """
     snapshot_interval_ms: int = 60_000
     """Once the last snapshot is this old, a new one is taken after only an eighth of the usual log growth.
@@ -104,7 +105,10 @@ class RaftSettings:
     This keeps the restart of an idle node fast. The interval is randomly lengthened, to at most twice this value.
     """
     tls: TlsFiles | None = None
-    """Certificates for the connections between nodes. Without them, members need loopback or `insecure_plaintext`."""
+    """Certificates for the connections between nodes.
+
+    Without them, members must use loopback addresses, unless `insecure_plaintext` is set.
+    """
     entry_format: int = 3
     """The newest format version of log entries that this node can read. It is only used to inform the peers."""
     insecure_plaintext: bool = False
@@ -196,8 +200,8 @@ class RaftSettings:
 class RaftMember:
     """A node's id and its Raft address, as `host:port` (`[host]:port` for IPv6). Raises ValueError.
 
-    A host name is resolved anew for every connection. `disk_id` is the disk in the cluster's member record, or empty.
-    It is checked only for learners.
+    A host name is resolved anew for every connection. `disk_id` is the id of the node's data folder as the cluster has
+    recorded it, or empty. That id is checked only for members that cannot vote yet (learners).
     """
 
     node_id: str

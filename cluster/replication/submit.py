@@ -219,9 +219,10 @@ class NodeGateway(Gateway):
             ) from error
 
     async def _find_leader(self, deadline_s: float) -> str:
-        """Wait for a leader and return its id. This node counts only while it leads and a majority is responding.
+        """Wait for a leader and return its id.
 
-        Raise `NoLeader`, `NoQuorum` or `Starting` if the deadline passes first.
+        This node's own id is returned only while it is the leader and a majority is responding. Raise `NoLeader`,
+        `NoQuorum` or `Starting` if the deadline passes first.
         """
         leadership = self._leadership
         while True:
@@ -248,7 +249,8 @@ class NodeGateway(Gateway):
     async def _wait_before_retry(self, deadline_s: float, error: OperatingError) -> None:
         """Wait before a retry, for `RETRY_PAUSE_S` or until leadership changes. Raise `error` if no time is left.
 
-        A `Draining` error comes from the leader rather than from this node, so it is raised as `NoLeader`.
+        If `error` is `Draining`, raise `NoLeader` instead, because it is the leader that is shutting down, and not this
+        node.
         """
         if asyncio.get_running_loop().time() + RETRY_PAUSE_S >= deadline_s:
             if isinstance(error, Draining):

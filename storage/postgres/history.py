@@ -298,7 +298,7 @@ class HistorySchema:
             # Check again, because another node may have migrated while we waited for the lock.
             for version, name, text in await self._find_pending_migrations(session):
                 await session.run_script(text)
-                # A negative version keeps older nodes from refusing the tables.
+                # Older nodes would refuse a version above their own, so record one that they may ignore as negative.
                 recorded_version = -version if version in IGNORABLE else version
                 await session.execute("history_migrated", recorded_version, name)
 

@@ -10,7 +10,8 @@ Invariants:
 - If a primary is required, each transaction checks that it runs on one, because a pooler may switch servers at any
   time.
 - Every wait for the server has a timeout.
-- A commit that returns is durable, regardless of `synchronous_commit`. The stronger `remote_apply` is left in place.
+- A commit that returns is durable, however the server's `synchronous_commit` is configured. If that setting is
+  `remote_apply`, which guarantees more, it is left unchanged.
 - A connection whose state is unknown is closed instead of reused. The server rolls back what was not committed.
 
 This module does not deal with what the database is used for. It raises driver and OS errors, which callers translate.

@@ -2,9 +2,9 @@
 
 The usual cause is a program that creates a subfolder with the umask 022, so that only its owner can delete there.
 
-- The advised commands change only folders. A file may be private, or have a hard link that is still in use.
-- Outside the trash, a command runs as the folder's owner, so that the owner gains no rights by replacing the folder
-  with a symbolic link.
+- The advised commands change only folders, because a file may be private, or have a hard link that is still in use.
+- Outside the trash, an advised command runs as the folder's owner. The owner therefore cannot gain any rights by
+  replacing the folder with a symbolic link.
 
 All functions block, and change nothing. If a folder cannot be examined, no advice is given.
 """

@@ -57,9 +57,10 @@ class Progress(msgspec.Struct, frozen=True):
     """True if the cluster that wrote this file took it over from an earlier cluster with the same id."""
 
     def predates(self, founded_ms: int) -> bool:
-        """Return True if a different cluster wrote this record before the cluster founded at `founded_ms` existed.
+        """Return True if another cluster wrote this record before `founded_ms`, the time when this cluster was founded.
 
-        The write time alone would prove nothing, because a cluster's clock can be set back to before its founding.
+        The record's write time alone would not prove that, because this cluster's clock can be set back to before its
+        founding.
         """
         return self.founded_ms != founded_ms and self.written_ms < founded_ms
 

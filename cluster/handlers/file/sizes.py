@@ -1,7 +1,7 @@
 """Measures the size of files and folders, without changing anything or following links. All functions block.
 
-A file counts only if no other hard link would keep it on disk. Lengths count only for regular files, whereas blocks and
-inodes also count for folders and other entries.
+A file is included only if no other hard link would keep it on disk after its deletion. The total length covers only
+regular files, whereas the totals of blocks and inodes also cover folders and other entries.
 """
 
 import contextlib

@@ -45,10 +45,10 @@ LEAVE_S = 2.5
 Any other running worker of that cluster renews the reservation within this time.
 """
 RIVALRIES_MAX = 10
-"""How many checks in a row may find another cluster in a worker's root before the worker reports an error.
+"""How many checks in a row may find another cluster using a worker's root before the worker reports an error.
 
-The other cluster may just have replaced the worker's cluster at the same endpoints. In that case the worker is about to
-switch to it.
+The error is delayed because the other cluster may just have replaced the worker's cluster at the same addresses. In
+that case the worker is about to switch to the new cluster.
 """
 
 
@@ -249,5 +249,9 @@ class HostRoot(Markers):
 
     @override
     def ensure_marked(self, real: str, folder: int) -> str:
-        """Do nothing and return "". A worker's root has a host id instead of a node's marker file and root id."""
+        """Do nothing and return "".
+
+        Nodes identify their roots by a marker file and a root id, but a worker's root is identified by its host id
+        instead.
+        """
         return ""

@@ -4,8 +4,8 @@ A namespace has the target `kubernetes:/CLUSTER/NAMESPACE`, and an object in it 
 
 Invariants:
 
-- A target contains the kind as the operator wrote it, and the API server must list exactly that spelling. An object
-  therefore has the same target in every handler for its cluster.
+- A target contains the object's kind as the operator configured it, and the API server must list exactly that spelling.
+  An object therefore has the same target in every handler for its Kubernetes cluster.
 - A name is a single segment of a URL's path, and needs no encoding.
 - Nothing is taken from the environment. The operator names the server or the kubeconfig's context explicitly.
 
@@ -164,7 +164,8 @@ def make_example_namespace(pattern: str) -> str:
 class Place:
     """The kind, namespace and name that identify a Kubernetes object.
 
-    For a Namespace object, `namespace` is its own name, as in RBAC checks.
+    If the object is itself a Namespace, the field `namespace` holds the object's own name, as it does in Kubernetes'
+    permission (RBAC) checks.
     """
 
     kind: str

@@ -33,7 +33,8 @@ class Unfinished:
 async def run_steps(statement: Statement, call: CleanupCall, transaction: Transaction) -> CleanupResult | Unfinished:
     """Check that the target is unchanged since the claim, and run the statement's steps in order.
 
-    Return `Unfinished` as soon as a batched step changes rows. If all steps have run, return the cleanup's result.
+    If a step that works in batches changes any rows, stop and return `Unfinished`. If all steps have run, return the
+    cleanup's result.
     """
     values = {**statement.normalize_values(call.parameters), **get_built_in_parameter_values(call)}
     identity = await queries.observe_target(statement, values, transaction)
