@@ -92,8 +92,8 @@ class SnapshotStorage(Protocol):
     async def delete(self, snapshot_id: str) -> bool:
         """Delete a complete or unfinished snapshot, and return False if it did not exist.
 
-        This method is for operators. So it ignores the retention policy, and does not check which incarnation may
-        write.
+        This method is for operators. It therefore ignores the retention policy, and works even if a restored cluster
+        has taken over the right to write to the storage.
         """
 
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:

@@ -155,11 +155,10 @@ class _Search:
         return children
 
     def _find_possible_next_calls(self, node: _Node) -> tuple[list[int], int]:
-        """Return the positions of the calls that can come next in the order, and the time by which one of them must
-        come.
+        """Return the positions of the calls that can take effect next, and the time by which one of them must do so.
 
-        That time is the earliest response among the calls that are not ordered yet. Any such call that was sent no
-        later than that response is a candidate.
+        That time is the earliest response time among the calls that have not taken effect yet. Any of those calls can
+        be next if it was sent no later than that time.
         """
         chosen: list[int] = []
         horizon_ns: int | None = None

@@ -18,7 +18,7 @@ LOAD_S = 2.0
 SNAPSHOTS = 2
 """The number of snapshots that a node retains.
 
-While a node still has its whole log, it can start without a snapshot.
+The scenario waits for this many, because a node that still has its whole log can start without any snapshot.
 """
 SNAPSHOTS_S_MAX = 120.0
 

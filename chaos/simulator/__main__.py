@@ -1,11 +1,9 @@
 """`python -m garbagetruck.chaos.simulator --seeds N --start S` runs N seeds, and reports violations.
 
-`--world cluster` (also called `programs`) simulates whole clusters, with programs that use the real client.
-`--world raft` simulates only the replicated log, which is faster and reaches more of the log's edge cases. Both run
-pysyncobj on simulated disks and connections.
+`--world cluster`, or `programs`, runs whole clusters with programs on the real client. `--world raft` runs only the
+log, which is faster and reaches more of its edge cases. Both run pysyncobj on simulated disks and connections.
 
-The exit code is 0 if all runs passed, 1 if there was a violation, and 3 if some runs were undecided because no fault
-had an effect.
+Exit codes: 0 all passed, 1 a violation, 3 some were undecided because no fault had an effect.
 """
 
 import argparse

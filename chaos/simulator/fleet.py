@@ -1,11 +1,13 @@
-"""Tests the brakes with a *fleet*: six holders with sessions, which are all cut off together for about three TTLs.
+"""Tests the brakes with a *fleet*: six holders with sessions, which are all disconnected together for about three TTLs.
 
 The brakes must prevent the deletion of their objects. If the holders share one namespace, that namespace's brake must
-engage. If they are spread over several namespaces, two in each, only the cluster-wide fleet brake can engage.
+engage. If they are spread over several namespaces, two in each, only the cluster-wide brake can engage.
 
-The guarantee applies only if every holder had a recent heartbeat, because a holder that went silent earlier may have
-crashed. Two holders return late, after the others have released the brake. Streams keep some sessions alive through the
-cut.
+The objects are guaranteed to survive only if every holder had a recent heartbeat, because a holder that went silent
+earlier may have crashed.
+
+Two holders reconnect late, after the return of the others has released the brake. Some sessions survive the
+disconnection, because their streams to the cluster keep them alive.
 """
 
 import asyncio

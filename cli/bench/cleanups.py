@@ -200,7 +200,7 @@ async def _resume_and_time_cleanups(
 
     Return the time they took, and the concurrent renewals' latencies.
     """
-    # With S3 a follower is polled, because the leader of an older version may be too busy to respond.
+    # When S3 objects are cleaned, poll a follower. A leader that runs an older version may be too busy to respond.
     watched = subject.follower if subject.processes.minio else subject.leader
     resume = cleanup_pb2.ResumeRequest(namespace=CLEANED, request_id=new_id(), reason="bench")
     wait_s = LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN

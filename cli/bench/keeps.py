@@ -146,9 +146,9 @@ async def _restore_with_keeps(subject: Subject, count: int) -> float:
 
 
 async def _restart_all_nodes(subject: Subject, count: int) -> int:
-    """Kill and restart all nodes, and check that `count` keeps survive.
+    """Kill and restart all nodes, and check that the cluster still remembers `count` kept resources.
 
-    Return the time until healthy, in nanoseconds.
+    Return how long the cluster took to become healthy, in nanoseconds.
     """
     began_ns = time.perf_counter_ns()
     for node_id in subject.nodes:

@@ -1,4 +1,6 @@
-"""The base class for `lease exec` and `run`, which run a command under a guardian process while holding a lease.
+"""The base class for `lease exec` and `run`, which run a command while holding a lease.
+
+A helper process, the *guardian*, starts the command and ends it when necessary.
 
 - The command starts only after the lease is granted. It inherits the ignored and blocked signals of our caller.
 - From the first acquire onwards, a stop signal either reaches the command or prevents its start.
@@ -7,9 +9,10 @@
 In the foreground of a terminal, the command stays in our process group. Otherwise it gets its own group, and signals
 are sent to that group, so that `sh -c "a; b"` does not leave `a` running.
 
-A process cannot tell who else received a signal. So each of our processes counts its copies of the signal for a short
-time. If the guardian received a copy, then so did the command, and the signal is not forwarded. In case of doubt it is
-forwarded, because delivering it twice is better than never.
+A signal should be forwarded only if the command did not receive it directly, but a process cannot tell who else
+received a signal. So each of our processes counts its copies of the signal for a short time. If the guardian received a
+copy, then so did the command, and the signal is not forwarded. In case of doubt it is forwarded, because delivering it
+twice is better than never.
 """
 
 import asyncio
@@ -68,7 +71,8 @@ class SignalState:
     def capture(cls) -> Self:
         """Capture this process's signal state.
 
-        Also stop ignoring SIGCHLD, since that would discard children's exit codes.
+        If SIGCHLD is ignored, also stop ignoring it, because the exit codes of child processes are lost while it is
+        ignored.
         """
         ignored = {each for each in signal.valid_signals() if signal.getsignal(each) is signal.SIG_IGN}
         if signal.SIGCHLD in ignored:
@@ -142,10 +146,10 @@ class WrappedCommand(ABC, Generic[LeaseT]):
         """Handle the command's exit, by deciding what happens to its remaining processes."""
 
     def _base_environment(self) -> dict[str, str]:
-        """Return the environment for the guardian and the command.
+        """Return the environment for the command, and for the helper process (the guardian) that runs it.
 
-        Credentials are included only with `pass_credentials`, because programs often log their environment. The path of
-        the TLS authority is no secret, and is included either way.
+        Programs often log their environment, so credentials are included only with `pass_credentials`. The path of the
+        CA certificate is no secret, and is always included.
         """
         files = {f"{ENV_PREFIX}_{name.upper()}": getattr(self.invocation, name) for name in CREDENTIALS}
         variables = without_credentials(self.variables)

@@ -88,11 +88,11 @@ class Mentions:
         self._found = 0
 
     def index_names(self, names: Sequence[str], used: Sequence[str]) -> None:
-        """Index the `names` to search for.
+        """Index the `names` that will be searched for in the text.
 
         `used` has the names of the things that are already known to be referenced.
         """
-        # Each round adds one more parent folder to the path suffixes that too many names share.
+        # A path suffix that too many names share identifies no file, so each round lengthens it by one parent folder.
         while common := self._find_overused_path_suffixes(chain(names, used)):
             self._common |= common
         self._with_delimiters = {

@@ -277,8 +277,9 @@ class CallBackoff:
     def next_delay_s(self, retry_after_s: float | None) -> float:
         """Return the seconds to wait before the next attempt.
 
-        `retry_after_s` is the delay that the server asked for, if any; jitter only adds to it. A delay of 0 gets the
-        usual backoff, because a lagging node sends 0 every time.
+        `retry_after_s` is the delay that the server asked for, if any. Random jitter may lengthen that delay, but never
+        shortens it. If the server asked for 0, the usual backoff applies instead, because a lagging node asks for 0
+        every time.
         """
         delay_s = self._backoff.next_s()
         return retry_after_s + delay_s * 0.1 if retry_after_s else delay_s
@@ -307,10 +308,11 @@ LEADER_KEY = "garbagetruck-leader"
 """The key of the trailing metadata in which a follower returns the leader's address."""
 
 NODE_LOCAL_REASONS = frozenset({"NOT_LEADER", "DRAINING", "STARTING", "REQUEST_TOO_OLD", "INTERNAL", ""})
-"""The error reasons that concern only the answering node, so a retry on another node can ignore their `RetryInfo`.
+"""The error reasons that concern only the node that answered.
 
-REQUEST_TOO_OLD comes from a node that is catching up and stamps requests with an old clock. INTERNAL is a bug that
-other nodes may not hit. An empty reason comes from the transport or a proxy.
+A retry on another node can therefore ignore the delay that the error asks for (`RetryInfo`). REQUEST_TOO_OLD comes from
+a node that is catching up and stamps requests with an old clock. INTERNAL is a bug that other nodes may not hit. An
+empty reason comes from the transport or a proxy.
 """
 
 ACCESS_REASONS = frozenset({"PERMISSION_DENIED", "UNAUTHENTICATED"})
@@ -955,8 +957,8 @@ def _build_reply(message: ResponseT, sent_ns: int, attempts: Attempts[ResponseT]
 def _choose_node_error_to_report(earlier: GarbageTruckError | None, latest: GarbageTruckError) -> GarbageTruckError:
     """Return the error to report for a node that failed more than once.
 
-    This is usually the latest error. But if the node was unavailable and then timed out, the outage is reported as the
-    cause.
+    This is usually the latest error. But if the node was first unavailable and then timed out, the error names the
+    node's unavailability as the cause, rather than the timeout.
     """
     if isinstance(earlier, Unavailable) and isinstance(latest, DeadlineExceeded):
         return Unanswered.like(earlier)

@@ -26,10 +26,10 @@ USES_MAX = 256
 Beyond this limit, the least recently used certificate is dropped.
 """
 LONG_LIFETIME_MS = 120 * DAY_MS
-"""The shortest lifetime of a long-lived certificate.
+"""The shortest lifetime at which a certificate counts as long-lived.
 
-A CA with a shorter lifetime is assumed to be rotated automatically, so it is reported only if it expires first in its
-chain.
+A CA certificate with a shorter lifetime is assumed to be rotated automatically. Its expiry is therefore reported only
+if it is the first certificate in its chain to expire.
 """
 
 

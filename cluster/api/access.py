@@ -238,8 +238,8 @@ def _read_ids_from_request(request: Any, field: str) -> tuple[str, ...]:
 def queue_sign_of_life(call: Call, owns: Owns | None = None, /, **named: Any) -> asyncio.Event:
     """Queue a record that a holder is alive although its renewal or keep was refused.
 
-    Return an event that is set once the record is committed. `named` has the fields of `NoteRefusal` that name the
-    leases, sessions or holder. Renewals of tickets are left out.
+    Return an event that is set once the record is committed. The record is a `NoteRefusal` operation, and `named`
+    supplies its fields that identify the leases, the sessions or the holder. Renewals of tickets are not recorded.
     """
     grant = call.rights.caller.grant.name
     keep = not call.rights.right.renews

@@ -133,8 +133,8 @@ def _may_clean(call: Call, cleanup: CleanupSpec) -> bool:
 def _choose_resource_name_prefix(call: Call, folder: Match) -> str:
     """Return the prefix for the resource names of new files in the folder.
 
-    This is the folder's location if the grant covers that name ("" if it is too long), or else a prefix that the grant
-    allows.
+    If the caller's grant allows names that start with the folder's location, the prefix is that location, or "" if the
+    location is too long. Otherwise it is a prefix that the grant allows.
     """
     grant = call.rights.grant
     own = f"{folder.location}/"
@@ -344,8 +344,8 @@ async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallE
 async def _may_have_lost_ticket(call: Call, thing: _Thing) -> bool:
     """Return True if a restore may have lost the ticket for this file, while the file itself may still exist.
 
-    Anybody can forge an unknown ticket, so the result must not reveal whether a file exists. The file is therefore
-    assumed to exist, unless the caller may inspect it, or it has a randomly generated name.
+    Anybody can forge an unknown ticket, so the result must not reveal whether a file exists. The result can therefore
+    be False only if the caller may inspect the file, or the file has a randomly generated name.
     """
     machine = call.node.machine
     found = thing.ownership
@@ -540,7 +540,9 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
 async def _look_up_file_to_keep(call: Call, request: temporary_pb2.KeepRequest) -> _Thing:
     """Look up the file that a `Keep` request names, together with the resource that tracks the file.
 
-    The resource is left out of the result in two cases, so that the state machine refuses the keep if there is one:
+    In two cases, the keep must be refused if any resource tracks the file. The result then omits the resource, which
+    makes the state machine refuse. The cases are:
+
     - The caller is about to write to the path (`is_destination`).
     - The caller repeats a keep after a restore, but may not lease the resource. The resource then gets a hold.
     """

@@ -101,7 +101,8 @@ class Ledger(Protocol):
     def quiet_ms(self, resource: Resource) -> int | None:
         """Return how long the resource's target must have been unmodified before the handler may delete it.
 
-        0 means that the handler checks only for a lock, and None that it checks nothing. See `machine/witnesses.py`.
+        With 0, the handler checks only whether a program has locked the file. With None, it does not check at all
+        whether the target is in use. See `machine/witnesses.py`.
         """
 
     def orphaned_for_ms(self, resource: Resource) -> int:

@@ -141,7 +141,10 @@ class RootWatch:
         The key is `_Root.key` rather than the root's path, because the path can change.
         """
         self._first_index = 0
-        """The applied index at which this node became leader. No earlier leader of this log has applied that entry."""
+        """The index of the last applied log entry when this node became leader.
+
+        No earlier leader of this log has applied the entry at this index.
+        """
         self._are_roots_checked = False
         self._warned_of: list[str] = []
         """The paths of the progress files for which this node has already warned that an earlier cluster wrote them."""
@@ -349,7 +352,8 @@ class RootWatch:
         the file has been unchanged.
         """
         if self._was_only_used_by_earlier_cluster(root):
-            return None  # this also clears a conflict that was declared before the log had the founding time
+            # This also clears a conflict that was declared before the log recorded when this cluster was founded.
+            return None
         if known := self._get_known_conflict(root.key):
             # After a restore, the original cluster may have gone on leasing or keeping things in this root. Taking the
             # root over is safe only while the restored cluster still blocks the cleanups of all those things.
@@ -419,7 +423,10 @@ class RootWatch:
         return found.founded_ms != self.machine.founded_unix_ms and self.machine.was_running_before(found.founded_ms)
 
     def _was_only_used_by_earlier_cluster(self, root: _Root) -> bool:
-        """Return True if the root and all its copies have either no progress file, or one from an earlier cluster."""
+        """Return True if neither the root nor any copy of it has a progress file, except from an earlier cluster.
+
+        A copy is any configured root that has the same `key`.
+        """
         copies = {root, *(each for _, each in self._list_configured_roots() if each.key == root.key)}
         return all(each.lacks_file or (each.found and self._is_from_earlier_cluster(each.found)) for each in copies)
 

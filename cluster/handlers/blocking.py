@@ -1,7 +1,8 @@
 """Runs the blocking calls of handlers without blocking the event loop.
 
-The composition root provides a `RunBlocking`: a thread pool in a real node, and a direct call in the simulator and in
-tests. `GatheredCalls` groups short calls into *hops*. A hop is a list of calls that is sent to a thread as one job.
+The code that assembles the node provides a `RunBlocking`. That is a thread pool in a real node, and a direct call in the
+simulator and in tests. `GatheredCalls` groups short calls into *hops*. A hop is a list of calls that is sent to a
+thread as one job.
 """
 
 import asyncio

@@ -198,7 +198,10 @@ def _largest_group_in_window(silent: list[_Silent], window_ms: int) -> list[_Sil
 
 
 def _count_holders_with_leases(state: State, scope: str, missing: int, silent: list[_Silent]) -> int:
-    """Return how many holders with leases the scope had at the time when `missing` of them went silent together."""
+    """Return how many holders had leases at the time when `missing` of them went silent together.
+
+    Only the holders in `scope` count, which is one namespace or the whole cluster.
+    """
     names = _namespaces_in_scope(state, scope)
     with_leases = sum(state.renewers_with_leases.get(each, 0) for each in names)
     silent_at_other_times = len(_holders_with_leases(silent)) - missing

@@ -1,4 +1,4 @@
-"""Predicts when a resource will be cleaned if no client renews or changes it again, and explains why at that time.
+"""Predicts when a resource will be cleaned if no client renews or changes it again, and gives the reason for that time.
 
 The prediction is computed on demand from the resource's `obstacles` (the reasons why it is not cleaned now). So all
 listings and pages agree, and they reflect every change of a lease, a hold or a setting. The prediction cannot account

@@ -909,8 +909,8 @@ class Timers:
     def due_lanes(self, clock_ms: int) -> set[Lane]:
         """Return the keys of the timer queues that may have a timer due at `clock_ms`.
 
-        The result can differ between nodes, because it includes outdated entries. Use `next_due` for a deterministic
-        answer.
+        The result can differ between nodes, because the queues may still contain outdated timers. Use `next_due` for a
+        deterministic answer.
         """
         if self._new_ms <= clock_ms:
             self._flush_new_entries()

@@ -171,7 +171,7 @@ class Machine(Queries):
                 Reason.STALE_EPOCH, f"the batch is from epoch {batch.epoch}, but the log is in epoch {state.epoch}"
             )
             return Applied(batch.proposer, batch.sequence, batch.epoch, (), stale)
-        # Set the epoch (the leader's term) before the expiry sweep runs. The sweep uses it to record whether an expired
+        # Set the epoch (the leader's term) before processing expiries. That step uses it to record whether an expired
         # claim belongs to an earlier leader.
         state.epoch = batch.epoch
         moved = batch.at_ms > state.clock_ms
@@ -223,7 +223,9 @@ class Machine(Queries):
         return Applied("", 0, 0, (), Refused(Reason.INVALID_ARGUMENT, detail))
 
     def _has_valid_epoch(self, batch: Batch) -> bool:
-        """Return True if the batch belongs to the current epoch, or starts a later epoch with `EnterEpoch`."""
+        """Return True if the batch belongs to the current leader's term (epoch), or starts a later one with
+        `EnterEpoch`.
+        """
         if batch.epoch == self._state.epoch:
             return True
         starts_epoch = bool(batch.operations) and isinstance(batch.operations[0], EnterEpoch)

@@ -425,9 +425,9 @@ def _build_grace_obstacle(state: State, resource: Resource) -> Obstacle:
 
 
 def _build_lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
-    """Return the obstacle for a resource that has leases.
+    """Return the obstacle (a reason why the resource is not cleaned now) that describes the resource's leases.
 
-    It counts them by kind, and lasts until the latest deadline.
+    The obstacle states the number of leases of each kind, and lasts until the latest of their deadlines.
     """
     counts = Counter(kinds.kind_of(state, each) for each in leases)
     parts = []

@@ -1,10 +1,11 @@
 """The `KeepTarget` operation, which makes a target permanent without needing a lease on it.
 
-The target may or may not be owned by a resource. An unowned target is kept directly, and is never temporary in between.
+A resource *owns* a target if its cleanup would delete the target. A target without an owner is kept in a single step,
+without first becoming temporary.
 
 Invariants:
-- A resource that owns the target is kept as a whole, as by a release with `keep_resource`. This happens only if the
-  node that received the request saw the same owner.
+- If a resource owns the target, the whole resource is kept, as by a release with `keep_resource`. This happens only if
+  the node that received the request saw the same owner.
 - No keep is added inside a target that its owner would clean: see `keeps`.
 - When a client repeats a keep that a recent restore has lost, the target is protected from deletion: any other resource
   that owns the target or a folder above it gets a hold. So do the restored resources inside the target (I12).

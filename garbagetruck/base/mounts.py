@@ -10,7 +10,10 @@ from typing import NamedTuple
 from garbagetruck.base.platforms import IS_LINUX, O_PATH
 
 MOUNTS = "/proc/self/mountinfo"
-"""The path of the kernel's mount table. It is needed because `os.path.ismount` misses bind mounts within one disk."""
+"""The path of the kernel's mount table.
+
+The table is read because `os.path.ismount` does not detect a bind mount of a folder from the same disk.
+"""
 LOCAL_KINDS = frozenset({"devtmpfs", "overlay", "proc", "ramfs", "rootfs", "sysfs", "tmpfs", "zfs"})
 """The file system types that count as local although they have no block device."""
 _ESCAPED = re.compile(r"\\([0-7]{3})")

@@ -47,7 +47,9 @@ class Operator:
         """Create the operator. If `corrupts` is set, the operator also corrupts disks from time to time."""
         self._corrupts = corrupts
         self._suspects: list[Host] = []
-        """Hosts that may have to be replaced, because their disk is damaged or they were bootstrapped again."""
+        """The hosts that may have to be replaced, because their disk is damaged or they were bootstrapped a second
+        time.
+        """
         self.corrupted = 0
         self._lost_founder: Host | None = None
         self._cluster = cluster
@@ -256,9 +258,9 @@ class Operator:
             self._world.after(REMOVED_MS * NS_PER_MS, host.power_off_permanently)
 
     def _is_change_final(self, task: MemberChange) -> bool:
-        """Return True if no node uses the previous voters any more.
+        """Return True if a membership change is final, meaning that no node uses the previous set of voters any more.
 
-        The caller has checked that the change was applied.
+        The caller must already have checked that the change was applied.
         """
         return task.is_sealed
 

@@ -115,7 +115,10 @@ class RaftSimulation:
         self._acknowledged_by_recovery = 0
 
     def _choose_founder_scenario(self, faults: Sequence[str]) -> tuple[Latecomer | None, Refounding | None]:
-        """Choose randomly whether one of three founders starts late, is bootstrapped twice, or (usually) neither."""
+        """Choose randomly whether one of the three initial nodes starts late, or is bootstrapped twice.
+
+        In most runs, neither happens.
+        """
         world = self._world
         hosts = self._hosts
         operator = self._operator

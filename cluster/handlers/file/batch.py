@@ -30,7 +30,7 @@ HOLD_S_MAX = 0.01
 FILES_PER_HOLD_MAX = 32
 """The maximum number of files to remove before the root's lock is released.
 
-The limit is needed because each removed file keeps a descriptor open until then.
+The limit is needed because a descriptor stays open for each removed file until the lock is released.
 """
 
 

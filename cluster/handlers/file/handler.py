@@ -79,10 +79,10 @@ TRASH_MS_MAX = 3_650 * 86_400_000
 LOCK_RETRY_S_MIN = 0.01
 LOCK_RETRY_S_MAX = 0.25
 LOCK_WAIT_S_MAX = 5.0
-"""How long a root's lock may stay busy before the handler is disabled until the lock is free.
+"""How long an attempt waits for a root's lock, which is normally held for only milliseconds.
 
-The limit is half of the attempt's time if that is shorter. Workers do not disable their handler. The lock is normally
-held for only milliseconds.
+If half of the attempt's time is shorter, that is the limit instead. When the limit is exceeded, a node disables the
+handler until the lock is free. A worker does not disable its handler.
 """
 WALK_WAIT_S_MAX = 3.0
 """How long the check of a folder for recent writes may wait for a free thread.
@@ -219,8 +219,8 @@ class FileHandler(BatchHandler):
         self._walks: dict[str, GatheredCalls[Batch]] = {}
         """For each root name, the queue of calls that scan a folder for recent writes.
 
-        A scan can take long, so each one gets a thread to itself, as does emptying a directory. Quick observations and
-        quick removals have separate queues, in which calls share a thread.
+        A scan can take long, so each one gets a thread to itself, like a call that empties a directory. Quick calls,
+        which inspect or remove a target, use other queues and share a thread.
         """
 
     @override
@@ -364,7 +364,10 @@ class FileHandler(BatchHandler):
                             answer(position, result, error)
 
     def _create_quick_removal(self, call: CleanupCall) -> Removal | None:
-        """Return a `Removal` for the call if it should be quick, or None if the call has to go through `clean`."""
+        """Return a `Removal` for the call if deleting the target is expected to be quick.
+
+        Otherwise return None, which means that the call has to go through the method `clean`.
+        """
         try:
             removal = self._create_removal(call, locate(call.parameters, self._roots))
         except (InvalidParametersError, RootChangedError):

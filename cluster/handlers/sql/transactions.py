@@ -79,7 +79,7 @@ async def _run_and_check_snapshot(
     """Run `work`, and then raise `ConflictError` if a table rewrite may have hidden rows from it."""
     try:
         result = await work(transaction)
-    except (AttemptError, Keep, NotYet):  # `work` may have raised these because rows were hidden from it
+    except (AttemptError, Keep, NotYet):  # the cause may be rows that the transaction's snapshot hid
         await transaction.check_snapshot()
         raise
     await transaction.check_snapshot()

@@ -46,9 +46,9 @@ class SnapshotHeader(msgspec.Struct, frozen=True, array_like=True):
     cluster_id: str
     incarnation: Natural
     snapshot_id: str
-    """A random id.
+    """A random id, by which a transfer avoids mixing the parts of different snapshots.
 
-    Two snapshots at the same index may differ in their bytes, so a transfer must not mix their parts.
+    The log index would not do, because two snapshots at the same index may differ in their bytes.
     """
     index: Natural
     """The index of the last log entry that the snapshot includes."""
