@@ -69,7 +69,7 @@ class Report:
 
 
 def build_undecided_report(scenario: str, seed: int, why: str, repeat: str) -> Report:
-    """Return an undecided report for a run that ended before its first fault."""
+    """Return the report for a run that ended before its first fault, and so has neither passed nor failed."""
     return Report(scenario=scenario, seed=seed, verdict=RunOutcome.UNDECIDED, doubts=(why,), repeat=repeat)
 
 

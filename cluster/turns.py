@@ -99,7 +99,10 @@ class TurnBudget:
         self._pause_while_calls_arrive(REST_STEPS_MAX if self._waiters or self._resting else 0)
 
     def _pause_while_calls_arrive(self, steps: int) -> None:
-        """Keep bulk work paused for up to `steps` more steps, or until no call has arrived for `QUIET_STEPS` steps."""
+        """Keep bulk work paused while new calls keep arriving, for up to `steps` more iterations of the event loop.
+
+        The pause ends early once no call has arrived for `QUIET_STEPS` iterations.
+        """
         if steps and self._quiet_steps < QUIET_STEPS:
             self._quiet_steps += 1
             asyncio.get_running_loop().call_later(REST_STEP_S, self._pause_while_calls_arrive, steps - 1)

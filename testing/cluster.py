@@ -308,7 +308,10 @@ class Cluster:
         return self.endpoints
 
     def close(self) -> None:
-        """Stop the node's process. This is needed only after `stays=True` or `start`, and is idempotent."""
+        """Stop the node's process. Calling this again does nothing.
+
+        The call is needed only if the cluster was created with `stays=True`, or started with `start`.
+        """
         if self._port is not None and self._process is not None:
             OBSERVERS.remove(self._clients)
             self._process.stop()
@@ -349,7 +352,7 @@ class Cluster:
         return self._process
 
     def _send_request(self, request: messages.Request, answer: Callable[[messages.Call], bytes] | None = None) -> None:
-        # This check comes before the lock, which `advance` may hold while it waits for this thread's event loop.
+        # Check before taking the lock, because `advance` may hold the lock while it waits for this thread's event loop.
         process = self._require_idle_node_process()
         with self._request_lock:
             self._is_advancing = answer is not None

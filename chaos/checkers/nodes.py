@@ -106,7 +106,7 @@ def check_usage_is_bounded(history: History) -> Iterator[str]:
 
 
 def count_compared_indexes(history: History) -> int:
-    """Count the applied indexes at which several nodes were sampled, so that their digests could be compared."""
+    """Count the log indexes at which several nodes were sampled, so that their state hashes could be compared."""
     nodes: dict[int, set[str]] = defaultdict(set)
     for sample in history.records_of(StatusSample):
         nodes[sample.applied_index].add(sample.node)

@@ -40,7 +40,7 @@ CLUSTER_ID = "chaos"
 LEVEL_VARIABLE = "GARBAGETRUCK_NODE_FEATURE_LEVEL"
 READY_TIMEOUT_S = 90.0
 UPGRADING = ("can do more", "keeps are not remembered")
-"""Substrings of the harmless warnings that a cluster shows before or just after a feature level upgrade."""
+"""Substrings of the harmless warnings that a cluster shows before or just after it enables newer features."""
 STATUS_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 60.0
 POLL_S = 0.1
@@ -90,7 +90,7 @@ class Node:
     """The node's id and addresses, in the form that `AddMember` takes."""
     stubs: Stubs
     feature_level: int | None = None
-    """The feature level to start the node with, or None for the newest level."""
+    """The feature level (version of the log's format) to start the node with, or None for the newest."""
     process: asyncio.subprocess.Process | None = None
     awaited_process: asyncio.subprocess.Process | None = None
     """The last process that was meant to exit and was waited for. Its exit is not reported as unexpected."""

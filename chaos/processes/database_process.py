@@ -24,7 +24,10 @@ OPTIONS = {"log_line_prefix": "%m [%p] ", "autovacuum": "off"}
 
 
 def main() -> int:
-    """Start the server on request until stdin is closed, then remove it. Return the exit code."""
+    """Start the database server whenever that is requested, until stdin is closed.
+
+    Then remove the server, and return the exit code.
+    """
     folder = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{os.getppid()}-"))
     folder.chmod(0o711)
     server: EmbeddedPostgres | None = None

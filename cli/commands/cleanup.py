@@ -126,7 +126,7 @@ def _time_until_cleanup_ms(row: Fields) -> int:
 
 
 def _get_cleanup_wait_reason(row: Fields) -> str | None:
-    """Return what the row's cleanup is waiting for, such as "timer", or None if it has no timed wait."""
+    """Return what the row's cleanup is waiting for, such as "timer", or None if no wait with a known end remains."""
     end = row["expected_end"]
     return end["kind"].replace("_", " ") if end and end["in_ms"] else None
 

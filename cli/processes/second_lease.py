@@ -1,13 +1,14 @@
 """The second lease of `garbagetruck lease exec --resume`, which protects the resource during a network outage (I18).
 
-The command's own lease has no session, so it expires when this machine cannot reach the cluster. The cluster grants the
-*silence wait*, an extra delay before expiry, only to a session that has opened a stream. So the same holder takes a
-second lease, with the same TTL, in such a session.
+The command's own (first) lease has no session, so it expires when this machine cannot reach the cluster. The cluster
+waits longer for a silent program (the *silence wait*), but only if the program's session has opened a stream to a node.
+So the same holder takes a second lease, with the same TTL, in such a session.
 
 - The second lease is acquired only while the first is active, for the same generation, and with no cleanup or grace.
-- The session does not track it, because a session would create the resource again after a restore.
-- It is released after the first lease, or soon after somebody else has released the first lease.
-- If the cluster refuses it, the command runs without it, and one warning is printed.
+- The client's session object is not told about the second lease, because it would otherwise create the resource again
+  after a restore.
+- The second lease is released after the first, or soon after somebody else has released the first.
+- If the cluster refuses the second lease, the command runs without it, and one warning is printed.
 """
 
 import asyncio
@@ -102,7 +103,7 @@ class SecondLease:
 
     async def _sync_with_first_lease(self) -> None:
         was_refused = self._session is None and self._first_lease_id == self.first.lease.id
-        if was_refused:  # do not retry, because that could use up quota that another command needs
+        if was_refused:  # asking for the second lease again could use up quota that another command needs
             return
         has_second = await self._fetch_lease_state(self._lease_id) is LeaseState.ACTIVE
         first_id = self.first.lease.id

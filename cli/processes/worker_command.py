@@ -1,7 +1,8 @@
 """Runs the command of `garbagetruck worker NAME -- COMMAND` for one cleanup.
 
 - The task is passed in environment variables only, so a path is never interpreted as an option or as shell syntax.
-- No process of the command outlives the task's deadline. The guardian enforces that, even if the worker is frozen.
+- No process of the command outlives the task's deadline. A separate supervising process enforces that, even if the
+  worker is frozen.
 - The exit code is accepted only after all of the command's processes have exited by themselves. A background process
   may still be deleting, or may not have started to.
 """

@@ -3,7 +3,8 @@
 There are two cases:
 
 - The resource is on *trial*: `resource import` took a timer lease on it, and it is deleted when that lease expires.
-  A reader's lease does not prevent that. So a resource is left out only if it is kept, or has only heartbeat leases.
+  A lease that a reader also holds does not prevent the deletion. So a resource is reported unless it is kept, or has
+  only heartbeat leases.
 - The resource is *in doubt*: a restore from backup may have lost the record that it was kept. It is reported whatever
   its leases are, because its holders may believe that it is permanent.
 """

@@ -145,7 +145,7 @@ class OperatorFolder(ABC):
             )
 
     def _ensure_token(self, name: str) -> str:
-        """Create the token file unless it exists, and return the token's proof, which is its hash for grants.toml."""
+        """Create the token file unless it exists, and return the hash by which grants.toml identifies the token."""
         if not self._has_file(f"{name}.token"):
             self._append_to_source_file(f"{name}.token", grants.new_token() + "\n")
         return self._hash_token_file(name)

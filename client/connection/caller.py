@@ -259,10 +259,10 @@ class Caller:
         return self.timeout_s if timeout is None else to_seconds(timeout, "timeout")
 
     async def require_feature_level(self, level: int, feature: str, timeout: float | None) -> float:
-        """Raise `FeatureNotEnabled` unless all nodes are new enough to support feature level `level`.
+        """Raise `FeatureNotEnabled` unless all nodes support at least version `level` of the cluster's features.
 
-        Without this check, an older node would silently ignore the request field that `feature` names. Return the
-        seconds that are left of `timeout`.
+        `feature` names a request field that needs this version. Without the check, an older node would silently ignore
+        that field. Return the seconds that are left of `timeout`.
         """
         refuse_if_forked()
         within_s = self.resolve_timeout_s(timeout)
@@ -275,8 +275,8 @@ class Caller:
                 lambda stubs: stubs.cluster.ListMembers, within_s, cluster_pb2.ListMembersRequest
             )
         except Unauthenticated:
-            # Only a node that is new enough to support the field enforces access control. The refused call must still
-            # be sent, because it shows the cluster that the holder is running (I12).
+            # A node that enforces access control is new enough to support the field, so the check passes. The actual
+            # call will be refused too, but must still be sent: it shows the cluster that the holder is running (I12).
             return deadline - loop.time()
         if response.header.feature_level < level:
             voters = [each for each in response.members if each.role != cluster_pb2.MEMBER_ROLE_LEARNER]

@@ -291,7 +291,7 @@ class Endpoints:
             self._reloaded_ns = now_ns
             if self._credentials.reload():
                 self._successors = {each.address: self.create_endpoint(each.address) for each in self._endpoints}
-            # Idle channels are switched too. Otherwise a failover could use a long outdated certificate.
+            # Idle channels get the new TLS files too. Otherwise a failover could use a long outdated certificate.
             for index, each in enumerate(self._endpoints):
                 if each.address in self._successors and each.is_connected():
                     self._switch_to_replacement_channel(index)
@@ -334,11 +334,11 @@ class Endpoints:
         return self._node_ids.get(endpoint.address) == self._leader_id
 
     def switch_to_leader(self, address: str) -> None:
-        """Make the leader's endpoint current, unless it failed recently.
+        """Direct the next calls to the leader's endpoint, unless that endpoint failed recently.
 
-        `address` is the leader's address as a follower reported it. If no endpoint has that address, as with TLS ports,
-        the endpoints are tried in turn until one answers with the leader's node id. This never switches from a
-        configured address to a discovered one.
+        `address` is the leader's address as a follower reported it. The client may know the leader by another address,
+        for example that of a TLS port. If no endpoint has `address`, the endpoints are tried in turn until one answers
+        with the leader's node id. The client never leaves a configured address for one that it discovered by itself.
         """
         named = self.find(address)
         found = [named] if named else list(filter(self.is_leader, self._endpoints))

@@ -1,10 +1,11 @@
 """Tracks whether the cluster is unavailable, so that each call does not have to wait for its own timeout.
 
-- An outage is *suspected* once a block with `fallback` has timed out. Further such blocks then do not wait at all.
-- With `fail_fast`, the cluster is *down* once a call has used the client's whole timeout. New leases then fail
-  immediately.
-- Both states last only while a background *probe* polls for the end of the outage. A client that uses neither option
-  never starts a probe.
+- An outage is *suspected* once a `with` block that has the option `fallback` has timed out. Further blocks with that
+  option then do not wait at all.
+- With the option `fail_fast`, the cluster is *down* once a call has used the client's whole timeout. New leases then
+  fail immediately.
+- Both states last only while a background task (the *probe*) polls for the end of the outage. A client that uses
+  neither option never starts that task.
 - Clients of one process share this state if their settings are equal, since a web server may connect for each request.
 
 Any thread may read the state. Only the client's thread changes it.
@@ -298,7 +299,10 @@ def get_shared_outage_tracker(_route: Hashable, timeout_s: float, *, fail_fast: 
 
 
 class NoAnswerInTime(Unavailable):
-    """Raised when a `BriefWait` ends without an answer. The client always catches this error itself."""
+    """Raised when the cluster does not answer within a `BriefWait`, a deliberately short wait.
+
+    The client always catches this error itself.
+    """
 
 
 class BriefWait:
@@ -319,9 +323,9 @@ class BriefWait:
         self._remaining_s = BRIEF_WAIT_S
 
     async def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Await `work` within the remaining budget, or cancel it and raise `NoAnswerInTime`.
+        """Await `work` for the waiting time that is left. If that runs out, cancel it and raise `NoAnswerInTime`.
 
-        Use the client's thread.
+        Call this only on the client's background thread.
         """
         outage = self._outage
         began_s = _now_s()

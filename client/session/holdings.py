@@ -58,11 +58,12 @@ class Holdings:
     # -- Acquires ------------------------------------------------------------------------------------------------------
 
     async def acquire(self, tracked: TrackedLease, timeout: float | None) -> Lease:
-        """Acquire a lease, and abandon it if this call fails or is cancelled.
+        """Acquire a lease, and abandon the lease if this call fails or is cancelled.
 
         Raises the same errors as `Session.acquire`.
 
-        Call this on the program's event loop, because a cancellation can arrive there after the acquire has succeeded.
+        Call this on the program's event loop, and not on the client's background thread. The program can still cancel
+        the call on its own loop after the acquire has succeeded, and this method must see that.
         """
         try:
             await self._caller.connection.run(self._acquire(tracked, timeout))
@@ -307,8 +308,9 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         self._holdings.release_with_next_heartbeat(self._tracked)
 
     def skip_fail_fast_check(self) -> None:
-        """Make the block's acquire skip the `fail_fast` check for a known outage, because the caller has made that
-        check.
+        """Make the block acquire its lease without first checking for a known outage (the `fail_fast` check).
+
+        The caller has already made that check.
         """
         self._tracked.is_admitted = True
 

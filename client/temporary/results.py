@@ -99,9 +99,11 @@ def scan_open_descriptors(thing: Path) -> Iterator[tuple[int, str] | None]:
 def find_links_to_temporary(thing: Path, stays: bool) -> dict[Path, Path]:
     """Find the symbolic links in `thing` that lead to or through a temporary file or folder outside it.
 
-    Returns a link for each such temporary path. If `stays` is False, `thing` is about to be renamed, so a link that
-    uses the current name of `thing`, or of a temporary folder above it, counts too. If `stays` is True, only the first
-    `LINK_SEARCH_ENTRIES_MAX` entries are searched.
+    Returns one link for each such temporary path. `stays` says whether `thing` will remain at its current path:
+
+    - If False, `thing` is about to be renamed. A link then also counts if it uses the current name of `thing`, or of a
+      temporary folder above it.
+    - If True, only the first `LINK_SEARCH_ENTRIES_MAX` entries are searched.
     """
     real = thing.parent.resolve() / thing.name
     found = {}
@@ -168,8 +170,8 @@ def _set_attributes_and_sync(
 ) -> None:
     """Set the mode and owner of `path`, if given, and fsync it. A refused `chmod` raises only if `is_required`.
 
-    The file is opened first, because the new mode may forbid opening it. Windows can sync only files opened for
-    writing.
+    The file is opened before its mode is changed, because the new mode may forbid opening it. On Windows, it must be
+    opened for writing, or it cannot be synced.
     """
     if os.name == "nt" and path.is_dir():
         return

@@ -36,8 +36,9 @@ class _File(msgspec.Struct, frozen=True):
 
 
 def _fingerprint(proof: str) -> str:
-    """Return the hash under which an entry of a grant's `proofs` is recorded, so that the history file does not contain
-    it.
+    """Return the hash under which a `proof`, the value that identifies a grant's callers, is recorded.
+
+    Only the hash is saved, so that the history file does not contain the value itself.
     """
     return hashlib.sha256(proof.encode()).hexdigest()
 
@@ -76,8 +77,9 @@ class History:
                 self._saved = self._known
 
     def record_grants(self, grants: Grants, now_ms: int) -> None:
-        """Record the current grants that may lease, and give an end time to each recorded grant that is no longer
-        current.
+        """Record those of the current grants that permit taking leases.
+
+        Each grant that was recorded earlier, but is no longer current, gets an end time.
         """
         current = dict.fromkeys(
             (_fingerprint(proof), Grant(grant.name, "client", grant.namespaces, grant.holders))
@@ -104,8 +106,9 @@ class History:
         self._by_proof = by_proof
 
     def find_grants_for_proofs(self, proofs: Iterable[str]) -> list[Grant]:
-        """Return these credentials' current and earlier grants that may lease, reduced to their namespaces and holder
-        names.
+        """Return the current and earlier grants of these credentials that permit taking leases.
+
+        Each returned grant is reduced to its namespaces and holder names.
         """
         return [grant for proof in proofs for grant in self._by_proof.get(_fingerprint(proof), ())]
 

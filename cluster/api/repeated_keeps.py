@@ -2,8 +2,9 @@
 
 Invariants:
 - A keep that was in the backup is not applied again, because somebody may have undone it since.
-- Any other repeated keep results in a keep, unless it is refused. Soon after a restore, a refused one results in a hold
-  if the caller has or had a grant for the namespace, and the resource is not already deleted (I12).
+- Any other repeated keep makes the resource permanent, unless the request is refused.
+- If the request is refused soon after a restore, a hold is placed on the resource instead. This requires that the
+  caller has or had a grant for the namespace, and that the resource is not already deleted (I12).
 - A ticket that the cluster does not know grants no access.
 """
 

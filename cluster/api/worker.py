@@ -47,9 +47,9 @@ async def poll(call: Call, request: worker_pb2.PollRequest) -> worker_pb2.PollRe
 async def report_refused_worker(call: Call, request: worker_pb2.PollRequest) -> None:
     """Tell the leader that a worker's host still exists, although the worker's call was refused (I12).
 
-    Otherwise the handler's `when_absent` option could abandon the host's resources. The report is a Poll without a
-    worker id, which gets no tasks. An unauthorized caller who knows a host's id can use this only to keep that host's
-    resources tracked.
+    Otherwise the host would seem to be gone, and the handler's `when_absent` option could abandon its resources. The
+    leader is told by a Poll request without a worker id, which gets no tasks. This is safe even for an unauthorized
+    caller: one who knows a host's id can only keep that host's resources tracked.
     """
     if (request.handler, request.host) in call.node.machine.absent_hosts():
         await _forward_to_leader(call, worker_pb2.PollRequest(handler=request.handler, host=request.host))

@@ -569,12 +569,13 @@ class HandlerRegistry:
     async def replace_handlers(
         self, wanted: "HandlerRegistry", check: Callable[[], Awaitable[None]], *, renew: Collection[str] = ()
     ) -> None:
-        """Replace the running handlers with those of `wanted`, which must not have been started. Run one change at a
-        time.
+        """Replace the running handlers with those of `wanted`, a registry that has not been started.
 
-        A handler with unchanged options keeps its instance, unless `renew` names it, or it is a `file` handler and
-        another `file` handler changes. `check` is awaited after the replacing instances have started, right before the
-        swap, and can raise to cancel the change.
+        Calls of this method must not overlap.
+
+        A handler with unchanged options keeps its instance, with two exceptions: `renew` names it, or it is a `file`
+        handler and another `file` handler changes. `check` is awaited after the new instances have started, right
+        before they take over, and can raise to cancel the change.
 
         Raises the error from `check`, or `HandlerSettingsError` if a new instance would work worse than the old one.
         Nothing has changed in either case.

@@ -14,7 +14,10 @@ from garbagetruck.cluster.machine.model import BatchCounts, BatchProgress, Batch
 from garbagetruck.cluster.machine.operations import ReportCleanup
 
 RESERVED_SHARE = 20
-"""The divisor for the number of row batches that one claim reserves: `batches_max` / this value, but at least 1."""
+"""The divisor that sets how many batches of rows one claim reserves in advance for deletion.
+
+A claim reserves the cleanup's limit `batches_max` divided by this value, but at least one batch.
+"""
 BEFORE_BATCHES = "a step with batches_max needs version 0.7 on every member; finish the upgrade"
 
 _TRIED_AGAIN = (ReportResult.FAILED, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED)
@@ -49,7 +52,10 @@ def add_batch_counts(report: ReportCleanup, tally: Tally) -> ReportCleanup:
 
 
 def _build_batch_report(tally: Tally) -> BatchReport:
-    """Convert an attempt's tally into a `BatchReport`. A batch whose commit is unconfirmed counts as used."""
+    """Build a `BatchReport` from the count of row batches that an attempt has deleted.
+
+    A batch whose commit was not confirmed is reported as used too.
+    """
     used = list(tally.committed)
     if tally.unconfirmed is not None and tally.unconfirmed.step is not None:
         used[tally.unconfirmed.step] += 1

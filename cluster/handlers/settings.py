@@ -97,8 +97,11 @@ class HandlerSettings:
     embargo_ms: int | None = None
     """How long a resource's name and target cannot be leased again after the deadline of a claim.
 
-    None means `EMBARGO_MS` if the handler cannot fence this target, `CACHED_MS_MAX` if NFS clients may have cached the
-    target (see witnesses.py), and otherwise 0.
+    None selects a default that depends on the target:
+
+    - `EMBARGO_MS` if the handler cannot fence this target.
+    - `CACHED_MS_MAX` if NFS clients may have cached the target (see witnesses.py).
+    - Otherwise 0.
     """
     embargo_after_success: bool = True
     """Whether the embargo also applies after a successful attempt, and not only after a failed or unanswered one.

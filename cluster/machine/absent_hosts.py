@@ -91,8 +91,8 @@ def common_handler_and_host(resource: Resource) -> HostKey | None:
 def _last_used_ms(state: State, resource: Resource) -> int:
     """Return when a program last created, leased or released the resource, which must have no heartbeat lease.
 
-    Programs may still run on a host whose worker is down. A ticket that such a program has just created must not be
-    discarded immediately.
+    This time matters when the resources of a host without a worker are discarded. Programs may still run on that host,
+    and a ticket that one of them has just created must not be discarded immediately.
     """
     times_ms = [resource.created_ms]
     for lease_id in resource.leases:

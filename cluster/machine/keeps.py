@@ -94,9 +94,9 @@ class Target(NamedTuple):
 
 @lru_cache(maxsize=4)
 def _keyed_hasher(cluster_id: str) -> blake2b:
-    """FORMAT: return the hasher for fingerprints.
+    """FORMAT: return the hasher for the short hashes under which kept names and targets are stored.
 
-    It is keyed with the cluster id, so fingerprints differ by cluster.
+    It is keyed with the cluster id, so the hashes differ from one cluster to another.
     """
     return blake2b(digest_size=2 * FINGERPRINT_BYTES, key=cluster_id.encode()[: blake2b.MAX_KEY_SIZE])
 
@@ -201,8 +201,8 @@ def oldest_keep_of_name_ms(state: State, namespace: str, name: str) -> int | Non
 def is_name_kept(state: State, namespace: str, name: str) -> bool:
     """Return True if a resource with this name was made permanent.
 
-    Return False as soon as one of the name's targets is being made temporary again, because a new lease on the name
-    would come too late to protect that target.
+    The result turns False as soon as an unkeep of one of the name's targets has begun. From then on, a new lease on the
+    name would come too late to protect that target.
     """
     if not state.keeps.rows:
         return False
@@ -312,17 +312,19 @@ def _add_keep(state: State, namespace: str, name: bytes, target: str) -> None:
 
 
 def _now_s(state: State) -> int:
-    """Return the cluster time in seconds, capped to the 32 bits that a keep stores, so that no timestamp causes an
-    error.
+    """Return the cluster time in seconds.
+
+    The result is capped to the 32 bits in which a keep stores its time, so that no timestamp can cause an error.
     """
     return min(state.clock_ms // 1_000, 2**32 - 1)
 
 
 def add_targets_to_kept_name(state: State, resource: Resource) -> None:
-    """Make a resource's targets permanent if its name was kept after a restore, before the targets were known.
+    """Make a resource's targets permanent, if its name was made permanent before the cluster knew those targets.
 
-    After a restore, a reader may keep a name before its creator returns and registers the cleanups again. That keep
-    then has no target, or has the targets of an earlier generation that the backup contained.
+    This can happen after a restore. A program that only reads the resource may keep it by name, before the resource's
+    creator has reconnected and registered the cleanups again. That keep then covers no target, or only the targets of
+    an earlier generation that was in the backup.
     """
     name = _name_fingerprint(state, *resource.key)
     if resource.cleanup is None or not any(_namespaces_with_fingerprint(state, name)):
@@ -444,7 +446,7 @@ def _check_keeps_of_other_names(state: State, key: ResourceKey, cleanups: Iterab
 def unkeep(state: State, resource: Resource) -> None:
     """Make the resource's targets, and everything inside them, temporary again by removing its namespace's keeps.
 
-    If there are many keeps, later sweeps remove the rest.
+    If there are too many keeps to remove at once, later calls of `sweep` remove the rest.
     """
     state.keeps.discard_by_name_and_target(_name_fingerprint(state, *resource.key), NOTHING)
     if not _remove_keeps(state, resource, UNKEPT_PER_ACQUIRE_MAX):

@@ -245,7 +245,7 @@ class MarkTable(Table[ResourceKey, Marked]):
 class DrainingTable(Table[str, EndedSession]):
     """The ended sessions that still have leases.
 
-    Those leases are ended gradually: the timer sweep ends a limited number of them before each batch of operations.
+    Those leases are ended gradually: a limited number of them before each batch of operations is applied.
     """
 
     def __init__(self, digest: DigestSum, number: int) -> None:
@@ -301,15 +301,16 @@ class OverdueTable(Table[str, Overdue]):
 
 
 IDLE_RENEWERS_MAX = 10_000
-"""The base limit on the idle holders (those that currently renew no lease) in a namespace's `State.renewers`.
+"""The base limit on how many idle holders a namespace remembers in `State.renewers`, its renewing holders.
 
-Each holder there that is not idle raises the limit by one. At the limit, the older idle holders are forgotten until
-they renew again.
+A holder is idle if it currently renews no lease. Each remembered holder that is not idle raises the limit by one. At
+the limit, the older idle holders are forgotten until they renew again.
 """
 ARRIVALS_MAX = 10_000
-"""The maximum number of holders whose arrival time is remembered.
+"""The maximum number of holders for which the cluster remembers when it first saw them.
 
-At the limit, the oldest arrival is dropped, and the brakes no longer count that holder as new.
+The brakes use these times to recognise new holders. At the limit, the oldest time is dropped, and its holder no longer
+counts as new.
 """
 
 
@@ -332,7 +333,10 @@ class State:
     fleet: FleetBrake | None = None
     """The cluster-wide brake, which covers all namespaces. None until every member supports it."""
     stories_ms_max: int = 0
-    """The maximum age of history records, such as ended leases. 0 means that only size limits apply. See `sweep`."""
+    """The maximum age of history records, such as ended leases. The module `sweep` enforces it.
+
+    0 means that only size limits apply.
+    """
     history_mib_max: int = HISTORY_MIB_DEFAULT
     """The memory budget of the tables that record the past, in MiB.
 
@@ -349,7 +353,7 @@ class State:
     def __init__(self) -> None:
         self.bounds = Bounds()
         self.features = features.for_level(features.LEVEL_OLDEST)
-        """The features of the highest feature level applied so far.
+        """The features that are enabled by the highest feature level (version of the log's format) applied so far.
 
         A node must support that level to read this state.
         """
@@ -362,7 +366,7 @@ class State:
         The brakes read this.
         """
         self.brake_missing: dict[str, dict[str, None]] = {}
-        """For each namespace with an engaged brake, the missing holders that the brake is waiting for."""
+        """For each namespace with an engaged brake, the holders that have stopped renewing and that it waits for."""
         self.fleet_missing: dict[HolderKey, None] = {}
         """The missing holders that the cluster-wide brake is waiting for while it is engaged."""
         self.renewers: dict[str, dict[str, None]] = {}
@@ -419,8 +423,9 @@ class State:
         self.retimings = Table(digest, 84, Retiming, _namespace)
         self.keeps = KeepTable(digest, 85)
         self.unkeepings = MarkTable(digest, 86)
-        """The resources whose unkeep is still in progress, because it has more keep records to remove than fit into one
-        batch.
+        """The resources that are still being made temporary again.
+
+        Each has more keep records than can be removed in one batch of operations.
         """
         self.blocked = MarkTable(digest, 87)
         """The orphans whose grace is over, but whose cleanups would delete something kept.
@@ -450,7 +455,7 @@ class State:
         self.restores = Table(digest, 100, Restore, lambda each: each.incarnation)
         self.streams = Table(digest, 105, SessionStream, _id)
         self.exits = Table(digest, 106, Marked, _resource_key)
-        """The missing holders that are known to have exited. See `departures`."""
+        """The holders that have stopped renewing, and are known to have exited. See the module `departures`."""
         self.losses = Table(digest, 107, Losses, lambda each: each.scope)
         self.arrivals = Table(digest, 112, Arrival, lambda each: (each.namespace, each.holder))
         """The time at which each of the newest holders in `renewers` was first seen, oldest first."""
@@ -497,7 +502,10 @@ class State:
         A lease is counted unless its field `renewal` is `UNRENEWED`.
         """
         self.renewers_with_leases: dict[str, int] = defaultdict(int)
-        """For each namespace, the number of holders that are in both `renewers` and `renewed_leases`."""
+        """For each namespace, how many of the holders that are known to renew (`renewers`) have a lease to renew now.
+
+        Such holders are also in `renewed_leases`.
+        """
         self.lost_with_leases: dict[str, tuple[int, int]] = {}
         """A cache for the brakes: for each namespace, how many holders have lost a lease but still have other leases.
 
@@ -721,7 +729,10 @@ class State:
     # -- resources --------------------------------------------------------------------------------------------
 
     def add_resource(self, resource: Resource) -> None:
-        """Store and index a new resource, and drop the tombstone and chronicle of the name's previous generation."""
+        """Store and index a new resource.
+
+        If the name was used before, drop the record of that generation's cleanup, and its stored events.
+        """
         key = (resource.namespace, resource.name)
         self.resources.put(key, resource)
         for history_table in (self.tombstones, self.chronicles):
@@ -894,7 +905,8 @@ class State:
     def first_due_ms(self, resource: Resource) -> int:
         """Return when a due resource first became due, before any retry or postponement changed `due_ms`.
 
-        Older feature levels did not record that time, so it is then recomputed from the resource's grace.
+        Older versions of the cluster did not record that time. If it is missing, it is recomputed from the resource's
+        grace.
         """
         if resource.first_due_ms:
             return resource.first_due_ms
@@ -1036,9 +1048,10 @@ def compute_digest(state: State) -> int:
 OFF_MS_MAX = 1_000
 """How far the wall-clock time that is estimated from cluster time may differ from the leader's real wall clock."""
 TIME_NOTES_MAX = 1_000
-"""The number of recent time notes (pairs of cluster time and wall-clock time) that are stored.
+"""How many recent pairs of cluster time and wall-clock time are stored, to convert one into the other.
 
-They cover three weeks if cluster time runs 500 ppm slow.
+A pair is added when the two clocks have drifted apart. If cluster time runs 500 ppm slow, this many pairs cover three
+weeks.
 """
 
 

@@ -51,9 +51,10 @@ def record_stores(state: State, operation: RecordStores) -> Acknowledged | Refus
 
 
 def record_root_conflict(state: State, operation: NoteRootConflict) -> Acknowledged:
-    """Record or clear a conflict in a root folder: its progress file shows writes that this cluster's log lacks.
+    """Record or clear a conflict in a root folder. Nothing is cleaned in a root that has a conflict.
 
-    Nothing is cleaned in a root that has a conflict.
+    The leader records its position in a file in each root. There is a conflict if that file shows writes that this
+    cluster's log lacks.
     """
     state.root_conflicts.discard(operation.root_id)
     if operation.conflict is not None:

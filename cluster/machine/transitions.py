@@ -398,8 +398,8 @@ def claim(state: State, resource: Resource, new_claim: Claim, size_bytes: int | 
         removed_bytes=removed,
         seen_bytes=seen,
         if_gone=resource.next_outcome_if_gone(new_claim.identity),
-        # Once the executor has compared the target with the restored record, the comparison is not repeated,
-        # because this cleanup's own attempts may change the target.
+        # After a restore, `restored` makes the leader check that the target is still the one that was recorded. Once
+        # done, that check is not repeated, because this cleanup's own attempts may change the target.
         restored=resource.restored and (not new_claim.identity or resource.interrupted is not None),
     )
     changed = _apply_transition(state, "claim", resource, changed)

@@ -1,9 +1,10 @@
 """Decides when a handler must check with its store that a thing without leases is really unused (I18).
 
 There are two such checks, called witnesses: whether an open `with` block still has its lock on the file, and when the
-file last changed. A witness can only postpone a cleanup. Both checks are skipped once an operator has ordered the
-cleanup. Revoking one holder's lease does not count as such an order if another holder's lease has expired, because that
-other holder may still be working.
+file last changed. A check can only postpone a cleanup.
+
+Both checks are skipped once an operator has ordered the cleanup. Revoking a holder's lease normally counts as such an
+order. It does not count if another holder's lease has expired, because that other holder may still be working.
 """
 
 from msgspec.structs import replace
@@ -74,7 +75,7 @@ def orphaned_for_ms(state: State, resource: Resource) -> int:
     The handler uses this to detect writes after the release. Such writes happen if a timeout ends a client's `with`
     block while one of its threads or child processes is still writing.
     """
-    if resource.quiet_ms:  # The holder has died, so the handler already checks for any recent change.
+    if resource.quiet_ms:  # The holder died, so the handler already checks the file for any recent change.
         return 0
     if DRAWN_NAME.search(resource.name) and _may_postpone_for_writes(state, resource):
         return max(0, state.clock_ms - resource.orphaned_ms)
@@ -88,7 +89,8 @@ def _may_postpone_for_writes(state: State, resource: Resource) -> bool:
     """
     if not resource.is_intact:  # A recent change may have been made by an earlier cleanup attempt.
         return False
-    # The wait counts from the handler's first check, because a pause of cleanups may have delayed that check.
+    # The wait for writes to stop is measured from the handler's first check of the target, because a pause of cleanups
+    # may have delayed that check.
     answer = state.answers.rows.get(resource.key)
     waited_ms = state.clock_ms - answer.since_ms if answer and not answer.is_locked else 0
     return waited_ms < state.namespaces[resource.namespace].silence_wait_ms

@@ -108,8 +108,9 @@ class MemberDirectory(ApplyListener):
         self._listeners.append(listener)
 
     def mark_caught_up(self) -> None:
-        """Record that this node has caught up with a leader, so that only the member records are trusted from now
-        on.
+        """Record that this node has caught up with a leader.
+
+        From now on, only the member records in the replicated state are trusted for the members' addresses.
         """
         self._caught_up = True
         self._records = ()
@@ -140,8 +141,9 @@ class MemberDirectory(ApplyListener):
             self._notify_listeners()
 
     def find_configuration_mismatches(self) -> Iterator[str]:
-        """Yield a warning for each difference between `cluster.members` and the address book, which takes
-        precedence.
+        """Yield a warning for each difference between the setting `cluster.members` and the addresses saved on disk.
+
+        Where the two differ, the saved addresses are used.
         """
         known = {member.id: member for member in self._saved.places}
         named = {member.id: member for member in self._configured}

@@ -54,8 +54,9 @@ class LogCursor(Protocol):
         """Take a snapshot that includes at least the current state. Return the newest snapshot's header, if any."""
 
     def keep_from(self, index: int, journal_bytes_max: int) -> None:
-        """Keep the entries from `index` onwards from being compacted, unless the journal exceeds
-        `journal_bytes_max`.
+        """Prevent the log entries from `index` onwards from being compacted.
+
+        This protection does not apply if the log on disk exceeds `journal_bytes_max`.
         """
 
     @property

@@ -137,9 +137,11 @@ class Compaction:
         self._forget_before = index
 
     def __fspath__(self) -> str:
-        """Return the path of any existing file if there is a snapshot. pysyncobj only checks that its dump file exists.
+        """Return the path that pysyncobj takes for its snapshot file: any existing file, if there is a snapshot.
 
-        The executable exists as long as the process runs, whereas the modules of a frozen program are not files.
+        Any file will do, because pysyncobj only checks that the file exists. The executable is used because it exists
+        as long as the process runs. A Python module would not do, because in a bundled ("frozen") program the modules
+        are not files.
         """
         return os.devnull if self._snapshot is None else "/proc/self/exe"
 
@@ -328,8 +330,9 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
             self._onNodeConnected(node)
 
     def dropNode(self, node: Node) -> None:  # noqa: N802  # pysyncobj's name
-        """Turn a removed voter into a read-only node, which gets entries while connected and so learns of its
-        removal.
+        """Turn a removed voter into a read-only node.
+
+        A read-only node still gets log entries while it is connected, which is how it learns of its removal.
         """
         if node.id in self._consensus.sendable:
             self._onReadonlyNodeConnected(node)
@@ -488,7 +491,8 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         assert self._isLeader()
         end_index = self.journal.last_index + 1
         self._applyCommand(command, None)
-        # pysyncobj leaves a command queued when its time budget is used up, and could later forward it.
+        # If pysyncobj runs out of time, it leaves the command queued, and could later forward it to another leader.
+        # So keep calling it until the command is in the log.
         while self.journal.last_index < end_index:
             super()._checkCommandsToApply()
 

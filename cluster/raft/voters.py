@@ -175,15 +175,17 @@ class Voters:
         return self.votes and not self.others
 
     def configuration_at(self, index: int) -> Mapping[str, str]:
-        """Return the voters as of the entry at `index`, which must not be below the last index given to
-        `forget_configurations_before`.
+        """Return the voters as of the log entry at `index`.
+
+        `index` must be at least the last index that was passed to `forget_configurations_before`.
         """
         return next(disks for since, disks in reversed(self._history) if since <= index)
 
     def configuration_for_snapshot(self, index: int) -> dict[str, str] | None:
         """Return the voters to store in a snapshot at `index`.
 
-        Returns None if the voters have never changed, which lets the snapshot stay in format 1.
+        Returns None if the voters have never changed, so that the snapshot can still be written in version 1 of its
+        format.
         """
         disks = self.configuration_at(index)
         return None if disks is self._founding else dict(disks)

@@ -20,7 +20,7 @@ HANDLER_FILE = ".garbagetruck-handler"
 TEMPORARY_HOLDER = "temp@"
 """The fixed part of the holder name for a host's temporary files: `<grant prefix>temp@<host name>`.
 
-FORMAT: such names are stored, so this must not change.
+FORMAT: the cluster stores these holder names, so this value must not change.
 """
 TICKET_PREFIX = "gtt_"
 """The prefix of every ticket (a secret handover token). It lets secret scanners find a leaked ticket."""

@@ -23,7 +23,7 @@ CODE_OR_DURATION = r"""(?x)(?<![^\s(])(?:
     | (?P<setting>[a-z_]+)_ms(?P<bound>_min|_max|)=(?P<setting_ms>[0-9]{1,16})
 )(?![^\s,;:.)])"""
 SAYS_WHEN = "again"
-"""A word which shows that an error message already states when to retry, so that this is not printed twice."""
+"""If an error message contains this word, it already says when to retry, so no retry hint is added."""
 SAYS_HOW = "garbagetruck "
 """A text which shows that an error message already suggests a command, so that no second suggestion is printed."""
 

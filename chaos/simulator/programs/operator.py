@@ -43,7 +43,7 @@ BRAKE_OF_FLEET = Brake(enabled=True, holders_min=3, share=0.5, window_ms=10_000)
 READ_S = (0.05, 0.5)
 """The range of the random pause between two reads of a lease."""
 RECENT = 8
-"""Each of the operator's reads picks one lease from this many most recent leases."""
+"""How many of the most recent leases the operator chooses from, each time that it reads a lease."""
 RETRY_S = 0.1
 LAST_TTL_S = 1.5
 
@@ -69,7 +69,10 @@ class Operator:
         them.
         """
         self.is_settled = False
-        """True if, when last checked, every remaining resource was reported by `status` as blocked, or had a ticket."""
+        """True if the latest check found nothing more to do for the remaining resources.
+
+        That means that each of them was reported by `status` as blocked, or had a ticket.
+        """
 
     def write_grants(self, programs: Sequence[str], fleet: Fleet | None) -> None:
         clients = (*programs, *(fleet.namespaces if fleet else ()))
@@ -188,7 +191,8 @@ class Operator:
                 await truck.in_namespace(name).cleanups.resume(
                     all_namespaces=not name, release_brake=True, reason="all is well"
                 )
-        while self._braked:  # The brakes are disabled, because a released brake may wait a minute for late holders.
+        # Releasing a brake is not enough, because it may still wait a minute for late holders. So disable it too.
+        while self._braked:
             await truck.namespaces.set(self._braked[-1], brake=Brake(enabled=False))
             self._braked.pop()
         for ticket in self._application.oracle.list_open_long_lived_tickets():

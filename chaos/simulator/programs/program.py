@@ -135,18 +135,19 @@ class Program:
         `resume`.
         """
         self._given_up_until_ns = -math.inf
-        """The end of this program's latest disconnection that was too long even for a session with a stream.
+        """When this program's latest disconnection ended that outlasted even the cluster's wait for silent programs.
 
-        Such a session normally survives longer, because the cluster waits for a silent program before its leases
-        expire.
+        A session with an open stream to a node gets that extra wait before its leases expire, and so normally survives
+        longer.
         """
         self._wait_s = 0.0
         self.troubled_until_ns = -math.inf
         """The end of the latest fault of any kind that hit this program."""
         self.stopped_ns = -math.inf
-        """When this program was last killed or terminated, or the operator may have closed one of its sessions.
+        """The latest time at which this program's client may have dropped the background calls that it still had to
+        make.
 
-        In these cases, the client drops the background calls that it still had to make.
+        That happens when the program is killed or terminated, or when the operator closes one of its sessions.
         """
         self.ended_sessions: list[Session | str] = []
         """The sessions that were closed or revoked on purpose. The client's implicit sessions are listed by id."""
@@ -351,10 +352,10 @@ class Program:
             oracle.record_confirmation(intent, world.now_ns)
 
     def must_have_resent_keep(self, keep: Intent, since_ns: int) -> bool:
-        """Return True if this program's client must have sent a keep again after a restore that may have lost the keep.
+        """Return True if this program's client should by now have repeated a keep that a restore may have lost.
 
-        That is so if the program has had no fault since `since_ns`, and its client has not logged that the cluster
-        refused the repeated keep for a legitimate reason.
+        Two conditions must hold. The program has had no fault since `since_ns`. And its client has not logged that the
+        cluster refused the repeated keep for a legitimate reason.
         """
         warnings = (line for line in self._world.history if f"may have lost the keep of {keep.name!r}" in line)
         if self.name not in CONFINED and not self.oracle.is_shared_with_other_resource(keep.name, keep.things):

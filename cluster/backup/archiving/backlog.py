@@ -1,9 +1,10 @@
 """An in-memory buffer of the cleanup results that a node has applied, but that may not be in the history yet.
 
-An `Ending` records how one cleanup ended. Endings cannot be read back from the log, because they depend on the state
-before the entry as well as on the entry.
+Each result is an `Ending`, the record of how one cleanup ended. The buffer is needed because the results cannot be read
+back from the log: they depend on the state before a log entry, as well as on the entry.
 
-Invariants: the backlog holds every ending after its `base`, and uses at most `bytes_max`. It reads no clock.
+Invariants: the buffer holds every result after the log position `base`, and uses at most `bytes_max`. It reads no
+clock.
 """
 
 from array import array

@@ -29,7 +29,10 @@ _log = structlog.get_logger(__name__)
 
 
 def build_inherited_report(machine: Queries, answer: worker_pb2.TaskAnswer, grant: Grant) -> ReportCleanup | None:
-    """Return the report for a worker's answer to an open claim of an earlier leader, or None for any other answer."""
+    """Convert a worker's result into a report, if it belongs to a still open claim that an earlier leader made.
+
+    Return None for any other result.
+    """
     if not machine.features.long_claims or (id_prefix := _GENERATION.match(answer.task_id)) is None:
         return None
     generation = int(id_prefix[0], 16)

@@ -111,8 +111,10 @@ class Worker:
     These tasks have timed out, or came from an earlier leader.
     """
     ended: OrderedDict[str, float] = field(default_factory=OrderedDict)
-    """The ids of recently ended tasks. Each maps to the time until which the id is ignored in the worker's Poll
-    requests.
+    """The ids of the worker's recently ended tasks.
+
+    If the worker still lists such an id in a Poll request, the id is ignored. The value is the time until which that
+    applies.
     """
     pace: Pace = field(default_factory=Pace)
     contested_until_s: float = 0.0
@@ -125,8 +127,9 @@ class Worker:
 
     @property
     def free_capacity(self) -> int:
-        """The number of further attempts that the worker could start now. It is negative while attempts are queued at
-        it.
+        """The number of further attempts that the worker could start now.
+
+        It is negative while attempts are queued for this worker.
         """
         return self.offer.concurrency - self.attempts - len(self.strays)
 
@@ -281,12 +284,15 @@ class Roster:
         return worker_pb2.PollResponse(tasks=worker.list_unsent_tasks())
 
     def hang_up(self, request: worker_pb2.PollRequest, grant: Grant) -> None:
-        """End a Poll that another node has relayed, because its worker has disconnected."""
+        """End the open Poll call of a worker that has disconnected from the node which relayed the call."""
         if (worker := self._workers.get((grant.name, request.worker_id))) is not None:
             worker.end_poll()
 
     def begin(self, request: worker_pb2.BeginRequest, grant: Grant) -> worker_pb2.BeginResponse:
-        """Handle a Begin: return for each task how many milliseconds the worker may delete, or 0 if it must not."""
+        """Answer a worker's Begin request, by which it asks for permission to start deleting.
+
+        For each task, return for how many milliseconds the worker may delete, or 0 if it must not.
+        """
         self._require_accepting_workers()
         key = (grant.name, request.worker_id)
         worker = self._workers.get(key)

@@ -44,9 +44,12 @@ async def observe_target(statement: Statement, values: Mapping[str, str], transa
 async def read_identity(transaction: Transaction, statement: Statement, values: Mapping[str, str]) -> str:
     """Run the statement's `observe` query, and return a hash of its rows that does not depend on their order.
 
-    Return `ABSENT` if there are no rows, and `NOT_OBSERVED` if there is no such query. An attempt compares only
-    identities that the same process has computed. After a restore, however, the executor also compares with the
-    identity that the cluster first recorded, so a change of the format would make the rows look re-created.
+    The hash is the target's *identity*, which shows whether the rows were replaced. Return `ABSENT` if there are no
+    rows, and `NOT_OBSERVED` if there is no such query.
+
+    Changing the hash's format is risky. Normally, only hashes from the same process are compared. After a restore,
+    however, a new hash is also compared with the one that the cluster first recorded, so a new format would make the
+    rows look re-created.
     """
     if statement.observe is None:
         return NOT_OBSERVED

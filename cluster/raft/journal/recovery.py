@@ -85,10 +85,10 @@ class Remainder:
     is_empty: bool
     """True if the rest of the file is empty, or contains only zeros."""
     later_mark: int | None
-    """The offset of a valid header of a later group of records, or None if the rest of the file has none.
+    """The offset of the next valid group header after the bad record, or None if the rest of the file has none.
 
-    A group is written only after all earlier data is durable. So such a header proves that the bad record before it is
-    damage, and not an incomplete write.
+    Records are written in groups, and a group is written only after all earlier data is durable. So a later group's
+    header proves that the bad record was damaged on disk, and is not an incomplete write.
     """
 
 

@@ -78,9 +78,12 @@ from garbagetruck.cluster.replication.peers.wire import (
 )
 
 ANSWER_MARGIN_MS = 50
-"""The leader gets a timeout that is up to this much shorter than the caller's, so that its response arrives in time."""
+"""The most by which a caller's timeout is shortened when its call is forwarded to the leader.
+
+The margin lets the leader's response arrive before the caller gives up.
+"""
 RENEWALS_SHARE = 4
-"""One in this many slots for outstanding forwarded calls is reserved for renewals and releases."""
+"""Renewals and releases have a reserved share of the limit on outstanding forwarded calls: 1 / this value."""
 BULK_BYTES_MIN = 16 * 1024
 """The encoded size from which a forwarded call counts as large ("bulk"). Only a few such messages are sent at a time.
 
@@ -159,8 +162,9 @@ class _Call:
     sent: bool = False
 
     def fail(self, reason: str) -> None:
-        """Fail the call for lack of a response: with `OutcomeUnknown` for a write that was sent, else with
-        `NoLeader`.
+        """Fail the call because no response arrived.
+
+        The error is `OutcomeUnknown` for a write that was already sent, and `NoLeader` for any other call.
         """
         if self.future.done():
             return
