@@ -118,7 +118,7 @@ class SharedClient(TemporaryCalls):
                 self._get_or_open_client(key)
 
     def _close_before_fork_or_exit(self) -> None:
-        """Close the idle clients, stop their outage probes, and cancel a scheduled reopening."""
+        """Close the idle clients, stop their checks for the end of an outage, and cancel a scheduled reopening."""
         timer = self._reopening
         self._reopening = None
         self.close_idle()

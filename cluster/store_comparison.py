@@ -106,9 +106,9 @@ def _replace_prefix(target: str, prefixes: Iterable[tuple[str, str]]) -> str:
 
 
 def compare_with_record(handler: str, sights: Sights, records: Records) -> Comparison:
-    """Compare one handler's stores on this node with the recorded ones.
+    """Compare one handler's stores on this node with the stores that the cluster has recorded for it.
 
-    `sights` must contain all handlers of the node.
+    `sights` must contain the current stores of all of the node's handlers.
     """
     row = records.get(handler)
     recorded = {each.name: each for each in (row.stores if row else ())}
@@ -223,9 +223,11 @@ def _choose_stored_prefix(seen: StoreRecord, known: StoreRecord | None, twin: St
     """Return the prefix with which the cluster records the targets of the store `seen`.
 
     `known` is the handler's recorded store of the same name. `twin` is a recorded store that is physically the same as
-    `seen`. The recorded prefix of `twin` is used if there is no `known`, or if `seen` has taken over the target prefix
-    of `twin`. Otherwise the recorded prefix of `known` stays in use. If neither exists, or the scheme has changed, the
-    prefix of `seen` is used.
+    `seen`. The first rule that applies decides:
+
+    - If neither exists, or the scheme of the targets has changed, use the current prefix of `seen`.
+    - If there is no `known`, or `seen` has taken over the target prefix of `twin`, use the recorded prefix of `twin`.
+    - Otherwise go on using the recorded prefix of `known`.
     """
     shares_targets = twin is not None and twin.prefix == seen.prefix and (known is None or known.prefix != seen.prefix)
     earlier = twin if shares_targets or known is None else known

@@ -47,9 +47,10 @@ def look_up_reservation(incarnation: Incarnation, reservations: Iterable[Reserva
 
 
 def may_reserve(incarnation: Incarnation, reserved_id: str | None, highest: int) -> bool:
-    """Return True if the incarnation can be reserved, and False if it is already reserved with this id.
+    """Return True if the incarnation can register its number in the storage, and False if it has already done so.
 
-    Raises IncarnationTaken if another id holds this number or a higher one.
+    An incarnation is the cluster's life between restores. Raises IncarnationTaken if one with another id has registered
+    this number or a higher one.
     """
     assert is_valid_id(incarnation.id) and incarnation.number >= 1
     if reserved_id == incarnation.id:
@@ -254,11 +255,13 @@ def _choose_spaced_snapshots_to_keep(newest_first: Sequence[SnapshotHeader], cou
 
 
 def _find_previous_incarnation_snapshots(newest_first: Sequence[StoredSnapshot]) -> list[StoredSnapshot]:
-    """Return the snapshots from before the last restore: those of the second-newest incarnation that has any snapshots.
+    """Return the snapshots from before the last restore.
 
-    The newest of them are kept regardless of age. If a cluster was restored from the wrong disk or to the wrong time,
-    they are the only copies of the lost data. The new cluster's snapshots would otherwise displace them within hours,
-    perhaps before anybody notices.
+    They are those of the second-newest incarnation (the cluster's life between restores) that has any snapshots.
+
+    The newest of them are kept regardless of age. If a restore used the wrong node's disk or the wrong time, they are
+    the only copies of the lost data. The new cluster's snapshots would otherwise displace them within hours, perhaps
+    before anybody notices.
     """
     numbers = sorted({each.header.incarnation.number for each in newest_first}, reverse=True)
     return [each for each in newest_first if each.header.incarnation.number in numbers[1:2]]
@@ -267,10 +270,11 @@ def _find_previous_incarnation_snapshots(newest_first: Sequence[StoredSnapshot])
 def find_first_indexes_to_keep(
     spans: Mapping[int, Sequence[Span]], snapshots: Sequence[StoredSnapshot], *, own: int, below_index: int
 ) -> dict[int, int]:
-    """Return the first archived log index that trimming must keep, for each incarnation up to the writer's (`own`).
+    """Return the first archived log index that trimming must keep, by incarnation number.
 
-    Incarnations without spans are left out. If the previous incarnation has no snapshot but its archive
-    starts at entry 1, that whole archive is kept.
+    An incarnation is the cluster's life between restores. The result covers those up to `own`, the writer's, except any
+    that have nothing in `spans`. If the previous incarnation has no snapshot but its archive starts at entry 1, that
+    whole archive is kept.
     """
     oldest: dict[int, int] = {}
     for snapshot in snapshots:

@@ -58,8 +58,8 @@ class Clients(Observer):
     def skip(self, duration_ms: int) -> None:
         """Simulate that `duration_ms` has passed for the clients in this process.
 
-        The deadline of each lease without a session moves earlier by that time. Each session sends a heartbeat instead,
-        except that its deadline also moves earlier during a simulated outage.
+        The deadline of each lease without a session moves earlier by that time. Each session sends a heartbeat instead.
+        During a simulated outage, a session's deadline moves earlier too.
         """
         PROCESS.wait_for_background_block_exits()
         for held in self.leases.copy():

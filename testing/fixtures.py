@@ -34,7 +34,8 @@ def garbagetruck_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
 
     `garbagetruck.temp_file` and `garbagetruck.connect` find it automatically. See `garbagetruck.testing.Cluster`.
     """
-    # The folder above `tmp_path` becomes a root, so that `dir=tmp_path` works without a marker file in `tmp_path`.
+    # A node leaves a marker file in each root. So that `dir=tmp_path` works without such a file appearing in
+    # `tmp_path`, the folder above it becomes the root.
     SHARED.base_folder = tmp_path_factory.getbasetemp()
     with SHARED as cluster:
         yield cluster

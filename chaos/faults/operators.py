@@ -78,7 +78,7 @@ class Replace(Fault):
 
 
 class Upgrade(Drain):
-    """Drains a node, and restarts it with a higher or lower feature level."""
+    """Shuts a node down gracefully, and restarts it as a newer or older version (another feature level)."""
 
     def __init__(self, node_id: str, level: int) -> None:
         super().__init__(node_id)

@@ -1,1 +1,1 @@
-"""Mutants: deliberate bugs that each disable one guard of the product, to prove that the simulators find them."""
+"""Mutants: deliberate bugs that each disable one safety check, to prove that the simulators find such bugs."""

@@ -84,9 +84,9 @@ class Mutant:
 
 
 def mutant(*, guard: str, breaks: str, catcher: Catcher) -> Callable[[Plant], Mutant]:
-    """Return a decorator that turns a function which plants a bug into a `Mutant`.
+    """Return a decorator that turns a function which plants a deliberate bug into a `Mutant`, the record of that bug.
 
-    The function's name becomes the mutant's name, and its docstring becomes the summary.
+    The function's name becomes the bug's name, and its docstring becomes the summary.
     """
 
     def decorate(plant: Plant) -> Mutant:

@@ -40,7 +40,8 @@ def rewrite_node_config(
 ) -> None:
     """Rewrite a node's configuration file for a chaos run. The node's listen addresses are not changed.
 
-    This sets the founding members, the routes through the proxies, the vault handler, and the given `settings`.
+    This sets the founding members, the routes through the proxies, the handler of the test store (`vault`), and the
+    given `settings`.
     """
     content = tomlkit.parse(node.config.read_text(encoding="utf-8")).unwrap()
     content["cluster"]["members"] = content["cluster"]["members"][:founders]

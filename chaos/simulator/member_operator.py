@@ -1,6 +1,6 @@
-"""Adds, removes and replaces whole nodes by submitting operations to a leader's gateway.
+"""Adds, removes and replaces simulated nodes that run the full server, by submitting operations to a leader.
 
-`raft.operator` chooses the changes, and the nodes' own membership driver carries them out.
+`raft.operator` chooses the changes, and the nodes' own membership code carries them out.
 """
 
 from typing_extensions import override

@@ -83,7 +83,7 @@ def _begin_attempts(caller: RecordingCaller, leases: Sequence[Renewed], node: st
 
 
 async def _await_and_record(caller: RecordingCaller, pending: list[Attempt], response: Any) -> list[Attempt]:
-    """Await the response, record each attempt with its outcome in the history, and return the attempts.
+    """Await the response, record each attempt and its outcome in the run's log of calls, and return the attempts.
 
     The attempts are recorded even if the call fails or is cancelled.
     """

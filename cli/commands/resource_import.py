@@ -121,7 +121,7 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 def _describe_line_error(invocation: Invocation, error: GarbageTruckError) -> str:
     """Return a message that explains why the cluster rejected an input line.
 
-    The message names an invalid field as the line's JSON does, which is like the flag but without `--`.
+    The message calls an invalid field by its key in the line's JSON, which is the flag's name without `--`.
     """
     problems = [describe_invalid_field(each, error.metadata).removeprefix("--") for each in error.violations] or [
         error.message

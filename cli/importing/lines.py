@@ -190,7 +190,9 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
 
 
 def _copy_listed_grace_and_holds(line: ImportLine, fields: Fields) -> ImportLine:
-    """Return `line` with the grace and the holds from `fields`, the output of `resource list` or `resource get`."""
+    """Complete `line` from `fields`, which `resource list` or `resource get` printed, preserving its grace and
+    holds.
+    """
     if fields["state"] == ResourceState.CLEANED:
         raise InvalidLine("was cleaned, so its target may be somebody else's by now; leave it out")
     try:

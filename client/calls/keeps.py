@@ -169,9 +169,7 @@ class Keeps:
                 await self._poll_for_restore()
 
     async def _poll_for_restore(self) -> None:
-        """Send a cheap request, whose response shows the connection whether the cluster has been restored from a
-        backup.
-        """
+        """Send a cheap request, so that the client learns from the response whether the cluster has been restored."""
         self.may_be_connecting = True
         with suppress(GarbageTruckError):
             with suppress(Refused):
@@ -228,9 +226,9 @@ class Keeps:
         return True
 
     async def _look_up_lease(self, key: Key, kept: Kept) -> bool:
-        """Fetch the token and the resource of a keep that is known only by its lease id, and store it under that name.
+        """For a keep that is known only by its lease id, fetch the lease's fencing token and resource name.
 
-        If the lookup is refused, the keep is forgotten.
+        The keep is then remembered under that name. If the lookup is refused, the keep is forgotten.
         """
         with suppress(Refused):
             answer = await self._caller_for_namespace(key[0]).read(

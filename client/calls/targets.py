@@ -40,7 +40,7 @@ class TargetStanding(NamedTuple):
     """The target that one cleanup would delete, and whether the cluster tracks or keeps that target."""
 
     target: str
-    """The target in its canonical form, or "" if the standing is `INVALID`."""
+    """The target in its canonical form, or "" if the cleanup was classified as `INVALID`."""
     standing: Standing
     problem: str = ""
     """The reason why the target was classified as `INVALID`, and otherwise ""."""

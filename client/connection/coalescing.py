@@ -224,7 +224,8 @@ class _Lane:
         calls = [each for each in self._waiting if not each.result.done()]
         self._waiting = []
         if calls:
-            # The wait is capped, because the program may have blocked its loop and the last call may be very recent.
+            # Subtract the time spent queueing from the timeout, but only up to a cap. If the program blocked its loop,
+            # the first call has waited long, but the last may be very recent.
             self._start_sending(calls, self._timeout_s - min(self._wait_s_max, self._loop.time() - self._waiting_since))
         elif not self.in_flight:
             del self._caller.lanes[self._key]
@@ -314,7 +315,8 @@ class _Lane:
             self._start_sending([call], remaining_s)
             return
         if isinstance(error, errors.LeaseNotFound | errors.SessionNotFound | errors.LeaseEnded | errors.SessionEnded):
-            # A session reads the cluster's id and incarnation number from the error, to detect a restore from a backup.
+            # To detect a restore from a backup, a session reads two values from the error: the cluster's id, and its
+            # incarnation number, which each restore raises.
             header: header_pb2.ResponseHeader = reply.message.header
             error.metadata = {"cluster_id": header.cluster_id, "incarnation": str(header.incarnation), **error.metadata}
         call.result.set_exception(choose_error_to_raise(error, unknown=reply.uncertain))

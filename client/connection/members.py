@@ -29,7 +29,7 @@ TICK_S = 1.0
 SMALL_CLUSTER_REFRESH_S = 1.5
 """How often the list of members is refreshed while the cluster has fewer than `FAULT_TOLERANT_VOTERS_MIN` voters.
 
-The interval starts at the last response and is checked every `TICK_S`, so in effect it lasts two ticks.
+The interval starts at the last response. Its end is checked only every `TICK_S`, so in effect it lasts twice `TICK_S`.
 """
 REFRESH_S = 60.0
 """The refresh interval once the cluster has `FAULT_TOLERANT_VOTERS_MIN` voters."""
@@ -52,7 +52,10 @@ class Known(NamedTuple):
 
     cluster_id: str = ""
     position: tuple[int, int] = (0, 0)
-    """How recent the list of members is: (the number that each restore raises, the log index of the read)."""
+    """How recent the list of members is.
+
+    The pair is (a counter that each restore from a backup raises, the Raft log index at which the list was read).
+    """
     addresses: tuple[str, ...] = ()
     """The members' API addresses, except for those that were passed to `connect`."""
 
@@ -99,7 +102,7 @@ class Members:
         """Run `work` in a background task, unless a task with this key is already running."""
 
         async def run() -> None:
-            with suppress(asyncio.CancelledError):  # The error's traceback would keep gRPC's threads running.
+            with suppress(asyncio.CancelledError):  # A stored traceback would keep gRPC's threads running.
                 await work()
 
         if key not in self._tasks:

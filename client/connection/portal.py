@@ -47,7 +47,8 @@ CANNOT_WAIT = "a finalizer that runs on the client's own thread cannot wait for 
 WAKE_S_MAX = 0.25
 """The interval at which the program's event loop wakes up while it waits for the client's background thread.
 
-The loop has to poll: once a forked child has closed its copy of the loop, other threads can no longer wake the loop.
+The loop has to poll. If the process forks and the child closes its copy of the loop, other threads can no longer wake
+the parent's loop.
 """
 CLOSED_GENERATOR_S_MAX = 0.5
 """How long a generator that is being closed waits for the exit of its `with` block.
@@ -181,8 +182,8 @@ class _Bridge:
 class Portal:
     """Submits work to the client's background thread.
 
-    A `with` block opens and closes the portal, and closing cancels the work in flight. While the portal is open, it
-    keeps the object `owner` from being garbage collected. A child that is forked during that time never frees `owner`.
+    A `with` block opens and closes this object, and closing cancels the work in flight. While open, it keeps the object
+    `owner` from being garbage collected. A child that is forked during that time never frees `owner`.
     """
 
     def __init__(self, owner: object = None) -> None:
@@ -190,7 +191,7 @@ class Portal:
         self._thread: ClientThread | None = None
         self._jobs: set[_Job[Any]] = set()
         self._bridges = WeakValueDictionary[asyncio.AbstractEventLoop, _Bridge]()
-        """The bridge for each of the program's event loops.
+        """For each of the program's event loops, the bridge that passes its jobs to the client's loop.
 
         The references are weak, and each loop keeps its bridge alive. After a loop is closed, the garbage collector
         must be able to finalize its tasks, so that their `with` blocks end.
@@ -229,7 +230,7 @@ class Portal:
         Raises `OutcomeUnknown` if the client's thread is stuck, or if the calling thread must not wait (see
         `may_block_this_thread`).
         """
-        # A plain lock serves as the event, because a finalizer may call this while any other lock is held.
+        # Wait on a plain lock instead of an `Event`, because a finalizer may call `run` while any other lock is held.
         ended = threading.Lock()
         ended.acquire()
         job = _Job(awaitable, lambda _: ended.release())

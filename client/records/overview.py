@@ -87,9 +87,9 @@ class BrakeState:
     since_ms: int
     """The cluster time at which the brake engaged, or 0 if it is not engaged."""
     missing_holders: int
-    """The number of holders whose leases expired within the window, and that have not returned."""
+    """The number of holders whose leases expired within `Brake.window_ms`, and that have not returned."""
     holders: int
-    """The number of the namespace's holders, including the missing ones."""
+    """The number of the namespace's holders, including those that have lost their leases and not returned."""
     reason: str
 
 
@@ -486,7 +486,7 @@ class ClusterStatus:
     """Human-readable descriptions of problems. Even a healthy cluster can have some."""
     bounds: Bounds
     feature_level: int
-    """The feature level that the cluster uses, which is the lowest level of its members."""
+    """The feature level (version of its operations) that the cluster uses: the lowest level of its members."""
     age_ms: int
     """How out of date the counts may be, in milliseconds of real time. It is above 0 when there is no leader."""
     keeps: KeepStatus = KeepStatus()
@@ -532,7 +532,7 @@ class Member:
     role: MemberRole = MemberRole.UNKNOWN
     version: str = ""
     feature_level: int = 0
-    """The highest feature level that the node supports, or 0 if it has not reported one yet."""
+    """The highest feature level (version of the cluster's operations) that the node supports, or 0 if not reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -563,7 +563,7 @@ class Event:
     outcome: CleanupOutcome | None = None
     """The cleanup's outcome, for the types "cleanup_done" and "cleanup_step_done"."""
     target: str = ""
-    """The cleaned target, for the type "cleanup_done" and for as long as the cluster remembers the deletion."""
+    """For an event of the type "cleanup_done": the cleaned target, as long as the cluster remembers the deletion."""
     step_outcomes: tuple[CleanupOutcome, ...] = ()
     """The outcome of each of the resource's cleanups, for the types "cleanup_done" and "resource_forgotten".
 
@@ -579,7 +579,7 @@ class Worker:
 
     name: str
     host: str
-    """The id of the worker's host, or "" if its handler is not `per_host`."""
+    """The id of the worker's host, or "" unless the worker's handler ties each cleanup to one host (`per_host`)."""
     grant: str
     """The name of the worker's grant, or "" if access is not checked."""
     concurrency: int

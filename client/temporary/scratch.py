@@ -37,9 +37,9 @@ The value is a JSON object that maps each folder's path to whether the folder is
 MARKER_PREFIX = ".garbagetruck-scratch-"
 """The name prefix of a marker file, which makes other processes refuse to `use` a file or folder that has no lease.
 
-A block with `fallback=True` creates such a file or folder in the system's temporary folder if the cluster does not
-respond. The marker is put beside it only if that folder is inside a root or a leased folder, as under `garbagetruck
-run`. In any other location, the nodes themselves refuse the `use`.
+If the cluster does not respond, a block with `fallback=True` puts its file or folder in the system's temporary folder.
+The marker is put beside that path only if the temporary folder is inside a root or a leased folder, as under
+`garbagetruck run`. Elsewhere no marker is needed, because the nodes themselves refuse the `use`.
 """
 
 _OPEN: dict[str, "Scratch"] = {}
@@ -144,7 +144,7 @@ class Scratch:
             return True
 
     def leave(self) -> bool:
-        """Remove one user from the count, and return True if it was the last."""
+        """Count one `with` block fewer as using the file or folder, and return True if that block was the last."""
         if os.getpid() != self._pid:
             return False
         with self._lock:
@@ -156,11 +156,12 @@ class Scratch:
 
 
 def find_containing_scratch(location: str, place: Place) -> Scratch | None:
-    """Return the open file or folder with `fallback=True` that is at the real path `location` or contains it, or None.
+    """Return the open `fallback=True` file or folder that is at the real path `location` or contains it, or else None.
 
-    The search upwards stops at the location's root, because a root inside such a folder has its own leases. An example
-    is a test cluster under `run --fallback`. Raises `InvalidArgument` if the file or folder belongs to another process
-    and has no lease.
+    Raises `InvalidArgument` if that file or folder belongs to another process and has no lease.
+
+    The search through the parent folders stops at the root that contains `location`. A root may itself lie inside a
+    `fallback=True` folder, as with a test cluster under `run --fallback`, but its files have their own leases.
     """
     run_folders = _read_run_folders_from_environment()
     if places.is_in_bucket(place):
@@ -228,8 +229,8 @@ def reject_bucket_location(location: str) -> None:
 def check_keep_as(source: Path, destination: Place) -> None:
     """Raise `InvalidArgument` unless `source` is a file and `destination` is in a root.
 
-    With `fallback=True` the source may be in the system's temporary folder, and no other `keep_as` would work from
-    there.
+    With `fallback=True` the source may be in the system's temporary folder. From there, `keep_as` can move only a file,
+    and only into a root.
     """
     if source.is_dir():
         raise build_fallback_forbids_error(

@@ -134,8 +134,9 @@ class Grant:
         )
 
     def find_other_grant_for_holder(self, namespace: str, holder: str) -> str:
-        """Return the name of a grant with a longer name (see `longer`) that may use this holder name, or "" if there is
-        none.
+        """Return the name of another grant that may use this holder name, or "" if there is none.
+
+        Only grants whose names extend this grant's name are searched, such as `web-api` for `web`: see `longer`.
         """
         for each in self.longer:
             named = _matches_holder_pattern(holder, _default_holders(each.name))

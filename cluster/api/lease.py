@@ -63,7 +63,7 @@ A thousand results always fit if their labels are left out.
 NO_ID = "-"
 """The placeholder for a denied id in a batch, so that the other ids keep their positions. It matches no real id."""
 UNNOTICED_GRACE_MS = 2_000
-"""The longest minimum grace that a namespace can impose on a request without the program being warned.
+"""When a namespace's minimum grace overrides a request, the program is warned only if that minimum exceeds this.
 
 A program that requests an even shorter grace wants an immediate deletion, and a delay this short is close enough.
 """
@@ -284,7 +284,7 @@ async def _release_leases(
 
 
 async def _refuse_keeps_in_contested_roots(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
-    """Return a refusal, by position, for each lease whose file cannot be kept, because another cluster cleans its
+    """Return a refusal, by position, for each lease whose file cannot be kept because another cluster cleans its
     root.
     """
     machine = (await call.read()).machine
@@ -432,7 +432,8 @@ async def list_holders(call: Call, request: lease_pb2.ListHoldersRequest) -> lea
     )
     holders, after = find(after, size)
     if not seen(""):
-        # As in `pages.read_page`, hidden holders must not end a page. The page token would reveal their names.
+        # A page must not end at a holder that the caller may not see, because the page token would reveal its name.
+        # `pages.read_page` follows the same rule.
         while after and len(holders) <= size:
             await call.node.budget.wait("lists")
             more, after = find(after, size)
@@ -564,9 +565,9 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
 
 
 def _derive_ticket_lease_id(call: Call, ticket: str) -> str:
-    """Return the id of the ticket's lease, or "" if there is no ticket, or the cluster's feature level is too low.
+    """Return the id of the ticket's lease, from which the state machine decides whether limits apply to the call.
 
-    The state machine decides whether the ticket exempts the call from limits.
+    Return "" if there is no ticket, or if the cluster's version does not support such exemptions yet.
     """
     return tickets.lease_id_of(ticket) if ticket and call.node.machine.features.ticket_admissions else ""
 
@@ -733,7 +734,7 @@ async def list_sessions(call: Call, request: session_pb2.ListSessionsRequest) ->
     after = pages.parse_numeric_page_token(request, request.page_token)
     await call.require_namespace()
     view = await call.read_for_expensive_query(request.consistency)
-    tokens: dict[str, int] = {}  # Paging needs each session's token, which `SessionView` lacks.
+    tokens: dict[str, int] = {}  # Paging needs each session's `token` number, which `SessionView` lacks.
 
     def is_visible(session: Session) -> bool:
         tokens[session.id] = session.token

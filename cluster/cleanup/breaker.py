@@ -45,8 +45,9 @@ class _Window:
 class FailureWatch:
     """Tracks the recent failure rate of each handler, for its circuit breaker. Runs on the executor's loop.
 
-    Successes and retryable failures count, including timeouts and failed observations. Permanent failures, failures
-    that concern only one target, and cancelled attempts are ignored, because they do not reflect the handler's health.
+    Successes and retryable failures count, including timeouts and failures to inspect a target. Permanent failures,
+    failures that concern only one target, and cancelled attempts are ignored, because they do not reflect the handler's
+    health.
     Each new leader counts from zero: a lasting outage is detected again after a few attempts.
     """
 

@@ -52,8 +52,7 @@ from garbagetruck.cluster.machine.queries import round_robin
 
 BUSY_POLL_S = 0.002
 QUICK_S = 1.0
-"""The time in which a `file` or `s3` handler must finish a batch of cleanups, including their reports, to count as
-fast.
+"""A `file` or `s3` handler counts as fast if it finishes and reports a batch of cleanups within this time.
 
 A fast handler may run more concurrent attempts than its normal limit.
 """
@@ -463,7 +462,7 @@ class CleanupExecutor:
         if self._ledger.has_breaker(handler):
             self._watch.reset_counts(
                 handler
-            )  # otherwise old failures would reopen the breaker after a successful trial
+            )  # otherwise old failures would reopen the breaker as soon as a successful attempt closes it
             return
         leadership = self._leadership
         why = self._watch.get_reason_to_open(handler)

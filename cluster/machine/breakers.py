@@ -57,7 +57,7 @@ def close_breaker(state: State, operation: CloseBreaker) -> Acknowledged | Refus
 
 
 def breaker_allows(state: State, handler: str) -> bool:
-    """Return True if the handler's breaker is closed, or is open and ready for a trial cleanup."""
+    """Return True if the handler's breaker is closed, or is open but ready to test the handler with one cleanup."""
     breaker = state.breakers.get(handler)
     return breaker is None or (not breaker.trial_token and breaker.trial_ms <= state.clock_ms)
 

@@ -881,7 +881,7 @@ def mark_restored(state: State) -> None:
         if resource.claims:
             row_batches.count_batches_used_by_claim(
                 state, resource, None
-            )  # any batches reported after the backup are unknown
+            )  # None, because the backup does not show how many batches of rows were deleted after it
             _recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
 
 

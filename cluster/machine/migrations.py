@@ -23,9 +23,10 @@ from garbagetruck.cluster.machine.state import State
 
 
 def migrate(state: State, level: int) -> None:
-    """Raise the feature level in use to `level`, and run the migration step of each feature that this enables.
+    """Raise the feature level (version of the cluster's operations) to `level`, and migrate the state accordingly.
 
-    Nothing changes if `level`, or a higher level, is already in use.
+    This runs the migration step of each feature that the new level enables. Nothing changes if `level`, or a higher
+    level, is already in use.
     """
     before = state.level_used
     state.raise_feature_level(level)
@@ -35,7 +36,7 @@ def migrate(state: State, level: int) -> None:
 
 
 def _mark_holders_as_renewing(state: State) -> None:
-    """Record every holder with a session or a lease as a holder that renews. Older levels did not record which do."""
+    """Record every holder with a session or a lease as one that renews. Older versions did not record which do."""
     for session in state.sessions.values():
         state.record_renewer(session.namespace, session.holder)
     for lease in state.leases.values():
@@ -104,8 +105,8 @@ def _set_default_keep_budget(state: State) -> None:
 def _put_restored_resources_in_doubt(state: State) -> None:
     """Require an operator's approval to clean restored resources, in each namespace still waiting after a restore.
 
-    This covers a restore that happened at a feature level without such approvals: see `doubts`. While the wait lasts,
-    no resource from the backup has been cleaned.
+    This is for a restore that happened before the cluster's version had such approvals: see `doubts`. While a namespace
+    is still waiting, none of its resources from the backup has been cleaned.
     """
     doubts.put_namespaces_in_doubt(
         state, [name for name in state.namespaces if quarantine.wait_left_ms(state, name) is not None]

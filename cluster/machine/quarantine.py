@@ -65,7 +65,10 @@ def end_wait_early(state: State, namespace: str) -> None:
     """Shorten a namespace's wait after a restore, at an operator's request.
 
     The wait then ends together with the cluster-wide wait, or `RETURN_MS` after cleanups were resumed, whichever is
-    earlier. This also approves the cleanups of the namespace's restored resources: see `doubts`.
+    earlier.
+
+    The request also counts as the operator's approval to clean the namespace's restored resources, whose keeps the
+    restore may have lost: see `doubts`.
     """
     doubts.resolve_for_namespace(state, namespace)
     cluster = state.quarantine
@@ -117,9 +120,7 @@ def wait_end_ms(state: State, namespace: str) -> int:
 
 
 def is_restore_recent(state: State) -> bool:
-    """Return True if the latest restore is so recent that clients may still refer to leases or keeps that it has
-    lost.
-    """
+    """Return True if the latest restore is so recent that clients may still refer to leases or keeps that it lost."""
     restore = state.restores.rows.get(state.incarnation)
     return restore is not None and state.clock_ms <= restore.clock_ms + RECENT_MS
 

@@ -141,8 +141,7 @@ def _check_requested_cleanups(state: State, operation: AcquireLease, resource: R
 
 
 def _normalize_cleanup(cleanup: CleanupSpec) -> CleanupSpec:
-    """Return a file cleanup without its `path` and `root` parameters, so that relative and absolute paths compare
-    equal.
+    """Drop a file cleanup's `path` and `root` parameters, so that relative and absolute paths compare equal.
 
     A cleanup of another handler, or with other parameters, is returned unchanged.
     """
@@ -387,7 +386,8 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
         EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.describe_orphaned(orphan.due_ms)
     )
     if orphan.due_ms <= state.clock_ms and state.will_be_cleaned(orphan):
-        # Do this now. If it were left to the timer sweep, the sweep would report a backlog after every release.
+        # Make the orphan due now. If that were left to the regular pass over expired deadlines, the pass would report
+        # a backlog after every release.
         make_orphan_due(state, orphan)
 
 
@@ -611,7 +611,8 @@ def not_found_refusal(namespace: str, resource: str) -> Refused:
 def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int:
     """Return the time at which a grace of `grace_ms` ends if it begins at `since_ms`.
 
-    The result is later if a revoked lease still protects the resource until the lease's original deadline.
+    The result can be later if someone other than its holder ended a lease, because such a lease still protects the
+    resource until its original deadline.
     """
     due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms  # `State.time_after_ms` explains the extra millisecond.
     # If someone other than its holder ended a lease, the holder may still rely on it. So the lease protects the

@@ -58,9 +58,10 @@ class Ownership(NamedTuple):
     is_kept: bool = False
     """True if the target is kept, or is inside a kept folder.
 
-    A resource that owns a folder above the kept target is not cleaned until the keep is undone. Exception: a temporary
-    thing with a generated name does not count as kept just because its folder is, since the thing's own lease may have
-    been lost.
+    If a resource owns a folder above the kept target, that resource is not cleaned until the keep is undone.
+
+    A temporary file or folder with a generated name does not count as kept merely because it is inside a kept folder.
+    It may have had a lease of its own that was lost.
     """
     contains_owned: bool = False
     """True if the target has no owner, but is a folder that contains the target of some resource."""

@@ -1,8 +1,8 @@
 """Applies committed log entries to the state machine, and wakes the callers that wait for them.
 
-This is station 8 of a write in ARCHITECTURE.md. Each entry is passed to `Machine.apply`, and the result is passed to
-the listeners. One listener, `Leadership`, forwards it to `CommitQueue.on_applied`, which returns the outcomes to the
-callers.
+ARCHITECTURE.md follows a write through numbered stations, and this module is station 8. Each entry is passed to
+`Machine.apply`, and the result is passed to the listeners. One listener, `Leadership`, forwards it to
+`CommitQueue.on_applied`, which returns the outcomes to the callers.
 
 A long backlog, such as the one after a restart, is applied in *slices* of about `SLICE_NS_MAX` each, so that the event
 loop can do other work between them.

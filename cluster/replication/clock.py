@@ -43,8 +43,8 @@ class ClusterClock:
     """The clock that advances cluster time while this node is the leader. It runs on the node's main loop.
 
     `monotonic_ns` is read again on every call, because a cached value could date from before a pause of the process.
-    `step_ms` is how far the clock may advance after each successful probe. `drift_ppm` is how much too fast this
-    machine's hardware clock may run, in parts per million.
+    `step_ms` is how far the clock may advance after each successful probe (a test that renewals get through).
+    `drift_ppm` is how much too fast this machine's hardware clock may run, in parts per million.
     """
 
     def __init__(self, *, monotonic_ns: Callable[[], int], step_ms: int, drift_ppm: int) -> None:
@@ -71,11 +71,11 @@ class ClusterClock:
 
     @property
     def round_trip_ns(self) -> int:
-        """The shortest round-trip time among the recent probes, capped at one clock step."""
+        """The shortest round-trip time of the recent probes (tests that renewals get through), at most `clock.step`."""
         return min(*self._recent_round_trips_ns, self._step_ns)
 
     def start_at(self, clock_ms: int) -> None:
-        """Start the clock at `clock_ms`, which is the state machine's time after this leader's `EnterEpoch` entry."""
+        """Start the clock at `clock_ms`: the state machine's time after `EnterEpoch`, this leader's first log entry."""
         assert not self._leading, "a clock leads one epoch at a time"
         self._leading = True
         self._credited_ns = clock_ms * NS_PER_MS
@@ -92,17 +92,17 @@ class ClusterClock:
         return self._now_ns(self._monotonic_ns()) // NS_PER_MS
 
     def is_waiting_for_probe(self) -> bool:
-        """Return True if the clock has advanced as far as the last probe allows, and is stopped until the next one.
+        """Return True if the clock is stopped until the next probe (a test that renewals get through) succeeds.
 
-        Raise `NotLeadingError` if this node does not lead.
+        Each probe lets the clock advance only so far. Raise `NotLeadingError` if this node does not lead.
         """
         now_ns = self._monotonic_ns()
         return self._now_ns(now_ns) >= self._credited_ns + self._grant_ns
 
     def ms_since_confirmed(self) -> int:
-        """Return the milliseconds since the last recorded probe was sent, or since `start_at` if there is none yet.
+        """Return the milliseconds since the leader sent its last recorded probe (a test that renewals get through).
 
-        Raise `NotLeadingError` if this node does not lead.
+        If there is none yet, count from `start_at`. Raise `NotLeadingError` if this node does not lead.
         """
         now_ns = self._monotonic_ns()
         self._now_ns(now_ns)  # this raises if the node does not lead

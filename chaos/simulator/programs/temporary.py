@@ -1,4 +1,6 @@
-"""The jobs that use `temp_file`, `temp_dir`, `use` and `take_over`, and that report their progress to the oracle.
+"""The simulated jobs that use `temp_file`, `temp_dir`, `use` and `take_over`.
+
+The jobs report their progress to the *oracle*, the part of the simulator that checks the invariants.
 
 A temporary folder is simulated as two objects: one at the folder's own key, and one at that key plus `PART`.
 """
@@ -25,9 +27,9 @@ from garbagetruck.client.temporary.blocks import AsyncTemporary
 
 PART = "/part"
 FOLDER_SUFFIXES = ("", "", "", "/")
-"""The suffixes that programs append to their folder's URL.
+"""The suffixes that simulated programs append to their folder's URL.
 
-Sometimes this doubles the slash, which the store preserves.
+The suffix "/" can lead to a double slash in the URL, which the store preserves.
 """
 USED = (TEMPORARY, "previews/", "uploads/", "albums/")
 """The key prefixes of the objects that the `use` job picks. All but the first are written under `session.lease`."""
@@ -126,9 +128,7 @@ async def keep_found(program: Program) -> None:
 
 @contextmanager
 def _report_object_gone_errors(program: Program, thing: str, ticket: Ticket | None = None) -> Iterator[None]:
-    """If the `with` body fails because the object is not found or is being cleaned, have the oracle check that
-    refusal.
-    """
+    """Have the simulator check any error from the `with` body that says the object is missing or being cleaned."""
     asked_ns = program.now_ns
     program.note(f"asks for {thing}: {ticket=}")
     try:
@@ -140,7 +140,7 @@ def _report_object_gone_errors(program: Program, thing: str, ticket: Ticket | No
 
 @contextmanager
 def _track_block(program: Program, held: AsyncTemporary, asked_ns: int) -> Iterator[Block]:
-    """Tell the oracle that a temporary object is in use, for the duration of the `with` statement."""
+    """Tell the simulator's checker of invariants that a temporary object is in use during the `with` statement."""
     oracle = program.oracle
     lease = held.lease
     thing = held.key.removesuffix("/")
@@ -206,7 +206,7 @@ async def _keep_and_report(program: Program, held: AsyncTemporary, block: Block,
 
 
 async def _hand_over(program: Program, held: AsyncTemporary, thing: str) -> None:
-    """Request a ticket for an object, and record the ticket with the oracle.
+    """Request a ticket for an object, and report the ticket to the simulator's checker of invariants (the oracle).
 
     If the call fails, the client must cancel any ticket that the cluster has issued, unless the program stops first.
     """

@@ -239,7 +239,7 @@ class Step:
     def full_batch_rows(self) -> int:
         """The number of rows in a full batch: the step's smallest literal LIMIT, or else `rows_max`.
 
-        It is at least 2, because a single changed row may be just a counter update.
+        The result is at least 2, because a step that changes a single row may only be updating a counter.
         """
         known = (each for each in self.limits if each != syntax.UNKNOWN_LIMIT)
         return max(2, min(known, default=self.rows_max))

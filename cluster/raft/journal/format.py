@@ -116,7 +116,7 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
     previous_end: Natural
     """The offset at which the previous journal file ends, excluding its final `SEAL` record. 0 in the first file."""
     previous_chain: Natural
-    """The last checksum in the previous segment, at the offset `previous_end`."""
+    """The last checksum in the previous journal file, at the offset `previous_end`."""
     nonce: bytes
     """Random bytes that give every journal file a different sequence of checksums."""
 
@@ -192,9 +192,9 @@ class GroupMark:
 
 
 def decode_mark(data: bytes, at: int, *, offset: int, seed: int) -> GroupMark | None:
-    """Decode the group header at `data[at:]`.
+    """Decode the header of a group (the records that one disk sync wrote) at `data[at:]`.
 
-    Return None unless it is valid for this segment and this file `offset`.
+    Return None unless the header is valid for this journal file, and for this `offset` in the file.
     """
     if len(data) - at < MARK_BYTES:
         return None
