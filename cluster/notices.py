@@ -160,12 +160,13 @@ class Overdue(NamedTuple):
 def list_overdue_cleanups(
     machine: Queries, clock_ms: int, leader: NodeStatus | None, sees: Callable[[str], bool] = bool
 ) -> list[Overdue]:
-    """Return how long the oldest due cleanup has waited, for each namespace and reason. Warnings come first, then the
-    oldest.
+    """Return how long the oldest due cleanup has waited, for each namespace and each reason for waiting.
 
-    Rows beyond `OVERDUE_ROWS_MAX` are merged into one row for each reason, with an empty namespace. `leader` is the
-    leader's status, which alone shows missing handlers and workers. `sees` selects the namespaces that the reader may
-    see.
+    Rows that deserve a warning come first, and then those with the longest wait. Rows beyond `OVERDUE_ROWS_MAX` are
+    merged into one row for each reason, with an empty namespace.
+
+    `leader` is the leader's status, which is the only source of information about missing handlers and workers. `sees`
+    selects the namespaces that the reader may see.
     """
     missing: dict[str, Wait] = {}
     if leader is not None:
@@ -281,8 +282,9 @@ def warn_about_keep_retention(machine: Machine, clock_ms: int) -> Iterator[tuple
 
 
 def reused_root_warning(progress_file: str) -> str:
-    """Return the warning that this cluster was created on a root folder of an earlier cluster, with the ways to
-    proceed.
+    """Return the warning that this cluster was created with a root folder that an earlier cluster had used.
+
+    The warning also lists the operator's options.
     """
     return (
         f"this cluster was founded on the root {PurePosixPath(progress_file).parent}, which an earlier cluster with the"
@@ -444,8 +446,10 @@ def _build_lost_keep_notices(machine: Queries, may_name: Callable[[str], bool]) 
 def _build_lost_keep_notice(name: str, text: str, *, is_wait_over: bool) -> Notice:
     """Build the notice about resources for which a restore may have lost a request to keep them.
 
-    An empty `name` means all namespaces. The `--end-wait` command is suggested only once the timed wait after the
-    restore is over. Before then, the command would also delete files whose ticket leases the restore has lost.
+    An empty `name` means all namespaces.
+
+    The notice suggests the `--end-wait` command only once the waiting period after the restore has run out. If the
+    command were run earlier, it would also cause the deletion of files whose tickets the restore has lost.
     """
     scope = f"-n {name}" if name else "-A"
     text += (

@@ -51,12 +51,15 @@ class Reservation:
 
     incarnation: Incarnation
     reserved_by: str
-    """The node or restore that made the reservation, for display."""
+    """The node or restore that reserved this incarnation number, for display."""
 
 
 @dataclass(frozen=True, slots=True)
 class Writer:
-    """Identifies the leader that writes to the archive, by its incarnation and Raft term."""
+    """Identifies the leader that writes to the archive, by its Raft term and its cluster's incarnation.
+
+    The incarnation changes with each restore of the cluster.
+    """
 
     incarnation: Incarnation
     term: int

@@ -96,7 +96,8 @@ class HitWorkers(Fault):
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        # Wait until each cut has blocked some traffic: an idle worker whose node has died sends nothing for a while.
+        # Wait until each worker that was cut off has had some traffic blocked. That can take a while, because an idle
+        # worker sends nothing for some time if its node has died.
         await poll_until(
             REACHED_S_MAX, lambda: all(each.proof for each in self._victims if each.mishap is Mishap.CUT_OFF)
         )

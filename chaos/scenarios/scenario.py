@@ -24,7 +24,10 @@ class Outline:
     times: int = 3
     nodes: int = 3
     size: int = 0
-    """The default scale of the scenario, such as its number of leases. The summary marks it with `--size`."""
+    """The default scale of the scenario, such as its number of leases.
+
+    The scenario's summary writes `--size` next to the quantity that this sets.
+    """
     spare: int = 0
     """The number of extra nodes that the scenario can add as members."""
     feature_level: int | None = None

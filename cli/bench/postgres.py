@@ -99,7 +99,7 @@ async def _skip_connection_reset(_: asyncpg.Connection) -> None:
 
 
 def serve(folder: str, standbys: int = 0) -> None:
-    """Run the PostgreSQL servers and the reaper until SIGTERM.
+    """Run the PostgreSQL servers, and the process that deletes expired files, until SIGTERM.
 
     Print `ready` and the primary's DSN once the table exists.
     """

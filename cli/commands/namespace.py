@@ -174,7 +174,7 @@ def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 def _confirm_and_describe_grace_change(
     invocation: Invocation, name: str, grace_ms: int | None, scratch_ms: int | None
 ) -> list[str]:
-    """Return sentences that describe the effects of setting this grace and scratch grace.
+    """Return sentences that describe the effects of setting this grace, and this shorter grace for temporary files.
 
     If a grace gets shorter while orphans are waiting, first ask for confirmation, but only at a terminal.
     """

@@ -280,13 +280,13 @@ class Registration:
     async def close(self, within_s: float, *, is_busy: bool) -> None:
         """Close the session on the cluster. Raises the same errors as `Sessions.close`.
 
-        If an acquire is in flight (`is_busy`), or a lease may still be in use, the cleanups wait for the rest of the
-        TTL.
+        If an acquire is in flight (`is_busy`), or a lease may still be in use, the cleanups of the session's resources
+        are delayed until its TTL has run out.
         """
         delays_cleanups = is_busy or bool(self._recovery.leaked)
         delays_cleanups |= any(each.in_block or each.wish is Wish.ABANDON for each in self._state.tracked.values())
         if delays_cleanups and (self._caller.connection.feature_level or 0) < ITEM_FIELDS_LEVEL:
-            return  # This cluster would ignore `on_behalf`, so the session is left to expire.
+            return  # This cluster would ignore the request to delay cleanups, so let the session expire instead.
         session_id = self.session_id
         try:
             await self._calls.call_close(session_id, None, on_behalf=delays_cleanups)
@@ -356,7 +356,8 @@ class Registration:
         self._untracked_lease_count = None
         await self._recovery.recover(active)
         if exact:
-            # A lagging node counts too few leases. A negative result would hide the next lease that ends.
+            # Never go below 0: a lagging node counts too few leases, and a negative number here would keep
+            # the client from noticing the next lease that ends.
             still_active = [each for each in active if not each.lease.lost.is_set()]
             self._untracked_lease_count = max(0, lease_count - len(still_active))
 
@@ -411,8 +412,7 @@ class Registration:
                 self._leases.keeps.forget((self._caller.namespace, tracked.asked.resource))
             if answer.message.lease.kept or answer.message.lease.contains_kept:
                 # The resource is already permanent, but a restore may lose the record of that. So if this lease has
-                # to be acquired again, the new lease must have no
-                # cleanup.
+                # to be acquired again, the new lease must have no cleanup.
                 tracked.asked = replace(tracked.asked, cleanup=None)
             tracked.incarnation = incarnation_from_response(answer.message)
             is_synced = self._cluster_has_all_leases(session_id, tracked.incarnation)

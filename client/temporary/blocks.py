@@ -294,8 +294,9 @@ class Temporary(ShortTracebacks, ABC):
         The block's own file or folder is last. Before it come any temporary folders that its path leads through.
         """
         self._scratches: list[Scratch] = []
-        """The temporary files and folders with `fallback=True` that this block uses, and so keeps from being
-        deleted.
+        """The temporary files and folders that this block uses, and that were created with `fallback=True`.
+
+        They are not deleted while this block uses them.
         """
         self._calls = Calls()
         self._is_async = False
@@ -338,7 +339,7 @@ class Temporary(ShortTracebacks, ABC):
         return blocks[-1].lease if blocks else None
 
     def _lease_context_managers(self) -> list[Block]:
-        """Return the session-level context manager of each lease that this block holds."""
+        """Return the context manager (a `Block` of the session) for each lease that this object holds."""
         return [each.block for each in self._held if each.block]
 
     def __fspath__(self) -> str:
@@ -392,8 +393,8 @@ class Temporary(ShortTracebacks, ABC):
     def _may_rename(self) -> bool:
         """True if `keep_as` may rename the file or folder instead of copying it.
 
-        That requires that this block created it, and has called neither `hand_over` nor `keep`. With `fallback=True`,
-        it requires instead that no other block uses it.
+        Normally, this block must have created it, and must have called neither `hand_over` nor `keep`. If it was
+        created with `fallback=True`, the condition is instead that no other block uses it.
         """
         if not isinstance(self, New):
             return False
@@ -559,8 +560,8 @@ class Temporary(ShortTracebacks, ABC):
             await self._run(self._confirm_lease(timeout))
         named = places.use_callers_root_spelling(destination, typed)
         if self._require_place().root and not destination.root:
-            # The destination must be on the source's mount. The source's root is visible on that mount, so the mount
-            # cannot be hiding a root's marker files.
+            # The destination must be on the same mount as the source, where the source's root is visible. So that mount
+            # cannot be hiding the marker files by which a root is recognized.
             named.mount_point = ""
 
         def note_rename() -> None:
@@ -793,7 +794,7 @@ class Temporary(ShortTracebacks, ABC):
 
     def _require_open_and_not_renamed(self, method: str) -> None:
         self._require_open(method)
-        if renamed_to := self._calls.renamed_to:  # a new file at the old path may be incomplete
+        if renamed_to := self._calls.renamed_to:  # the old path may now have another, incomplete file
             remedy = f"make a new one, or write `with garbagetruck.use({str(renamed_to)!r})`"
             raise invalid(method, f"keep_as has renamed {self}, so it is no longer temporary; {remedy}")
 
@@ -926,9 +927,10 @@ class Temporary(ShortTracebacks, ABC):
         return True
 
     def _is_leased_by_open_block(self, location: str) -> bool:
-        """Return True if another open block of this client has leased `location`, or a folder above it.
+        """Return True if another open `with` block of this client has leased `location`, or a folder above it.
 
-        A lease that has since been lost counts too. A block whose file or folder has been kept does not.
+        Such a block counts even if its lease has since been lost. It does not count if its file or folder has been
+        kept.
         """
         for other in self._leasing.blocks.copy():
             is_leased = other._is_open and other._block and not other._is_kept  # noqa: SLF001
@@ -1242,9 +1244,10 @@ class Existing(Temporary):
         self._held[-1].scratch = around
 
     async def _protect_path_in_fallback_block(self, joined: Scratch, asked: Place, *, is_part: bool) -> None:
-        """Protect a location in a `fallback=True` block's file or folder, with a lease only if one is granted quickly.
+        """Protect a path that belongs to a file or folder which another block created with `fallback=True`.
 
-        The lease is optional, because this process does not release that file or folder until this block has ended.
+        A lease is taken only if the cluster grants it quickly. The lease is optional, because this process does not
+        release that file or folder until this block has ended.
         """
         self._scratches.append(joined)
         is_leased = joined.is_leased and await self._try_lease_quickly(
@@ -1283,7 +1286,7 @@ class Existing(Temporary):
             with suppress(*retried_errors):
                 if found.resource:
                     fields = {"generation": found.generation, "ticket": self._ticket}
-                    # If a `with` block of this program leases the file's folder, using the file is not sharing the folder.
+                    # The folder does not count as shared if this program's own open `with` block has leased it.
                     is_own = found.is_part and self._is_leased_by_open_block(location)
                     await self._acquire(held, found.resource, existing=True, drawn=is_own, **fields)
                 if found.ticket_was_used:

@@ -172,8 +172,8 @@ class Access:
     def load(self) -> None:
         """Read all files for the first time. Raise `OSError` if the TLS files are unusable.
 
-        An unusable grants file does not raise, so that the node still starts and can record that refused holders are
-        alive.
+        An unusable grants file does not raise, so that the node still starts. The node can then record that holders are
+        alive, even though it refuses their calls.
         """
         before: frozenset[str] = frozenset()
         with suppress(OSError, ValueError):
@@ -202,8 +202,9 @@ class Access:
                 self._log_grant_warnings()
 
     def refresh(self) -> None:
-        """Reload the grants and certificates from their files, and update the record of earlier ones and the expiry
-        times.
+        """Reload the grants and certificates from their files.
+
+        Also update the expiry times, and the history of earlier grants and client CAs.
         """
         if self._path is not None:
             self._grants_problem = _log_new_problem(
@@ -225,8 +226,8 @@ class Access:
     def _read_peer_certificate_expiries(self) -> dict[str, Validity]:
         """Return the validity period of each readable certificate file for TLS between nodes, by name.
 
-        A replaced CA may stay in the CA file for a while, so the CAs that issued the node's certificates take
-        precedence.
+        For the CA file, the CAs that issued this node's certificates take precedence over the others, because a
+        replaced CA may stay in the file for a while.
         """
         now_ms = self.wall_ms()
         found: dict[str, Validity] = {}
@@ -390,8 +391,9 @@ class Access:
         return caller
 
     def current_and_former_grants(self, credentials: Credentials) -> list[Grant]:
-        """Return these credentials' current and recent grants that may lease, reduced to their namespaces and holder
-        names.
+        """Return the grants that allow these credentials to take leases, now or in the recent past.
+
+        Each returned grant has only its namespaces and holder names.
         """
         token = credentials.token_proof
         return self.history.find_grants_for_proofs(

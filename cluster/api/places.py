@@ -4,7 +4,7 @@ A "place" is a file, folder or object as the client sees it: a root and a path i
 
 Invariants:
 - A client's local path belongs to one of the nodes' roots only if the root's id matches the recorded id (I16).
-- A new temporary file is leased only in the root in which the program that creates it sees it.
+- A new temporary file is leased only if its cleanup points into the same root that the creating program sees.
 - A place is reported as outside all roots only if the cluster's state agrees, because this node may lack a handler.
 - Only folders in which the caller's grant allows cleanups are shown to the caller.
 """
@@ -131,7 +131,10 @@ def _find_bucket_matches(call: Call, location: str, key: str) -> Iterator[Match]
 
 
 def _temporary_roots(call: Call) -> Iterator[tuple[str, TemporaryRoot]]:
-    """Yield (handler, root) for this node's roots for temporary files. A root gets its recorded id, if there is one."""
+    """Yield (handler, root) for each of this node's roots for temporary files.
+
+    If the cluster's state records an id for the root, the yielded root has that id.
+    """
     for handler, root in call.node.cleanups.temporary_roots():
         recorded = _find_store_record(call, handler, root)
         yield handler, replace(root, id=recorded.id) if recorded and recorded.id else root

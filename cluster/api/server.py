@@ -159,14 +159,14 @@ OPTIONS = {
 }
 LOOPBACK_PEERS = ("ipv4:127.", "ipv6:[::1]:", "ipv6:%5B::1%5D:")
 STREAMS_RESERVE_SHARE = 4
-"""The divisor for the number of extra session streams that are allowed beyond the limit.
+"""The node's limit on session streams, divided by this number, gives the number of extra streams held in reserve.
 
 With 4, the reserve is a quarter of the limit. Only tenants with few streams may use the reserve.
 """
 FEW_STREAMS_SHARE = 10
-"""The divisor for the number of session streams below which a tenant may still open more when the limit is reached.
+"""The divisor that decides whether a tenant has few enough session streams to exceed the node's limit on them.
 
-With 10, a tenant must have fewer streams than a tenth of the limit.
+With 10, a tenant may open another stream on a full node only if its own streams are fewer than a tenth of the limit.
 """
 RENEWALS_MAX = 100_000
 """The most concurrent unary renewals. This only bounds memory, because the commit queue fills up much earlier."""
@@ -257,8 +257,9 @@ class ApiServer:
             await asyncio.sleep(READINESS_INTERVAL_S)
 
     async def drain(self) -> None:
-        """Set health to NOT_SERVING, end streams, and refuse new calls. A session stream ends only after its next
-        response.
+        """Set the health status to NOT_SERVING, end all streams, and refuse new calls.
+
+        A session's stream is not ended at once, but after its next response.
         """
         await self._node.stream_closes.stop()
         await self._health.enter_graceful_shutdown()
@@ -393,7 +394,7 @@ class ApiServer:
                 code = getattr(context.code(), "name", code)
                 raise
             except Exception as error:  # noqa: BLE001 - the client gets a documented error for every exception
-                # Streams write only renewals, which are safe to retry.
+                # The only changes that a streaming call makes are renewals, which are safe to retry.
                 repeatable = streams_responses or not call.wrote or bool(call.request_id)
                 result = failure = self._to_call_error(
                     error, name, repeatable=repeatable, plain=self._is_plaintext(context)

@@ -1,7 +1,8 @@
 """Converts between the API's protobuf messages and the state machine's records, and writes the summary for `Explain`.
 
-No function changes the state. Messages in long lists are filled field by field, and empty fields are skipped. This is
-faster, because protobuf takes as long to set an empty value, and takes longer for a keyword argument.
+No function changes the state. For speed, messages in long lists are filled field by field, and empty fields are
+skipped. In protobuf, assigning a field is faster than passing a keyword argument, and setting an empty value costs as
+much as setting any other.
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -280,7 +281,7 @@ def resource_message(
 ) -> resource_pb2.Resource:
     """Build the `Resource` message for a tracked or cleaned resource.
 
-    `missing` is the obstacle if the cleanup's handler or worker is unavailable, or else None.
+    If the cleanup's handler or worker is unavailable, `missing` describes that problem. Otherwise it is None.
     """
     machine = view.machine
     if isinstance(resource, Tombstone):
@@ -333,8 +334,8 @@ def cleanup_message(
 ) -> cleanup_pb2.Cleanup:
     """Build the `Cleanup` message for a resource whose cleanup has not finished.
 
-    `obstacle` is what blocks the cleanup, if anything. `missing` is the obstacle if its handler or worker is
-    unavailable.
+    `obstacle` is what blocks the cleanup, if anything. If the cleanup's handler or worker is unavailable, `missing`
+    describes that problem.
     """
     message = cleanup_pb2.Cleanup()
     machine = view.machine
@@ -530,7 +531,7 @@ def _summarize_untracked_resource(story: Story, view: ReadView) -> str:
     if last is None:
         return "no longer tracked, and nothing more is remembered of it"
     ago = _format_age(last.at_ms, view)
-    if last.type is EventType.CLEANUP_DONE:  # The tombstone was evicted, but this event remains.
+    if last.type is EventType.CLEANUP_DONE:  # The cleaned resource's record is gone, but this event remains.
         outcome = last.outcome.replace("_", " ") or "cleaned"
         return f"{outcome} {ago} ago{_describe_why_use_ended(story, 'because')} ({last.detail})"
     return f"no longer tracked for {ago} ({last.detail}), so nobody will clean it"

@@ -8,9 +8,9 @@ that hangs does not delay the others.
 Invariants:
 
 - Each attempt is in one batch at a time, and ends exactly once, even if its batch is cancelled.
-- An attempt's deadline counts from *proposing* the claim, on a local clock that includes suspended time. The claim
-  lasts `MARGIN_MS` longer, and counts from the time of its log entry, which is never earlier. So an attempt has stopped
-  before the next leader may claim the cleanup (I1, I5, I8).
+- An attempt has stopped before the next leader may claim the cleanup (I1, I5, I8). The attempt's time limit starts when
+  its claim is *proposed*, and is measured on a local clock that includes suspended time. The claim starts at the time
+  of its log entry, which is never earlier, and lasts `MARGIN_MS` longer than that limit.
 - Leadership and the deadline are checked before the handler starts, and before each deletion
   (`CleanupCall.may_proceed`). A report deletes nothing, so a leader that briefly cannot confirm its leadership still
   proposes it.

@@ -41,7 +41,10 @@ from garbagetruck.cluster.machine.state import State
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)
 
 DEFAULT_CLEANUP = CleanupSettings(attempts_max=100)
-"""The cleanup settings of new namespaces with `Features.long_retries`. Retries continue for five to six hours."""
+"""The cleanup settings of new namespaces, once the cluster has enabled `Features.long_retries`.
+
+With these settings, a failing cleanup is retried for five to six hours.
+"""
 
 
 def not_found_refusal(name: str) -> Refused:

@@ -155,8 +155,8 @@ def encode_chunk(kind: int, rows: list[Row]) -> bytes:
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, State]:
     """Load a snapshot, and return its header and state.
 
-    Raises `Unreadable` if the snapshot is damaged or truncated, and `FormatTooNew` if it needs a feature level above
-    `level`.
+    Raises `Unreadable` if the snapshot is damaged or truncated, and `FormatTooNew` if it needs a feature level (a data
+    format version) above `level`.
     """
     chunks = iter(chunks)
     found = read_until_end_marker(chunks, level)
@@ -259,7 +259,10 @@ Without this limit, a few hundred of the largest resources would exceed `CHUNK_B
 unreadable.
 """
 HOLDERS_PER_ROW_MAX = 100
-"""The maximum number of holders in one snapshot row. A network outage can leave a million holders missing."""
+"""The maximum number of holders in one snapshot row.
+
+The limit is needed because a network outage can make the state list a million holders that have stopped renewing.
+"""
 
 
 class Part(NamedTuple):
@@ -552,9 +555,10 @@ class Loader:
             state.schedule_hold_expiry(resource)
 
     def _build_intern_maps(self, generations: Sequence[int]) -> tuple[dict[str, str], dict[int, int]]:
-        """Return two dicts for interning: the resource names and the tokens of the leases that were already loaded.
+        """Return the resource names and the fencing tokens of leases that were already loaded, as two dicts for
+        interning.
 
-        Only the leases that may have created the resources with these `generations` are covered.
+        The dicts cover only the leases that may have created the resources with these `generations`.
         """
         names = dict[str, str]()
         numbers = dict[int, int]()
@@ -578,7 +582,10 @@ class Loader:
             self.state.ended_leases.put(row.id, row)
 
     def _load_deletions(self, rows: list[Tombstone]) -> None:
-        """Load a chunk of the `deletions` table. To save memory, reuse the equal records of the `tombstones` table."""
+        """Load a chunk of the table of recent deletions.
+
+        If the table of cleaned resources (`tombstones`) has an equal record, share that object to save memory.
+        """
         _require_increasing_numbers(self.state.deletions.last(), [row.number for row in rows])
         for row in rows:
             known = self.state.tombstones.get((row.namespace, row.name))
@@ -608,7 +615,7 @@ class Loader:
     def _load_renewers(self, rows: list[tuple[str, list[str]]]) -> None:
         """Load the holders that are known to renew their leases.
 
-        These holders must be loaded before the leases, because loading the leases counts how many of them have a lease.
+        Call this before loading the leases, because that step counts how many of these holders have a lease.
         """
         for name, renewers in rows:
             self.state.renewers.setdefault(name, {}).update(dict.fromkeys(renewers))

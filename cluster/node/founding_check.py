@@ -28,9 +28,9 @@ _log = structlog.get_logger(__name__)
 
 
 def warn_of_reused_roots(settings: NodeSettings) -> None:
-    """Log a warning for each file root that contains an earlier cluster's progress file.
+    """Log a warning for each root folder in which an earlier cluster has left its progress file.
 
-    This blocks for up to `CHECK_S_MAX`.
+    A cluster's leader records its log position in that file. This blocks for up to `CHECK_S_MAX`.
     """
     try:
         roots = list_configured_root_paths(settings.handlers.values())
@@ -43,9 +43,10 @@ def warn_of_reused_roots(settings: NodeSettings) -> None:
 
 
 def _warn_of_abandoned_files(files: list[Path]) -> None:
-    """Log a warning for each progress file that exists but is not being updated.
+    """Log a warning for each progress file (where a leader records its log position) that is no longer being updated.
 
-    A file that changes is being written by the new cluster itself, whose other nodes are already running.
+    A file that still changes needs no warning: it is written by the new cluster itself, whose other nodes are already
+    running.
     """
     before = _read_files(files)
     if not before:

@@ -88,11 +88,13 @@ class LivenessPing:
 
 
 class Watchdog:
-    """Detects a hung disk, and a hung main loop. It pings the main loop along with the results that are sent there.
+    """Detects a hung disk, and a hung main loop. To test the main loop, it sends pings along with the Raft results.
 
-    A leader with either problem serves no calls (hazard 5), while its heartbeats prevent an election. So it steps down,
-    if there are other voters and a majority is connected. It then starts no election until the ping is answered and the
-    new term is durable. Time during which the Raft thread itself was suspended is not counted.
+    A leader with either problem serves no calls, but its Raft heartbeats still prevent an election ("hazard 5" in
+    `pysyncobj.py`). So such a leader steps down, provided that there are other voters and a majority is connected. The
+    node then starts no election until the main loop has answered the ping and the new term is on disk.
+
+    Time during which the Raft thread itself was suspended does not count as a hang.
     """
 
     def __init__(self, settings: RaftSettings, monotonic_ns: Callable[[], int]) -> None:

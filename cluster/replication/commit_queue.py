@@ -2,9 +2,9 @@
 
 ARCHITECTURE.md shows the path of a write, on which this queue is station 3.
 
-`CommitQueue.submit` puts operations into the `WaitingRoom`, where they wait for a batch. The queue
-then *seals* a batch: it takes waiting operations, stamps them with the cluster time, and has the `Proposer` encode them
-for the log (`raft/replica.py`). When the batch has been applied, `on_applied` returns the outcomes to the callers.
+`CommitQueue.submit` puts operations into the `WaitingRoom`, where they wait for a batch. The queue then *seals* a
+batch: it takes waiting operations, stamps them with the cluster time, and has the `Proposer` encode them for the log
+(`raft/replica.py`). When the batch has been applied, `on_applied` returns the outcomes to the callers.
 
 Under load, the queue waits a few milliseconds for more calls before it seals the next batch. This is called
 *gathering*.
@@ -86,9 +86,9 @@ The log rejects the whole entry if it is even one byte too large.
 WAITING_BATCHES_MAX = 64
 """The limit on the total size of the waiting operations, as a number of full batches. Further calls are refused."""
 SLICE_ITEMS = 256
-"""The amount of work (see `_count_work_items`) at which a batch takes no more operations, except for heartbeats.
+"""The amount of work (see `_count_work_items`) at which a batch is full, so that only heartbeats can still join it.
 
-Applying this much blocks the event loop of every node for about 15 ms.
+Applying this much work blocks the event loop of every node for about 15 ms.
 """
 GATHER_STEP_S = 0.004
 """The interval at which the queue checks for new calls, while it keeps a batch open for them."""
@@ -180,7 +180,7 @@ class CommitQueue:
 
     - `on_fatal` is called with any unexpected exception while a batch is being closed and proposed.
     - `low_on_space` and `low_on_memory` return the ids of the nodes whose disk or memory is almost full.
-    - `not_enabled` returns a refusal for operations that need a newer data format (feature level) than the cluster uses.
+    - `not_enabled` returns a refusal for operations that need a newer data format (feature level) than is in use.
     - `meter` is called when a batch is proposed. It returns a callback, which is called when that batch is applied.
     - `call_after_pause` (see `TurnBudget`) pauses bulk work so that the event loop can accept new calls.
     """
@@ -240,7 +240,7 @@ class CommitQueue:
 
     @property
     def batches_in_flight(self) -> int:
-        """The number of batches in the current epoch that have been proposed but not applied yet."""
+        """The number of batches in the current Raft term that have been proposed but not applied yet."""
         return len(self._in_flight)
 
     def latest_in_flight_ms(self) -> int | None:
@@ -453,7 +453,8 @@ class CommitQueue:
     def _propose_waiting_batches(self) -> None:
         """Build and propose batches from the waiting operations for as long as that is allowed.
 
-        Probes alone do not cause a batch. They join the newest batch in flight, or complete immediately.
+        No batch is proposed if only probes (markers that test whether renewals get through) are waiting. They join the
+        newest batch in flight, or complete immediately.
         """
         self._batch_scheduled = False
         while self._can_propose_batch():
@@ -678,7 +679,7 @@ class WaitingRoom:
                 or size_bytes + part.size_bytes > self._batch_bytes_max
                 or (more_items and items >= SLICE_ITEMS)
             ):
-                continue  # this lane keeps its position, so the next batch serves it before the others
+                continue  # this FIFO queue keeps its turn, so the next batch serves it before the others
             operations += len(part.operations)
             size_bytes += part.size_bytes
             items += more_items

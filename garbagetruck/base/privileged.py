@@ -109,8 +109,8 @@ def _check_regular_file(descriptor: int, owners: Collection[int]) -> None:
     found = os.fstat(descriptor)
     if not stat.S_ISREG(found.st_mode):
         raise OSError(errno.EINVAL, "it is not a regular file")
-    # A deleted path is rejected too. An attacker could otherwise remove their hard link after it has been opened here,
-    # which would bring the link count back to 1.
+    # Also reject the file if the opened path has since been deleted. An attacker could otherwise plant a hard link,
+    # and remove it once it has been opened here, which would bring the link count back to 1.
     if owners and (found.st_nlink > 1 or Path(f"/proc/self/fd/{descriptor}").readlink().match("* (deleted)")):
         raise OSError(errno.EPERM, "it has another hard link, which may lie outside the root")
     if owners and found.st_uid not in owners:

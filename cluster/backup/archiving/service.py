@@ -114,7 +114,10 @@ LAG_WARNING_S = 5.0
 SPREAD = 0.25
 """The largest fraction by which a snapshot interval is randomly shortened, so that nodes do not copy in lockstep."""
 FIRST_S_MAX = 60.0
-"""The longest delay before a node's first snapshot copy, and before the retry of a failed copy, except after a bug."""
+"""The longest delay before a node first copies a snapshot to the storage, and before it retries a failed copy.
+
+The limit does not apply to a retry after a copy that failed because of a bug.
+"""
 STOP_S_MAX = 5.0
 FLUSH_S_MAX = 2.0
 """The timeout for writing the remaining history rows at shutdown."""
@@ -339,7 +342,7 @@ class NodeSnapshots(SnapshotSource):
     """Creates, lists and verifies stored snapshots, and raises the API's errors. Runs on the node's main loop.
 
     `service` is None if the node has no storage. A request is forwarded to a peer only if the peer's recorded feature
-    level supports it.
+    level (its protocol version) is new enough for that request.
     """
 
     def __init__(

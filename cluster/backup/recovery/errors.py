@@ -1,7 +1,7 @@
 """The errors of a restore. Each message says what is wrong, where, and what to do.
 
 A failed restore leaves the existing data unchanged, but may leave a partly written new folder. A failed restore from
-the storage may already have reserved a new incarnation, which locks the old cluster out of the storage.
+the storage may already have registered the new cluster there, which locks the old cluster out of the storage.
 """
 
 from pathlib import Path
@@ -20,8 +20,8 @@ class NothingToRestore(RecoveryError):
 class RestoreRefused(RecoveryError):
     """The restore is not allowed.
 
-    For example, the source is in use or belongs to another cluster, the new folder is not empty, or the restored
-    cluster's incarnation number is already taken.
+    For example, the source is in use or belongs to another cluster, or the new folder is not empty. Or the sequence
+    number that the restore would give the cluster (its incarnation number) is already taken.
     """
 
 

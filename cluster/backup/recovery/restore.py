@@ -255,9 +255,10 @@ def require_feature_level(settings: NodeSettings, needed: int) -> None:
 
 
 def choose_incarnation(wanted: int | None, highest: int) -> int:
-    """Return the new incarnation's number: `wanted`, or by default one more than the source's `highest`.
+    """Return the restored cluster's incarnation number, a sequence number that increases with each restore.
 
-    Raises RestoreRefused if the number is not above `highest`, or is too large.
+    The result is `wanted`, or by default one more than `highest`, the highest number in the source. Raises
+    RestoreRefused if the result is not above `highest`, or is too large.
     """
     chosen = highest + 1 if wanted is None else wanted
     if chosen <= highest:
@@ -482,7 +483,7 @@ async def _run_storage_restore(
         number = choose_incarnation(wanted.incarnation, reserved[-1].incarnation.number)
         incarnation = Incarnation(number, random.randbytes(ID_BYTES).hex())
         await storage.incarnations.reserve(incarnation, by=f"a restore by {settings.node.id}")
-        # Plan again, to include what the old cluster wrote before the reservation blocked its writes.
+        # The `reserve` call has blocked the old cluster's writes. Plan again, to include what it wrote until then.
         _, found = await _plan_restore(storage, wanted.point, before=incarnation.number)
         source = await read_up_to(found, base=base)
         origin = f"{source.location} at entry {source.last_index}"
@@ -518,9 +519,10 @@ async def find_snapshot_and_watch_for_writes(storage: Storage, found: Plan, leve
 async def _plan_restore(
     storage: Storage, point: Point, before: int = INCARNATION_MAX + 1
 ) -> tuple[list[Reservation], Plan]:
-    """Plan a restore to `point`, using only the incarnations (lives of the cluster) numbered below `before`.
+    """Plan a restore to `point`, using only the backups of incarnations that are numbered below `before`.
 
-    Returns the storage's reservations of those incarnations, and the plan.
+    An incarnation is a cluster's life from its founding or a restore until the next restore. Return the storage's
+    records of those incarnations, and the plan.
     """
     reserved = [each for each in await storage.incarnations.list_reservations() if each.incarnation.number < before]
     if not reserved:

@@ -37,8 +37,8 @@ class WorkerOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 class WorkerHandler(Handler):
     """The handler for cleanups that external workers carry out.
 
-    It only derives targets: the executor runs each attempt through an `Assignment`. The constructor raises
-    `HandlerSettingsError` for invalid options.
+    This class only derives each cleanup's target. The executor passes the attempts to workers through an `Assignment`.
+    The constructor raises `HandlerSettingsError` for invalid options.
     """
 
     scheme: ClassVar[str] = WORKER_SCHEME

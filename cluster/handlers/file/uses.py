@@ -27,7 +27,7 @@ WRITTEN_AFTER_RELEASE = "the last lease has ended, but something still writes to
 PAUSE_S_MIN = 10.0
 PAUSE_S_MAX = 60.0
 PAUSE_SHARE = 0.1
-"""How long a folder must have been unchanged before it is deleted, as a fraction of the time since its last lease.
+"""How long a folder must be unchanged before it is deleted, as a fraction of the time since its last lease ended.
 
 The resulting duration is clamped between `PAUSE_S_MIN` and `PAUSE_S_MAX`.
 """
@@ -124,7 +124,8 @@ def _find_change_time(path: str, status: os.stat_result, since_s: float, *, is_b
         for count, each in enumerate(chain((status,), islice(within, ENTRIES_MAX))):
             if is_brief and count > BRIEF_ENTRIES_MAX:
                 raise LongWalkError
-            # Creating a hard link elsewhere changes a file's ctime, so a linked file also needs a recent mtime.
+            # Creating a hard link elsewhere updates a file's ctime without changing its content. So a file with
+            # several links counts as changed only if both its ctime and its mtime are recent.
             has_other_links = each.st_nlink > 1 and stat.S_ISREG(each.st_mode)
             changed_s = min(each.st_mtime, each.st_ctime) if has_other_links else each.st_ctime
             if changed_s > since_s:

@@ -201,7 +201,7 @@ def _build_result_if_not_deletable(found: FoundObject, call: CleanupCall, label:
     """Return the attempt's result if no delete request should be sent for this object now, or None to go ahead."""
     metadata = found.metadata
     if metadata.deletion_timestamp is not None:
-        # Somebody else may have started this deletion. So pass `put_off`, which means that this attempt did not delete.
+        # Somebody else may have started this deletion. Setting `put_off` keeps it from being credited to this attempt.
         # If an earlier attempt requested the deletion, the GarbageTruck cluster has already recorded that.
         waits = f", and waits for the finalizers {', '.join(metadata.finalizers)}" if metadata.finalizers else ""
         return CleanupResult.accepted(f"the object is terminating{waits}", put_off=True)

@@ -87,7 +87,10 @@ OWN_PATH = re.compile(r"/(?![/\\])[!-~]*")
 PROXY_HEADERS = ("Forwarded", "X-Forwarded-For", "X-Real-IP", "Via")
 LOGGED_FIELDS = ("ns", "name", "holder", "handler", "member", "duration")
 FORM_FIELDS = ("reason", "seen", "request_id")
-"""The fields that the confirmation form sets itself. Values from a link are dropped, so a link cannot prefill them."""
+"""The fields that an action's confirmation form sets itself.
+
+Values for them in a link's URL are dropped, so that a link cannot prefill them.
+"""
 
 _log = structlog.get_logger(__name__)
 

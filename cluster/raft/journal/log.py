@@ -1,15 +1,20 @@
 """Stores one node's log entries, term and vote in memory, and writes them to disk through a `JournalWriter`.
 
-`Journal` implements the journal of pysyncobj 0.3.17 (`pysyncobj.journal.Journal`), and reports what is durable.
-`setCurrentTerm` stores a vote. Until it is compacted, an entry takes its payload and about 150 bytes of memory.
+`Journal` implements the journal of pysyncobj 0.3.17 (`pysyncobj.journal.Journal`), and reports what is durable. Its
+`setCurrentTerm` stores the vote as well as the term. Until an entry is compacted, it uses memory for its payload plus
+about 150 bytes.
 
-A violation of these invariants ends the process before anything is changed: entries have no gaps, and their terms never
-fall; a committed entry is never removed; a term or a vote is never taken back.
+If one of these invariants would be violated, the process ends before anything is changed:
 
-The commit index that is read back is at most the durable index (hazard 5), and at least that of the last but one voter
-change (hazard 17).
+- Entries have no gaps, and their terms never decrease.
+- A committed entry is never removed.
+- A term or a vote is never taken back.
 
-Only the Raft thread may use this module. The hazard numbers refer to the list in `cluster/raft/pysyncobj.py`.
+The commit index that is read back has two bounds, which guard against "hazards" (unsafe behaviours of pysyncobj, listed
+in `cluster/raft/pysyncobj.py`). It is at most the last index that is synced to disk (hazard 5). It is at least the
+index of the second-to-last change to the set of voters (hazard 17).
+
+Only the Raft thread may use this module.
 """
 
 from collections import deque
@@ -97,7 +102,8 @@ class Journal:
 
         - If `keep_from` is earlier than those entries, the log starts there instead.
         - Entries after `last` are kept, because they may have been acknowledged (see "hazard 2" in `pysyncobj.py`).
-        - If the log does not contain `last`, the whole log is replaced by `previous` and `last`. The commands in these two entries do not matter, since the snapshot includes their effect.
+        - If the log does not contain `last`, the whole log is replaced by `previous` and `last`. The commands in these
+          two entries do not matter, since the snapshot includes their effect.
 
         If this method is interrupted, the node aligns the log again at its next start.
         """

@@ -1,7 +1,12 @@
-"""Keeps snapshots on the node's disk, one file each (hazards 4, 6, 7 and 18).
+"""Keeps snapshots on the node's disk, one file each.
 
-Invariants: a file gets its name only when all of it is durable. It is verified when it is loaded. A snapshot never
-replaces a newer one. The last two are kept, and older ones are deleted only when the newest is durable.
+This guards against the unsafe behaviours that `pysyncobj.py` lists as hazards 4, 6, 7 and 18.
+
+Invariants:
+
+- A file gets its final name only when all of it is durable, and is verified when it is loaded.
+- A snapshot never replaces a newer one.
+- The last two snapshots are kept. Older ones are deleted only when the newest is durable.
 
 This module does not deal with a snapshot's content. Only one thread at a time may use a store, but any thread may read
 `newest` and `keep_from`.
