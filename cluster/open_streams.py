@@ -17,7 +17,7 @@ ENDED_STREAMS_MAX = 10_000
 RECONNECT_MS = 10 * MINUTE_MS
 """How long after a node's restart its clients may take to reopen their streams.
 
-A client cannot reconnect while it is blocked in a native call.
+The time is long because a client cannot reconnect while it is blocked in a call to native code.
 """
 
 

@@ -55,8 +55,9 @@ class Oracle:
     attached: set[str] = field(default_factory=set)
     """The ids of the sessions that have had an open stream to a node."""
     repeated_ns: dict[str, int] = field(default_factory=lambda: defaultdict(lambda: NEVER_NS))
-    """By resource name, when a node last accepted a keep that a client sent again because a restore may have lost
-    it.
+    """For each resource name, the time at which a node last accepted a repeated keep.
+
+    A client repeats a keep if a restore may have lost it.
     """
     _silent: set[str] = field(default_factory=set)
     """The holders that have let a heartbeat lease expire.

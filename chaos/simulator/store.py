@@ -208,9 +208,12 @@ A cluster that cannot commit cannot open the circuit breaker, so it is not to bl
 class Outage:
     """A long outage of the store, during which the handler's circuit breaker must open.
 
-    `tried` counts the failed cleanup attempts. Without a breaker, each of the concurrent cleanups retries about once a
-    second. With a breaker, attempts come one at a time after the first seconds. The end of the run checks that the
-    backlog was cleaned (I4). `log` returns the checker of the current Raft log.
+    `tried` counts the failed cleanup attempts, which shows whether the breaker has opened. Without a breaker, each of
+    the concurrent cleanups retries about once a second. With a breaker, attempts come one at a time after the first
+    seconds.
+
+    At the end of the run, a check confirms that the backlog from the outage was cleaned (I4). The argument `log`
+    returns the checker of the current Raft log.
     """
 
     def __init__(self, world: World, network: Network, store: ObjectStore, log: Callable[[], RaftOracle]) -> None:

@@ -39,8 +39,9 @@ class Heartbeats:
     renewals_failed: int
     renewal_ms_p99: int
     sessions_stalled_ms: int
-    """The longest freeze of the process that runs the sessions. That process is nearly idle, so the machine was the
-    cause.
+    """The longest freeze of the process that runs the sessions.
+
+    That process is nearly idle, so a freeze is caused by the machine and not by the process's own work.
     """
 
 

@@ -1,8 +1,11 @@
 """Classifies each scanned thing (a file or object) as tracked, referenced, unexplained and so on. It does no I/O.
 
-Things and references are matched by a *key*: the canonical target, without the prefix that the whole store shares.
+A *reference* is a name that the application still uses. A thing is *unexplained* if it is old enough, and neither the
+cluster nor the references account for it. Things and references are matched by a *key*: the canonical target, without
+the prefix that the whole store shares.
 
-Invariant: a thing only moves to an earlier `ThingClass`, so no order of events makes a protected thing unexplained.
+Invariant: a thing's category only ever moves towards the start of `ThingClass`, where the protected categories are. So
+no order of events makes a protected thing unexplained.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -124,9 +127,10 @@ class Inventory:
         self.missing = Tally()
         self.outside = 0
         self.mentions: list[dict[str, str]] = []
-        """The first `MENTIONS_MAX` otherwise unexplained files that the text search found in a list of references.
+        """The files that no reference names, but whose names a text search found somewhere in a list of references.
 
-        Each entry has the file's `name`, and the `place` in the list where it was found.
+        These files would otherwise be reported as unexplained. Only the first `MENTIONS_MAX` are stored. Each entry has
+        the file's `name`, and the `place` in the list where it was found.
         """
         self._covering: set[str] = set()
         self._unmatched_by_list: list[set[str]] = []

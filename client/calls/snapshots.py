@@ -38,7 +38,7 @@ class Snapshot:
     clock_ms: int
     """The cluster time of the snapshot, in milliseconds."""
     incarnation: int
-    """The cluster's incarnation at that time: 1 at first, and higher after each restore."""
+    """The cluster's incarnation number when the snapshot was taken: 1 at first, and higher after each restore."""
     size_bytes: int
     chunks: int
     """The number of chunks in which the snapshot is stored."""

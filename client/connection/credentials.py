@@ -135,7 +135,7 @@ class Credentials:
     def _read_token(self) -> None:
         if not self._token:
             return
-        # Only the first line is the token. `garbagetruck access token` prints the token's proof on a second line.
+        # Use only the first line: `garbagetruck access token` adds a second line, which is meant for the grant.
         if isinstance(self._token, str):
             token = self._token.strip().partition("\n")[0].strip()
         else:

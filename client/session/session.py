@@ -240,7 +240,7 @@ class Session(Openable):
         try:
             await self._caller.connection.run(self._holdings.release(tracked, timeout, keep_resource=keep_resource))
         except RETRIED_RELEASE_ERRORS:
-            # This is handled here, because a cancellation may arrive before `Holdings.release` has started.
+            # Hand the release to the heartbeat here, because a cancellation may precede `Holdings.release`.
             if not keep_resource:
                 tracked.apply_event(Event.RELEASE_DELEGATED)
             raise

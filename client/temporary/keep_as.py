@@ -109,8 +109,8 @@ class KeepAs:
         Several folders are tried for the copy. If the source is on another mount, the first choice is the destination's
         root, `far_root`. Otherwise the first choice is the default folder.
 
-        The destination's own folder is a later choice. The cluster still tracks the copy for a while after the rename,
-        which would block an operator's erasure of that folder.
+        The destination's own folder is tried only later, because it has a drawback. The cluster still tracks the copy
+        for a while after the rename, and during that time an operator could not have that folder deleted.
         """
         destination = places.to_local_path(self.destination)
         problems = []

@@ -1,7 +1,7 @@
 """Tests a certificate with a real TLS handshake between a gRPC server and a gRPC client on loopback.
 
-gRPC has its own TLS library, which accepts fewer key types than Python's. A node does not see failed handshakes, so
-with an unsupported certificate every holder would appear to be dead (I12).
+The test uses gRPC because gRPC has its own TLS library, which accepts fewer key types than Python's. An unsupported
+certificate would be dangerous: a node does not see failed handshakes, so every holder would appear to be dead (I12).
 """
 
 from concurrent.futures import ThreadPoolExecutor

@@ -34,7 +34,8 @@ def _find_restart_problems(status: NodeStatus, statuses: Mapping[str, NodeStatus
 def _describe_expired_peer_certificates(status: NodeStatus, now_ms: int) -> Iterator[str]:
     """Yield a problem for each expired certificate that the node currently uses for TLS between nodes.
 
-    Configuring new paths would not help, because running peers keep using the old paths.
+    Pointing the configuration at other certificate files would not solve the problem, because running peers keep using
+    the old paths.
     """
     expiries = status.access.expiries if status.access else ()
     for name, expires_ms in expiries:

@@ -93,7 +93,7 @@ class Turns:
 
 
 RESERVED_SHARE = 4
-"""The divisor that limits the attempt slots reserved for idle handlers: at most a quarter of all slots."""
+"""Of the capacity for concurrent attempts, at most 1 / `RESERVED_SHARE` is reserved for idle handlers."""
 
 
 class Slots:
@@ -130,7 +130,7 @@ class Slots:
         return self.free > reserved
 
     def has_room(self, handler: str, ahead: int = 0) -> bool:
-        """Return True if the handler may start another attempt, given that it may exceed its slots by `ahead`
+        """Return True if the handler may start another attempt. It may exceed its concurrency limit by `ahead`
         attempts.
         """
         if self._extra[handler] < ahead and self._handlers_max[handler] + self._extra.total() < self._attempts_max:
@@ -176,10 +176,12 @@ MEAN_OF = 64
 class Pace:
     """Measures the speed of a worker or a batching handler, to decide how many extra attempts it gets beyond its limit.
 
-    The two log entries for a claim and a report take far longer than a fast deletion, so many attempts must share them.
-    But each attempt holds a claim, which blocks everybody else. So the extra attempts are limited to what the worker or
-    handler has recently been able to finish in `within_s`. They start at zero, and grow by at most one for each
-    finished cleanup.
+    Extra attempts help because committing the log entries for a claim and a report takes far longer than a fast
+    deletion. Many attempts must therefore run at once and share those two entries.
+
+    But each attempt holds a claim, which keeps everybody else from using its resource. So the extra attempts are
+    limited to what the worker or handler has recently been able to finish in `within_s`. They start at zero, and grow
+    by at most one for each finished cleanup.
     """
 
     within_s: float = AHEAD_S
@@ -237,7 +239,7 @@ HURRY_FACTOR = 4
 STILL_S = 5.0
 """How long a backlog may stay about the same size before its throttling is reset, as if it were a new backlog.
 
-A backlog that does not change is paused or has no worker.
+If the size does not change, the backlog's cleanups are paused or have no worker.
 """
 
 

@@ -31,11 +31,11 @@ class Doubted(dict[str, str]):
 
 
 class CachedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots
-    """The identity of a target that other hosts may still reach through their NFS caches after the cleanup.
+    """The identity (version string) of a target that other hosts may still reach through NFS caches after the cleanup.
 
-    A program that leased the same name right afterwards could write into the trashed file. So the claim for such a
-    target starts an embargo, during which the name cannot be leased (decision 67). The handler's `embargo` setting
-    overrides its length.
+    A program that leased the same name right after the cleanup could write into the trashed file. So the claim for such
+    a target starts an embargo, during which the name cannot be leased (design decision 67). The handler's `embargo`
+    setting overrides the embargo's length.
     """
 
     size_bytes: int | None

@@ -71,7 +71,7 @@ def _key_for_counting_holder(key: HolderKey) -> HolderKey:
 def counted_namespaces(state: State, scope: str) -> list[Namespace]:
     """Return the namespaces whose holders the brake counts.
 
-    For `FLEET`, these are the namespaces whose own brake is enabled and not engaged.
+    For the cluster-wide brake (`FLEET`), these are the namespaces whose own brake is enabled and not engaged.
     """
     if scope == FLEET:
         return [each for each in state.namespaces.values() if can_brake_engage(each)]
@@ -116,7 +116,7 @@ def awaited_holders(state: State, scope: str) -> Iterable[HolderKey]:
 
 
 def is_waiting_for(state: State, scope: str, key: HolderKey) -> bool:
-    """Return True if the scope's brake is waiting for this holder to return."""
+    """Return True if the brake of `scope` (a namespace or the cluster) is waiting for this holder to return."""
     if scope == FLEET:
         return key in state.fleet_missing
     _, holder = key
@@ -124,7 +124,7 @@ def is_waiting_for(state: State, scope: str, key: HolderKey) -> bool:
 
 
 def count_awaited_holders(state: State, scope: str) -> int:
-    """Return the number of missing holders that the scope's brake is waiting for."""
+    """Return how many missing holders the brake of `scope` (a namespace or the cluster) is waiting for."""
     if scope == FLEET:
         return len(state.fleet_missing)
     return len(state.brake_missing.get(scope, ()))

@@ -48,7 +48,7 @@ class Missing(NamedTuple):
 
 
 def count_missing(state: State, scope: str) -> Missing:
-    """Count the silent and the exited holders that the scope's brake is waiting for."""
+    """Count the silent and the exited holders that the brake of `scope` (a namespace or the cluster) is waiting for."""
     exited = 0
     if state.exits.rows:
         exited = sum(departures.has_exited(state, key) for key in brake_scopes.awaited_holders(state, scope))

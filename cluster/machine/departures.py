@@ -267,7 +267,7 @@ def recent_silence_spans(state: State, recent: Mapping[str, Collection[str]]) ->
 def went_silent_alone(state: State, lease: Lease) -> bool:
     """Return True if the lease's holder went silent on its own, and not as part of a network failure.
 
-    The silence must also have begun too long ago to be part of a failure that is happening now.
+    The result is False if the silence began so recently that it could be part of a failure that is still happening.
     """
     stream = state.streams.get(lease.session_id)
     if stream is None or stream.verdict is None or stream.verdict.in_namespace != 0 or stream.verdict.in_fleet:
@@ -276,11 +276,14 @@ def went_silent_alone(state: State, lease: Lease) -> bool:
 
 
 def find_unrelated_silent_holders(state: State, recent: Mapping[str, Collection[str]]) -> set[HolderKey]:
-    """Return the holders whose heartbeats are overdue, but who are not part of the incident behind the recent expiries.
+    """Return the holders that have stopped sending heartbeats, but are not part of the incident behind recent expiries.
 
-    A holder is unrelated if its overdue sessions have no leases, or if it went silent at a different time than every
-    holder in `recent`, by more than the brake's `window_ms`. `recent` maps each namespace that the brake counts to its
-    holders whose leases expired.
+    `recent` maps each namespace that the brake counts to its holders whose leases expired. Only holders with overdue
+    sessions (kept alive beyond their TTL) are examined. Such a holder is unrelated to the incident in either of two
+    cases:
+
+    - Its overdue sessions have no leases.
+    - The time at which it went silent is more than the brake's `window_ms` away from that of every holder in `recent`.
     """
     spans = [_recent_silence_time_ranges(state, name) for name, holders in recent.items() if holders]
     if not all(spans):  # older behaviour (before feature level 11) recorded no time range to compare with
@@ -391,7 +394,7 @@ def count_newcomers(state: State, names: list[str]) -> int:
 
 
 def are_missing_holders_replaced(state: State, scope: str, since_ms: int) -> bool:
-    """Return True if new holders have replaced a brake's missing holders, so that about as many renew as before."""
+    """Return True if new holders have replaced a brake's missing holders, so about as many are renewing as before."""
     needed = brake_scopes.count_awaited_holders(state, scope)
     if known := brake_scopes.holder_count_when_engaged(state, scope):
         may_stay_away = known - ceil(REPLACED_SHARE * known)

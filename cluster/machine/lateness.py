@@ -124,9 +124,7 @@ def _will_be_discarded_for_absent_host(
 
 
 def _brake_or_restore_wait_end_ms(state: State, resource: Resource) -> int:
-    """Return when a brake, or the wait after a restore, last stopped delaying this resource's cleanup, or 0 if
-    never.
-    """
+    """Return the end of the last delay that a brake or a restore imposed on this resource's cleanup, or 0 if none."""
     ends_ms = [quarantine.wait_end_ms(state, resource.namespace)]
     if resource.lost_a_lease:
         namespace = state.namespaces[resource.namespace]

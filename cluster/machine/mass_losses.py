@@ -1,19 +1,20 @@
 """Detects a mass loss: so many holders missing at the same time that a brake must engage.
 
-A brake's *scope* is either one namespace, or the whole fleet. A holder is *lost* if one of its leases has recently
-expired, and *unheard* if it has stopped renewing but has lost no lease yet. Both count as *missing*. The brake compares
-the missing holders with the *known* holders, which are all holders of the scope.
+A brake's *scope* is either one namespace, or the whole cluster (the "fleet"). A holder is *lost* if one of its leases
+has recently expired, and *unheard* if it has stopped renewing but has lost no lease yet. Both count as *missing*. The
+brake compares the missing holders with the *known* holders, which are all holders of the scope.
 
 Invariants:
 - Holders are counted, not leases, and only an expiry counts as a loss. One crashed service with ten thousand leases is
-  not a mass loss, but a network cut is.
+  not a mass loss, but a network failure is.
 - Only leases that were renewed, or that their holder is expected to renew, make a holder count: see `kinds`. The expiry
   of any other lease is not a missed heartbeat.
-- Once one holder has lost a lease, the holders that are `overdue` or miss their heartbeats also count as missing.
-  Holders that went silent at a different time are not counted at all.
+- Once one holder has lost a lease, other holders also count as missing if they miss their heartbeats, or if their
+  sessions are being kept alive beyond their TTL (`overdue`). Holders that went silent at a different time than the
+  lost ones are not counted at all.
 - Holders without leases count too, as missing or as present: see `idle_holders`.
-- New holders are left out of the total if they may replace missing holders, or if they started while the cluster waited
-  for the holders of a network cut. Otherwise they could hide a mass loss.
+- New holders could hide a mass loss, so they are left out of the total in two cases: if they may replace missing
+  holders, or if they started while the cluster was waiting for holders that a network failure had cut off.
 - Nothing here changes the replicated state.
 """
 
@@ -56,7 +57,7 @@ class MassLoss(NamedTuple):
     known: int
     """How many holders there are, including the missing ones."""
     idle_exits: Sequence[HolderKey] = ()
-    """The holders in `unheard` that exited while they had no lease."""
+    """The holders that exited while they had no lease. They are also listed in `unheard`."""
 
     @property
     def missing(self) -> int:
@@ -219,8 +220,8 @@ def subtract_replacement_holders(known: int, missing: int, newcomers: int) -> in
 def cap_at_earlier_holder_count(known: int, scope: str, verdicts: Iterable[CutVerdict]) -> int:
     """Return the total number of holders (`known`), capped at the total from the time when the holders went silent.
 
-    `verdicts` contains that earlier total. The leases of silent holders expire only after a long wait. Without the cap,
-    holders that start during that wait could keep a brake from engaging (I18).
+    `verdicts` contains that earlier total. The cap is needed because the leases of silent holders expire only after a
+    long wait. Holders that start during that wait would raise the total, and could keep a brake from engaging (I18).
     """
     for verdict in verdicts:
         if known_then := verdict.known_holders(scope):

@@ -58,9 +58,11 @@ class OnResource(Entry, frozen=True):
 class Caller(Record, frozen=True):
     """The identity of the client that made a request, as the receiving node authenticated it.
 
-    Acquires and renewals record when the caller's certificate expires: see `lockouts`. If a hold operation has a
-    `Caller`, it may affect only the actor's own holds. Who owns a lease or session is checked by the receiving node
-    instead, which is safe because that never changes.
+    The state machine uses it in two ways. Acquires and renewals record when the caller's certificate expires (see
+    `lockouts`). And an operation on holds that has a `Caller` may affect only the actor's own holds.
+
+    The ownership of a lease or session is checked by the receiving node instead. That is safe, because the owner never
+    changes.
     """
 
     grant: str
@@ -210,7 +212,7 @@ class AcquireLease(Entry, frozen=True):
     is_drawn: bool = False
     """True if the holder has just generated the names of the resource and its target at random.
 
-    Before `Features.scratch_graces`, this is set only after a recent restore.
+    Until the cluster has enabled the feature `Features.scratch_graces`, this flag is set only after a recent restore.
     """
 
 
@@ -308,7 +310,10 @@ class OpenSession(Entry, frozen=True):
     resumes: bool = False
     """True if the new session replaces a session of the same holder that has expired."""
     only_comeback: bool = False
-    """If True, refuse unless this session is needed to replace lost leases, or a ticket admits it: see `comebacks`."""
+    """If True, open the session only if it is needed to replace lost leases, or if the holder presents a valid ticket.
+
+    See `comebacks`.
+    """
     ticket_id: str = ""
     """The lease id of a ticket whose resource the holder is about to lease in this session, if there is one."""
 
@@ -374,9 +379,9 @@ class NoteRefusal(Entry, frozen=True):
     proven: bool = False
     """True if the caller named `holder`, and its credentials used to be valid for that holder."""
     cause: LockoutCause | None = None
-    """Why holders of any namespace could not connect.
+    """The reason why holders, in whichever namespace, could not connect to the cluster.
 
-    Set only when this reports that problem, and not a refused call.
+    It is set only if this operation reports such a connection problem instead of a refused call.
     """
     lost: tuple[str, ...] = ()
     """The resources that the refused call tried to acquire again after a restore, or to keep again if `keep` is set."""
@@ -456,7 +461,7 @@ class ReportCleanup(Entry, frozen=True):
     Such a response does not prove that the target exists.
     """
     detailed: bool = True
-    """True if the report has the format of `Features.cleanup_outcomes`.
+    """True if the report has the newer, detailed format, which the feature `Features.cleanup_outcomes` introduced.
 
     In the older format, `DONE` may also mean that the target was already gone, and no field after `error` is written.
     """
@@ -684,7 +689,10 @@ class SetNamespace(Entry, frozen=True):
     silence_wait_ms: int | None = None
     """The new `Namespace.silence_wait_ms`, or None to leave it unchanged."""
     scratch_grace_ms: int | None = None
-    """The new `Namespace.scratch_grace_ms`. None leaves it unchanged, or unsets it if `grace_ms_min` is raised."""
+    """The new grace for temporary things that only their creator has used (`Namespace.scratch_grace_ms`).
+
+    None leaves that grace unchanged, unless this operation raises `grace_ms_min`, in which case that grace is unset.
+    """
 
 
 class BoundStories(OnCluster, frozen=True):

@@ -370,15 +370,17 @@ def open_log(store: SnapshotStore, journal: Journal, decode: Callable[[Iterator[
 class Origin:
     """Identifies this node's log, to tell it apart from another log that was bootstrapped with the same node names.
 
-    A founder that lost its disk and is bootstrapped again can form a majority with a founder that never ran. They start
-    a second log, and the nodes of the two logs must not mix. A log's *origin* is a hash of its first entry. That entry
-    names the proposer's disk, so it differs for every bootstrap.
+    A *founder* is one of the cluster's initial voters. A founder that lost its disk and is bootstrapped again can form
+    a majority with a founder that never ran. They start a second log, and the nodes of the two logs must not mix.
 
-    A peer *refutes* a founder by reporting that it has another disk on record for it. The constructor raises
-    FoundedTwice if this has happened to the folder before.
+    A log's *origin* is a hash of its first entry. That entry contains the random disk id of the node that proposed it,
+    so the origin differs for every bootstrap.
 
-    Invariants: a known origin never changes, and is durable before it is sent in a greeting. Only a peer with an origin
-    can refute a founder. A folder is marked as refuted only while it has no origin itself.
+    A peer *refutes* a founder by reporting that it knows that founder with another disk id. The constructor raises
+    FoundedTwice if this node's data folder is already marked as refuted.
+
+    Invariants: a known origin never changes, and is durable before it is sent to a peer in a connection's greeting.
+    Only a peer with an origin can refute a founder. A folder is marked as refuted only while it has no origin itself.
     """
 
     def __init__(self, identity: Identity, storage: Storage, founding: Founding) -> None:

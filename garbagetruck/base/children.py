@@ -37,7 +37,7 @@ def run() -> None:
 
     This is the entry point of the child process.
     """
-    turn_fork_handlers_off()  # gRPC's fork handlers would run when uvloop forks to start a subprocess
+    turn_fork_handlers_off()  # otherwise gRPC's fork handlers would run when uvloop forks to start a subprocess
     flag = sys.argv.pop(1)
     program = sys.argv.pop(1)
     if flag == "-m":

@@ -95,7 +95,8 @@ async def _lock_for_snapshot_write(session: Session, cluster_id: str, incarnatio
 
 
 async def _lock_for_archive_write(session: Session, cluster_id: str, writer: Writer) -> None:
-    """Lock out other archive writers, and keep a restore from reserving a new incarnation, until the transaction ends.
+    """Until the transaction ends, lock out other writers of the archived log, and any restore that would replace
+    `writer`.
 
     Raise Fenced if a newer leader or a restore has already replaced `writer`.
     """

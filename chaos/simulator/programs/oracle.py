@@ -1,17 +1,19 @@
-"""Checks what an application sees: its blocks, its confirmations, and which of its objects exist.
+"""Checks what an application sees: its blocks, its keeps, and which of its objects exist.
 
 A *thing* is an object in the application's store, identified by its key. A *confirmation* is a keep of things, and an
 *erasure* is an unkeep. The rules are:
 
 1. A thing exists while a block on it runs (`Program` defines the exceptions). No block begins on a deleted thing.
-2. A confirmed thing exists, and can be read, until the name that confirmed it erases it, or an erasure ends all keeps.
-3. Everything else that was written is gone in the end, or `status` names it.
+2. A kept thing exists, and can be read, until it is unkept. The unkeep must either use the same resource name as the
+   keep, or be one that ends the keeps under all names.
+3. Every other thing that was written is gone at the end of the run, unless `status` reports it.
 4. A thing that is reported as cleaned is gone. A thing that its own cleanup deleted is not reported as already gone.
-5. A thing exists, and can be taken over, until its ticket expires, a block with it completes, or a restore loses it.
+5. A thing with a ticket exists and can be taken over. That lasts until the ticket expires, a block that uses the
+   ticket completes, or a restore loses the ticket.
 
-A confirmation or erasure without a response may take effect at any later time, or never. A restore may undo those that
-its backup lacks, and may leave behind things whose leases the backup lacks. A commit in the application's database
-survives every restore.
+A keep or unkeep that got no response may take effect at any later time, or never. A restore may undo the keeps and
+unkeeps that its backup lacks, and may leave behind things whose leases the backup lacks. A commit in the application's
+database survives every restore.
 """
 
 import math
@@ -91,8 +93,8 @@ class Ticket:
 class ApplicationOracle:
     """Checks that the application's objects exist when they must, and are deleted when they should be.
 
-    `existing` is a live view of the keys in the store. Programs add their blocks and intents to the lists themselves,
-    and remove the intents that were refused.
+    `existing` is a live view of the keys in the store. The simulated programs add their blocks and their keep and
+    unkeep requests (`Intent`) to this object's lists themselves. They also remove the requests that were refused.
     """
 
     existing: Container[str]
@@ -249,8 +251,9 @@ class ApplicationOracle:
         return any(_find_intents_covering_object(thing, self.confirmations) for thing in things)
 
     def is_shared_with_other_resource(self, name: str, things: Sequence[str]) -> bool:
-        """Return True if a resource other than `name` was requested for one of these objects, or a parent or child of
-        one.
+        """Return True if a program has requested one of these objects under a resource name other than `name`.
+
+        A request for a parent or a child of one of the objects counts too.
         """
         others = [place for place, names in self.names.items() if names != {name}]
         return any(_is_at_or_below(thing, others) for thing in things) or any(
@@ -295,8 +298,8 @@ class ApplicationOracle:
         """Return True if this temporary object was kept before a restore, and must survive even if the backup lacks the
         keep.
 
-        Its name is random, so no later job leases it. It can then be deleted only if an operator ends the waiting
-        period that the restore imposes on cleanups.
+        The object's name is random, so no later job leases it. The object can therefore be deleted only if an operator
+        ends the waiting period that the restore imposes on cleanups.
         """
         is_kept = any(
             each.answered_ns < self.restored_ns for each in _find_intents_covering_object(thing, self.confirmations)

@@ -118,13 +118,13 @@ class RunningClock:
 
 @dataclass(slots=True)
 class _Pass:
-    """The state of one scan through all shards of the trash, which purges the entries that are due."""
+    """The state of one scan through all subfolders (shards) of the trash, which purges the entries that are due."""
 
     shards: list[str]
     next_ms: float
     """When the next scan is needed, on the trash's `RunningClock`."""
     due: list[str] = field(default_factory=list)
-    """The names of the due entries that remain to be purged in the current shard."""
+    """The names of the due entries that remain to be purged in the current subfolder of the trash."""
     listing_s: float = 0.0
 
 

@@ -334,10 +334,10 @@ class Shard:
     def purge(
         self, name: str, may_proceed: Callable[[], bool] = lambda: True, on_removed: OnRemoved = lambda _: None
     ) -> bool:
-        """Permanently delete the entry `name` and its note. Returns False if it was already restored or purged.
+        """Permanently delete the entry `name` and its metadata. Returns False if it was already restored or purged.
 
-        This also raises the errors of `empty_tree`. A folder is marked before it is emptied, so after such an error a
-        restore does not mistake the remains for the whole folder.
+        Errors from `empty_tree` are propagated. A folder is marked as partly purged before it is emptied, so that after
+        such an error, a restore does not mistake the remains for the whole folder.
         """
         key = name.partition(".")[0]
         status = self.begin_purge(name, on_removed)

@@ -42,8 +42,8 @@ READS_IN_FLIGHT_MAX = 8
 REMEMBERED_MAX = 50_000
 """The maximum number of S3 object locks that are cached across all cleanups.
 
-If a cleanup's locks do not fit into the cache, the cleanup stays in the "accepted" state, and retries its deletion to
-find out whether the locks have ended.
+If a cleanup's locks do not fit into the cache, the cleanup stays in the "accepted" state (deletion in progress). It
+then finds out whether the locks have ended by retrying its deletion.
 """
 ABANDONED_S = 2 * RETRY_DELAY_S_MAX
 """How long cached locks are kept without being polled.

@@ -33,9 +33,9 @@ class Leftovers:
     Reaching the LIMIT is not yet an error, because a later step or a cascade may delete the remaining rows. So after
     the last step, each such step is run again as a trial, and rolled back.
 
-    The trial finds nothing if the step selects its rows through a parent row that has since been deleted. To cover that
-    case, PostgreSQL's counters of changed rows must also show that later steps changed enough rows in at least one
-    of the step's tables.
+    An empty trial is not enough proof. If the step selects its rows through a parent row that has since been deleted,
+    the trial finds nothing even if rows remain. So PostgreSQL's counters of changed rows must also show that later
+    steps changed enough rows in at least one of the step's tables.
     """
 
     def __init__(self, transaction: Transaction, values: Mapping[str, str]) -> None:

@@ -66,7 +66,7 @@ class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag="snapsho
 class WorkRequest(msgspec.Struct, frozen=True, array_like=True, tag="work"):
     """A cleanup worker's API call, which a follower has validated and relays to the leader.
 
-    It needs feature level 8.
+    The leader must be new enough to support this request (feature level 8).
     """
 
     id: int
