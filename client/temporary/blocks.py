@@ -393,8 +393,8 @@ class Temporary(ShortTracebacks, ABC):
     def _may_rename(self) -> bool:
         """True if `keep_as` may rename the file or folder instead of copying it.
 
-        Normally, this block must have created it, and must have called neither `hand_over` nor `keep`. If it was
-        created with `fallback=True`, the condition is instead that no other block uses it.
+        This block must have created it. If it was created with `fallback=True`, no other block may be using it.
+        Otherwise, the block must have called neither `hand_over` nor `keep`.
         """
         if not isinstance(self, New):
             return False
