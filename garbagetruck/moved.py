@@ -180,8 +180,8 @@ def _find_installed_versions(distributions: list[str], prefix: str) -> set[str]:
 def refuse_mixed_versions() -> None:
     """Raise `ImportError` if garbagetruck-client and garbagetruck-cluster are installed in different versions.
 
-    The two distributions overwrite each other's files. This lists the installation folder itself, because
-    `importlib.metadata` is slow to import.
+    Their versions must match, because the two distributions overwrite each other's files. The versions are found by
+    listing the installation folder, because `importlib.metadata` is slow to import.
     """
     try:
         found = os.listdir(__file__.rpartition("garbagetruck")[0])  # noqa: PTH208  # `pathlib` is slow to import

@@ -121,9 +121,11 @@ class ArchiveStorage(Protocol):
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
         """Start a new, empty span (contiguous range of archived entries) at `first_index`.
 
-        The span must be the incarnation's first, or leave a gap after the previous span. Unless `first_index` is 1,
-        this incarnation must have a complete snapshot at index `first_index - 1` or later. Raises SpanUncovered if
-        these conditions are not met, and Fenced.
+        Two conditions apply to the writer's incarnation (the cluster since its founding or its latest restore). If it
+        already has a span, the new one must leave a gap after it. And unless `first_index` is 1, it must have a
+        complete snapshot at index `first_index - 1` or later.
+
+        Raises SpanUncovered if a condition is not met, and Fenced if the writer has been superseded.
         """
 
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
@@ -138,16 +140,18 @@ class ArchiveStorage(Protocol):
         """
 
     async def spans(self, incarnation: int) -> Sequence[Span]:
-        """Return the contiguous ranges of entries that an incarnation has archived, in ascending order.
+        """Return the contiguous ranges of archived log entries, in ascending order.
 
-        A restore can reach the end of the last range.
+        `incarnation` selects one period of the cluster's life, between two restores. A restore can recover the state up
+        to the end of the last range.
         """
 
     def read(self, incarnation: int, from_index: int, to_index: int | None = None) -> AsyncIterator[ArchivedEntry]:
-        """Yield every entry from `from_index` to `to_index` inclusive, stopping at the end of their span.
+        """Yield the archived log entries from `from_index` to `to_index` inclusive.
 
-        Yields nothing if `from_index` directly follows a span. Any other index outside the spans raises EntriesMissing.
-        Raises ArchiveDamaged at the first entry that is damaged or lost.
+        The archive consists of spans (contiguous ranges of entries), and reading stops at the end of the span that
+        contains `from_index`. If `from_index` directly follows a span, nothing is yielded. Any other index outside the
+        spans raises EntriesMissing. Raises ArchiveDamaged at the first entry that is damaged or lost.
         """
 
     async def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
@@ -185,11 +189,14 @@ class HistoryStorage(Protocol):
         rows: Sequence[HistoryRow],
         gap: Gap | None = None,
     ) -> Extent:
-        """Atomically add the rows and the gap, and advance the history's position from `seen` to `reached`.
+        """Atomically add rows to the history, and advance the history's position from `seen` to `reached`.
 
-        Raises Fenced. Raises HistoryMoved unless the position is still `seen`, which makes a failed call safe to retry.
-        The first append passes `seen=None`, and its earliest time becomes the start of the history. The caller must
-        limit the number of rows; about a thousand keep a call short.
+        If `gap` is given, also record it as a period for which rows may be missing. The first append passes
+        `seen=None`, and its earliest time becomes the start of the history. The caller must limit the number of rows;
+        about a thousand keep a call short.
+
+        Raises HistoryMoved unless the position is still `seen`, so a failed call is safe to retry. Raises Fenced if a
+        restored cluster has superseded the writer.
         """
 
     async def search(self, search: Search, after: Cursor | None = None, rows_max: int = PAGE_ROWS_MAX) -> Page:

@@ -19,13 +19,13 @@ class Act(Enum):
     """What a call does to its resource, or observes about it, at the moment when the call takes effect."""
 
     STARTS = "starts"
-    """The call creates its lease. Leases must be created in the order of their fencing tokens."""
+    """An API call that creates a lease. Leases must be created in the order of their fencing tokens."""
     ENDS = "ends"
     """The call releases its lease. This is valid even if the lease has already ended."""
     IS_LIVE = "is live"
     IS_OVER = "is over"
     HOLDS = "holds"
-    """The call observes that its `leases`, and no others, are live."""
+    """An API call whose response shows that the leases in its field `leases`, and no others, are live."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,10 @@ RAFT_THREAD_PREFIX = "raft-"
 HELD = "held"
 """The line that a thread logs when its stall begins, so that the test knows that the fault has taken effect."""
 ORDER_POLL_NS = 20 * NS_PER_MS
-"""How often at most the file that requests a stall is read. A read on every clock access would be too slow."""
+"""The minimum interval between two reads of the file through which a test requests a stall.
+
+Reading the file on every clock access would be too slow.
+"""
 POLL_S = 0.01
 
 

@@ -78,9 +78,10 @@ async def measure_keeps(baseline: Subject, run: Run) -> list[Row]:
 
 
 async def _measure_clusters_alternately(run: Run, baseline: Call, with_keeps: Call, in_flight: int, batch: int) -> Row:
-    """Put load on the two clusters alternately, and return the result row for the cluster with keeps.
+    """Put load alternately on a cluster with many kept resources and on a baseline cluster.
 
-    The row includes the median and the quartiles of the ratio between the two clusters' rates.
+    Return the result row for the cluster with the kept resources. The row includes the median and the quartiles of the
+    ratio between the two clusters' rates.
     """
     own = Samples()
     cost = Cost()

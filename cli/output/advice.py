@@ -71,8 +71,9 @@ def inline_command(invocation: Invocation, words: str, *arguments: str) -> str:
 def expand_commands(invocation: Invocation, text: str, *advice: str) -> str:
     """Expand the short commands in a message, such as `status`, into full command lines.
 
-    The cluster cannot do this, because it does not know the user's endpoints and credentials. `advice` lists the
-    commands that the cluster sent in separate fields. Any of them that the message does not mention is appended to it.
+    The cluster cannot expand them, because it does not know the user's endpoints and credentials. `advice` lists the
+    commands that the cluster sent in separate fields. If the message does not mention one of those commands, the
+    command is appended to the message.
     """
     text += "".join(f"; see `{words}`" for words in advice if words and f"{words}`" not in text)
     mentioned = (*advice, *re.findall(wording.COMMAND, text))

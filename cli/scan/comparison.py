@@ -106,7 +106,10 @@ class Comparison:
             self._template = replace(template, parameters={"host": Pattern((hosting.host,), ()), **template.parameters})
 
     async def _record_skipped_entries(self, truck: Truck, skipped: list[Skipped]) -> None:
-        """Record entries that cannot be cleaned, and find out which symbolic links the cluster tracks or keeps."""
+        """Record the entries that the scan skipped because no cleanup can delete them.
+
+        For skipped symbolic links, also find out whether the cluster tracks or keeps them.
+        """
         for each in skipped:
             self.inventory.record_skipped_entry(*each)
         links = [Row(0, each.name) for each in skipped if each.why == LINK]

@@ -130,7 +130,7 @@ class Mentions:
             for text in map(normalize_text, chain(texts, *map(decoded_spellings, hidden))):
                 explained |= self._search_words(text, place)
                 self._search_cells({*_CELL.findall(text), *_PART_OF_CELL.findall(text)}, place)
-            # The undecoded line is searched too, because an apparent escape may really be the start of a name.
+            # Also search the undecoded line, because what looks like an escape sequence may be the start of a name.
             if line != texts[0]:
                 for key, _ in self._find_unseen_search_terms(split_words(normalize_text(line))):
                     if key not in explained:
@@ -269,7 +269,10 @@ def needs_separate_search(reference: str) -> bool:
 
 
 def _normalized_paths(name: str) -> list[str]:
-    """Return the normalized spellings of a name. It is decoded too, because a stored name may itself be encoded."""
+    """Return the normalized spellings of a name.
+
+    They include decoded spellings, because a stored name may itself be encoded.
+    """
     return [normalize_text(each).removeprefix("./").strip("/") for each in decoded_spellings(name)]
 
 

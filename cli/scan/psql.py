@@ -3,7 +3,8 @@
 With `row_security=off`, PostgreSQL rejects any query that a policy would filter. The scan sets this in `PGOPTIONS`, but
 a connection pooler may reject or drop it, and `options` in a connection string overrides it. So this wrapper checks
 whether the setting reached the server, and otherwise uses `SET LOCAL`. A plain `SET` would remain on a pooled
-connection, and break the application's queries. If the wrapper cannot connect or cannot set it, it only warns.
+connection, and break the application's queries. If the wrapper cannot connect or cannot turn `row_security` off, it
+only prints a warning.
 
 This file runs as a script in the environment of the user's command, so it imports only the standard library.
 """

@@ -630,7 +630,8 @@ class Connection:
                 override = override or self._error_if_other_cluster(endpoint, incarnation_from_error(error), failures)
                 error = override or error
                 failure = failed if override is None else None
-            # If an attempt was applied, the cluster may have forgotten its request id. A retry would apply it twice.
+            # Retry a request that was refused as too old only if no attempt can have been applied. The cluster may
+            # have forgotten the request id by now, and would then apply the request twice.
             unknown = mutates and attempts.uncertain_since_ns is not None
             may_retry = isinstance(error, RequestTooOld) and not unknown
             may_retry |= error.reason in ACCESS_REASONS and self._endpoints.replace_refused_channel(endpoint)
@@ -870,7 +871,10 @@ class Connection:
         return error
 
     def _record_response(self, endpoint: Endpoint, response: Any) -> None:
-        """Update the feature level and the known leader from a response's header, and start member discovery."""
+        """Record the leader and the cluster's feature level (its log format version) from a response's header.
+
+        Also start discovering the cluster's other nodes.
+        """
         header: ResponseHeader = response.header  # Every response has a header.
         if not is_from_empty_node(response):
             self.feature_level = header.feature_level

@@ -357,7 +357,10 @@ def refuse_unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused
 
 
 def _build_permission_refusals(call: Call, action: str, positions: list[int]) -> dict[int, Refused]:
-    """Return a PERMISSION_DENIED refusal for each position. If access is not enforced, only count the refusal."""
+    """Return a PERMISSION_DENIED refusal for each of these positions in the request.
+
+    If access control is not enforced, refuse nothing, and only count that the call would have been refused.
+    """
     try:
         if positions:
             call.rights.deny(f"{action} for this holder", call.rights.grant.holders)
@@ -476,8 +479,8 @@ async def _find_unrenewable_leases(
 ) -> tuple[dict[str, Counter[str]], dict[str, set[int]]]:
     """Find the leases that could not be renewed under the `new` grants.
 
-    Return two mappings, both by the name of the current grant: the number of such leases for each holder, and the
-    generations of their resources that have a cleanup to run.
+    Return two mappings, whose keys are the names of the grants that allow those leases now. The first gives the number
+    of such leases for each holder. The second gives the generations of the leased resources that have a cleanup to run.
     """
     machine = (await call.read()).machine
     now_ms = call.node.access.wall_ms()

@@ -122,7 +122,7 @@ class Backend:
     machine: Machine
     """This node's local state machine, which may lag behind the leader.
 
-    Use it for hints and feature levels. Responses must be based on `Call.read` instead.
+    Use it only for hints, and to check which features the cluster supports. Responses must be based on `Call.read`.
     """
     cleanups: CleanupResolver
     peers: PeerStatus
@@ -263,8 +263,8 @@ class Call:
     async def catch_up(self) -> None:
         """Wait until this node has caught up with the leader, unless it has already done so since it started.
 
-        Call this before computing a cleanup's target for a write. The target's canonical form depends on the stores
-        that are recorded in the replicated state.
+        Call this before computing a cleanup's target for a write. The node needs the replicated state for that, because
+        the standard form of a target depends on which stores the cluster has recorded.
         """
         if not self.node.has_caught_up():
             await self.read()

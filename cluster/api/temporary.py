@@ -310,7 +310,7 @@ async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> 
     if owner is None and not isinstance(record, Tombstone):
         if thing.cleanup is None or (record is not None and tickets.is_lease_of_generation(lease, record)):
             raise places.missing_handler_error(place.handler)
-        if DRAWN_NAME.search(place.path):  # A generated name is never reused, so the store shows if it is gone.
+        if DRAWN_NAME.search(place.path):  # A random name is never reused, so the store can be asked instead.
             return thing
     if lease.state is LeaseState.ACTIVE:
         raise _gone_error(thing.place, "is no longer tracked")
@@ -426,9 +426,10 @@ def _is_kept_by_other_tenants(call: Call, thing: _Thing) -> bool:
 
 
 def _respond_as_untracked(call: Call, thing: _Thing) -> temporary_pb2.FindOwnerResponse:
-    """Build the response for a file that another tenant has kept, as if the file were untracked.
+    """Build the response for a file that another tenant has kept, as if the cluster did not track the file.
 
-    The file is known to be permanent, so no error is raised even where an untracked file would get one.
+    A request for a file that really is untracked can fail. This function raises no such error, because the file is
+    known to be permanent.
     """
     doubt = ""
     if places.is_in_bucket(thing.place):
@@ -643,8 +644,8 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
 def _find_resource_for_ticket(call: Call, request: temporary_pb2.HandOverRequest, thing: _Thing) -> Resource | None:
     """Return the resource that a new ticket must lease, or None if the file is permanent.
 
-    A ticket for a permanent file protects nothing, and only passes on the file's name. The caller's access is still
-    checked, because the ticket's receiver trusts that name.
+    A ticket for a permanent file protects nothing, and only passes on the file's name. Even then, the caller's access
+    to the file is checked, because the ticket's receiver trusts that name.
     """
     owner = thing.ownership.owner
     location = places.full_path_or_url(thing.place)

@@ -12,10 +12,10 @@ Invariants:
 - A conflict is recorded in the log, for the followers and for later leaders. It ends with a restore, or when an
   operator removes the progress file from the root and from each copy of the root. A conflict with a rival incarnation
   can also end once the rival has stopped.
-- A root that is ahead of the log, or belongs to a later incarnation, proves that the log lacks writes. So every handler
-  stops. For the same reason, no handler starts before this leader has checked every root, except a root that hangs.
-- A root is read even if its handler cannot start, as when another root is missing. It is then written only if the
-  cluster has recorded it, or if its file already belongs to this incarnation.
+- If a root's file is ahead of the log, or comes from a later incarnation, the log lacks writes, so every handler stops.
+  Because any root could show this, no handler starts before this leader has checked every root that does not hang.
+- A root is read even if its handler cannot start, as when another root is missing. Such a root is written only if the
+  cluster has recorded the root, or if the root's file already belongs to this incarnation.
 - A root has one writer. Another incarnation takes the root over only after that writer has stopped.
 - A file from before this cluster's founding is not a conflict, but marks its root as *reused*
   (`machine/reused_roots.py`). The log records that before any cleanup starts. The root stays reused until an operator

@@ -8,8 +8,9 @@ from garbagetruck.cluster.machine.model import LONG_CLAIM_MS_MAX, Bounds
 BATCH_MAX = 256
 """The most cleanups in one proposal. The commit queue would split a larger proposal into several batches."""
 CALLED_WITHIN_MS = 1_000
-"""How long the cluster counts as busy after an application's write. While it is busy, calls take priority over
-cleanups.
+"""How long the cluster counts as busy after an application's write.
+
+While the cluster is busy, API calls take priority over cleanups.
 """
 MARGIN_MS = 1_000
 """How much longer a cleanup's claim lasts than the timeout of its attempt."""

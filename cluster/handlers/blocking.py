@@ -1,7 +1,7 @@
 """Runs the blocking calls of handlers without blocking the event loop.
 
-The code that assembles the node provides a `RunBlocking`. That is a thread pool in a real node, and a direct call in the
-simulator and in tests. `GatheredCalls` groups short calls into *hops*. A hop is a list of calls that is sent to a
+The code that assembles the node provides a `RunBlocking`. That is a thread pool in a real node, and a direct call in
+the simulator and in tests. `GatheredCalls` groups short calls into *hops*. A hop is a list of calls that is sent to a
 thread as one job.
 """
 

@@ -22,7 +22,10 @@ from garbagetruck.cluster.machine.model import CutVerdict, HolderKey, Overdue, S
 from garbagetruck.cluster.machine.state import State
 
 NO_CUT = 0
-"""The value that a `CutVerdict` stores, instead of the total number of holders, if no network failure was found."""
+"""The value that means "no network failure was found" in a `CutVerdict`.
+
+If a failure was found, the same field stores the total number of holders instead.
+"""
 
 
 class Cut(NamedTuple):

@@ -31,7 +31,8 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     if resource.claim is not None and not resource.holds and resource.key not in state.pending_verdicts.rows:
         return Obstacle(Wait.CLAIM, "it is being cleaned", max(1, resource.due_ms))
     is_live = resource.state is LIVE
-    # Assume that the remaining leases will expire. Clearing `ends` makes the brakes apply, as they do after an expiry.
+    # Assume that the remaining leases will expire rather than be released. Brakes apply after an expiry, and clearing
+    # `ends` (the record of how leases have ended) makes them apply here too.
     predicted = replace(resource, ends=None) if is_live else resource
     found = obstacles.find_obstacles(state, predicted, sweep_behind=False)
     relevant = [each for each in (*found, of_node) if each is not None and each.kind not in PASSING]

@@ -491,10 +491,10 @@ class Queue(NamedTuple):
     incarnation: int
     doubt_token: int
     erased_in: int
-    """The value of `Resource.erased_in`.
+    """A copy of `Resource.erased_in`.
 
-    Together with `incarnation` and `doubt_token`, it determines whether the cleanups need an operator's approval after
-    a restore: see `doubts.is_in_doubt`.
+    After a restore from a backup, some cleanups need an operator's approval. This field, `incarnation` and
+    `doubt_token` together determine whether the cleanups in this queue do: see `doubts.is_in_doubt`.
     """
 
 
@@ -920,9 +920,9 @@ class Timers:
         return {lane for _, lane in fronts[: bisect_left(fronts, (clock_ms + 1,))]}
 
     def take(self, lane: Lane, clock_ms: int) -> Timer | None:
-        """Remove and return the lane's next timer that is due at `clock_ms`, or None.
+        """Remove and return the next timer of the queue `lane` that is due at `clock_ms`, or return None.
 
-        Entries whose deadline has moved later are rescheduled along the way, and obsolete entries are dropped.
+        Along the way, timers whose deadline has moved later are rescheduled, and obsolete timers are dropped.
         """
         if self._new_ms <= clock_ms:
             self._flush_new_entries()

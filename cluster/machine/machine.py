@@ -106,9 +106,10 @@ class Machine(Queries):
 
     @property
     def level_to_adopt(self) -> int | None:
-        """The feature level that the leader should switch to with `AdoptLevel`, or None if there is no newer one.
+        """The feature level (log format version) that the leader should switch to, or None if there is no newer one.
 
-        This is the highest level that all members can read. Levels before `Features.adoption` are not returned.
+        It is the highest level that all members can read. The leader switches with the operation `AdoptLevel`. Levels
+        that predate that operation (see `Features.adoption`) are never returned.
         """
         if self.level_used >= self.level:
             return None
@@ -118,7 +119,8 @@ class Machine(Queries):
     def to_compatible_verdict(self, verdict: operations.SettleCleanup) -> operations.SettleCleanup:
         """Return an operator's decision about a cleanup in a wire format that every member can read.
 
-        Before `Features.all_verdicts`, a plain retry or discard must be written to the log in its short form.
+        Until the cluster has enabled `Features.all_verdicts`, a plain "retry" or "discard" decision must be written to
+        the log in a shorter encoding.
         """
         return verdict if self.features.all_verdicts else forms.to_short_verdict_form(verdict)
 

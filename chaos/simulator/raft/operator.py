@@ -1,4 +1,6 @@
-"""Simulates an operator and the membership driver, who add, remove and replace nodes while other faults occur.
+"""Simulates an operator who adds, removes and replaces nodes while other faults occur.
+
+The simulated operator also stands in for the membership driver, the part of a real node that carries out such changes.
 
 To add a node, the operator starts it with an empty disk, announces it in the log, and repeats its request to the leader
 until the node is a voter. To remove a node, the operator repeats its request until the node has no vote, announces
@@ -317,7 +319,10 @@ By then, some entries have usually been committed.
 """
 STARTS_AFTER_MS = (20, 600)
 BACK_AFTER_MS = (1_500, 5_000)
-"""How long the only node with all entries stays down. This is long enough for an election without that node."""
+"""The range of times for which the simulation takes down the only node that has all log entries.
+
+The time is long enough for the other nodes to hold an election without that node.
+"""
 
 
 class Latecomer:

@@ -2,9 +2,10 @@
 
 Invariants:
 
-- An attempt touches only the committed target, and only while the configured path of its root leads there.
-- Once `identify_stores` has returned, an attempt acts only in a root that has the returned id. Workers never call
-  `identify_stores`.
+- An attempt touches only the target that the cluster has recorded, and only while the root's configured path still
+  leads to that target.
+- Once `identify_stores` has returned a root's id, an attempt acts in that root only if it still has that id. This
+  does not apply to workers, which never call `identify_stores`.
 - The roots of all handlers in a process are either equal or disjoint. A nested root would give a file two locks.
 - Waiting for a root's lock that another process holds happens on the event loop, not in a thread.
 - A root whose file system hangs occupies only a few threads. It delays neither other roots nor the node's shutdown.
@@ -136,7 +137,8 @@ class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
 class RootTable:
     """A registry of the roots of all `file` handlers in this process.
 
-    It rejects nested roots, and one folder that is mounted at two paths. Handlers may share a root at the same path.
+    It rejects a root that is inside another root, and two roots that are the same folder mounted at different paths.
+    Several handlers may share a root if they use the same path for it.
     """
 
     def __init__(self) -> None:

@@ -35,7 +35,11 @@ class OwnChanges:
         self._spans[before.st_ino] = since_ns, after.st_ctime_ns
 
     def are_only_changes_since(self, observed: str, status: os.stat_result) -> bool:
-        """Return True if only this handler's link removals have changed the file since it was `observed`."""
+        """Return True if the file's only changes since it was observed come from this handler removing hard links to
+        it.
+
+        `observed` is the identity that was recorded for the file then.
+        """
         match observed.split(":"):
             case [_, _, _, _, changed_ns, "file"] if changed_ns.isdecimal():
                 is_in_span = self._get_ctime_before_own_changes(status) <= int(changed_ns) <= status.st_ctime_ns

@@ -105,9 +105,9 @@ STAMP = "user.garbagetruck.fencing_token"
 """The extended attribute in which a writer may store its lease's fencing token, in decimal digits."""
 
 TURN_S_MAX = 0.5
-"""The longest time for which emptying a directory keeps a thread before other removals can use it.
+"""How long a removal may occupy a thread while it empties a directory, before it lets other removals use the thread.
 
-The time is also limited to a quarter of the attempt's remaining time.
+If a quarter of the attempt's remaining time is shorter, that is the limit instead.
 """
 IN_PLACE_MAX = 100
 """The most entries that are removed from a directory under its original name before the lock is released.
@@ -290,8 +290,8 @@ class Removal:
     def build_interrupted_result(self, reason: str) -> CleanupResult:
         """Return the result for an attempt that has to stop early.
 
-        It is a success if the attempt has renamed and removed the target, `GOES_ON` if it has removed a part of a
-        directory, and otherwise a failure.
+        If the attempt has already renamed and removed the target, the result is a success. If it has removed a part of
+        a directory, the result is `GOES_ON` (more work remains). Otherwise the result is a failure.
         """
         if self._removed and self._renamed and not self._has_tombstone:
             return self._build_success_result()
@@ -309,9 +309,9 @@ class Removal:
         return self._add_removed_bytes_to_result(result)
 
     def _prefix_with_leftover_path(self, text: str) -> str:
-        """Prefix `text` with the path of the renamed, partly deleted target, if there is one.
+        """If the target was renamed and only partly deleted, put its new path in front of the error message `text`.
 
-        The path comes first because long errors are truncated.
+        The path comes first so that it survives when a long message is truncated.
         """
         if not self._has_tombstone:
             return text

@@ -41,8 +41,8 @@ It is large enough to cover all targets if their keys are adjacent in the bucket
 ENTRIES_PER_PLACE_MAX = 100
 """The number of listed entries that costs about as much as one more listing request.
 
-When several targets share a page of a listing, the page counts as wasteful if it has more entries than this for each
-request that it saves.
+When several targets share one page of a listing, the page saves some requests. It counts as wasteful if its number of
+entries per saved request exceeds this value.
 """
 POOR_PAGES_MAX = 2
 """How many wasteful pages a batch's shared listing may return before the remaining targets are listed separately.

@@ -75,10 +75,10 @@ class BatchedAttempt:
         return outcome
 
     def _check_and_record_pending_batch(self, outcome: CleanupResult | Unfinished) -> None:
-        """Record the batch as unconfirmed just before its commit is sent.
+        """Record that a batch of deletions has an unknown outcome. This runs just before the batch's commit is sent.
 
-        Raise an exception instead, which rolls the batch back, if the cleanup has been paused or the step has reached
-        `batches_max`.
+        If the cleanup has been paused, or the step has reached `batches_max`, raise an exception instead, which rolls
+        the batch back.
         """
         if self._tally.is_held_back():
             raise NotStarted(HELD_BACK)

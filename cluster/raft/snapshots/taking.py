@@ -1,11 +1,13 @@
-"""Schedules and writes this node's snapshots, and decides when the log before it is dropped (hazard 19).
+"""Schedules and writes this node's snapshots, and decides when the log entries that they cover are dropped.
+
+Dropping entries is hazard 19 in the list of pysyncobj's unsafe behaviours in cluster/raft/README.md.
 
 A snapshot is due when the log has grown by enough entries or bytes. Less growth is enough when the last snapshot is
 old, so that an idle node restarts quickly.
 
 Invariants:
 
-- One snapshot is taken at a time, and none before the voters are certain (`Voters.is_certain`).
+- One snapshot is taken at a time, and none until the node knows for sure which nodes vote (`Voters.is_certain`).
 - The log is kept from the second newest snapshot on. So a node can start when the newest is damaged, and a follower
   that lags a little needs no snapshot. The exception is a snapshot from the leader, which may replace the whole log.
 - Entries that are not archived yet are kept, too, until the journal is too large.
