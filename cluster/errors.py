@@ -51,7 +51,10 @@ class MemoryLow(OperatingError):
 
 
 class FeatureNotEnabled(OperatingError):
-    """The operation needs a higher feature level than some member of the cluster supports. Nothing was applied."""
+    """Some member of the cluster is too old to support the operation (its feature level is too low).
+
+    Nothing was applied.
+    """
 
 
 class Draining(OperatingError):

@@ -23,10 +23,12 @@ class StorageRefused(StorageError):
 class Fenced(StorageRefused):
     """The write was refused, and the writer must stop.
 
-    Either a newer leader or a restored cluster has replaced the writer, or its incarnation is not reserved with its id.
+    A cluster has an *incarnation* number, which each restore raises, and which the cluster reserves in the storage
+    under its id. The write is refused if a newer leader or a restored cluster has replaced the writer, or if the
+    writer's number is not reserved under the writer's id.
 
-    `incarnation` is the highest incarnation number that is reserved in the storage, or 0 if there is none. `term` is
-    the later Raft term that caused the refusal, or 0 if the incarnation caused it.
+    `incarnation` is the highest number that is reserved in the storage, or 0 if there is none. `term` is the later Raft
+    term that caused the refusal, or 0 if the incarnation caused it.
     """
 
     def __init__(self, reason: str, *, incarnation: int, term: int = 0) -> None:
@@ -36,9 +38,10 @@ class Fenced(StorageRefused):
 
 
 class IncarnationTaken(StorageRefused):
-    """Another cluster or restore has already reserved this incarnation number, or a higher one.
+    """Another cluster or restore has already registered this incarnation number in the storage, or a higher one.
 
-    Each restore starts a new incarnation of the cluster. `highest` is the highest reserved number.
+    The number tells a cluster from its restored successors: each restore takes a new one. `highest` is the highest
+    registered number.
     """
 
     def __init__(self, number: int, highest: int) -> None:

@@ -19,8 +19,8 @@ class Patch:
     def setattr(self, target: object, name: str, value: object) -> None:
         """Replace an existing attribute.
 
-        Raises AttributeError if the attribute does not exist, so that a mutant fails when its guard is moved or
-        renamed.
+        Raises AttributeError if the attribute does not exist. A deliberate bug (mutant) therefore fails visibly if the
+        safety check that it disables has been moved or renamed.
         """
         getattr(target, name)
         self.add(target, name, value)

@@ -1,6 +1,7 @@
-"""Tests each mutant in a child process, and runs the control: the same simulations without any mutant.
+"""Tests in child processes whether the simulator catches each deliberate bug (mutant).
 
-A child process is killed after `TRIAL_S_MAX`, or when the run is cancelled.
+As a control, the same simulations also run without any such bug. A child process is killed after `TRIAL_S_MAX`, or when
+the run is cancelled.
 """
 
 import asyncio
@@ -50,9 +51,10 @@ class ProcessPool:
         return next((each.result().said for each in tasks if each.result().fate is not TrialOutcome.SURVIVED), None)
 
     async def run_trials(self, mutants: Sequence[Mutant], on_judged: Callable[[Judged], None]) -> list[Judged]:
-        """Run a trial for each mutant, and return the results in the order of `mutants`.
+        """Test whether the simulator catches each deliberate bug (mutant), and return the results in the order of
+        `mutants`.
 
-        `on_judged` is called with each result as soon as its trial has finished.
+        `on_judged` is called with each result as soon as its test has finished.
         """
 
         async def run_trial(mutant: Mutant) -> Judged:
@@ -68,7 +70,10 @@ class ProcessPool:
 
 
 async def _run_trial_process(arguments: Sequence[str]) -> Trial:
-    """Run a trial in a child process and parse its result. If the output cannot be parsed, the trial is undecided."""
+    """Test a deliberate bug in a child process, and parse the result.
+
+    If that cannot be parsed, the test is undecided.
+    """
     code, output = await _run_command([*python(), "-m", "garbagetruck.chaos.mutants", *arguments])
     try:
         result = json.loads(output.splitlines()[-1])

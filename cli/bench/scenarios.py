@@ -80,7 +80,7 @@ BATCHES = ((100, 1), (100, 8), (100, 64), (1_000, 8))
 POOL = 10_000
 """The number of leases that the renewal scenarios cycle through."""
 RELEASES_MAX = 15_000
-"""The number of leases that the scenario `release` prepares for each row, unless --operations is given."""
+"""The number of leases that the scenario `release` prepares for each measurement, unless --operations is given."""
 STREAMS = 10
 WINDOWS = (1, 32)
 """The numbers of unanswered messages to allow on each stream. 1 measures latency, and 32 measures throughput."""
@@ -123,7 +123,7 @@ async def measure_renew(subject: Subject, run: Run) -> list[Row]:
 async def measure_batch_renew(subject: Subject, run: Run) -> list[Row]:
     """Measure batch renewals.
 
-    The row's operations count leases, and its percentiles are the latencies of whole calls.
+    In the result row, each renewed lease counts as one operation, and the percentiles are the latencies of whole calls.
     """
     leases = await subject.acquire_many(POOL)
 
@@ -398,9 +398,10 @@ async def _acquire_bulk_leases(subject: Subject, run: Run) -> tuple[list[str], C
 
 
 async def measure_memory(subject: Subject, run: Run) -> list[Row]:
-    """Measure the memory that many leases need, and how snapshots affect the latency of a probe client.
+    """Measure the memory that many leases need, and how snapshots affect the latency of a background client.
 
-    The row's operations are the acquired leases, and its percentiles cover all of the probe's calls.
+    In the result row, each acquired lease counts as one operation, and the percentiles cover all calls of the
+    background client.
     """
     empty_mib = subject.processes.resident_mib_max()
     leases, cost = await _acquire_bulk_leases(subject, run)

@@ -181,10 +181,10 @@ class Folder(Store):
         return base.split("/")[2:] == [self.host, *Path(self.real).relative_to(root).parts, ""]
 
     def _matches_node_marker(self, base: str) -> bool:
-        """Return True if a marker file that a node wrote into its root shows that the target prefix `base` is this
-        folder.
+        """Return True if the target prefix `base` names this folder, judging by a marker file that a node wrote into
+        its root.
 
-        The paths cannot be compared directly, because this machine may mount the root at another path. The marker's
+        The paths cannot be compared directly, because this machine may mount the root at another path. But the marker's
         name contains a hash of the root's path on the node.
         """
         here = Path(self.real)

@@ -16,7 +16,10 @@ CLASSES = {each: each.name.lower() for each in ThingClass}
 PREFIXES_MAX = 10_000
 """The most prefixes that are counted separately. Further prefixes are combined under "(others)"."""
 PREFIXES_SHOWN_MAX = 20
-"""The most prefixes that the report's table shows. Those with the most bytes in unexplained files come first."""
+"""The most prefixes that the report's table shows.
+
+They are ordered by the total size of their unexplained files (old files that nothing is known to use), largest first.
+"""
 SAMPLES_SHOWN_MAX = 3
 OTHERS = "(others)"
 LIST_COLUMNS = (

@@ -56,8 +56,8 @@ def decoded_spellings(text: str) -> list[str]:
 def decode_hex_and_base64(text: str) -> Iterator[str]:
     """Yield the decoded form of each hexadecimal or Base64 string in the text that decodes to a plausible name.
 
-    Base64 is tried only for strings with capital letters. Each part between slashes is tried too, as it may be in a
-    URL.
+    Base64 is tried only for strings with capital letters. Each part between slashes is also tried on its own, because
+    the Base64 string may be one segment of a URL.
     """
     for run in _PACKED.findall(text):
         contents = [bytes.fromhex(each) for each in _HEXADECIMAL.findall(run) if len(each) % 2 == 0]

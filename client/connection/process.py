@@ -1,9 +1,11 @@
 """Manages the client's background thread, and protects it against forks, green threads and finalizers.
 
-- All open portals (see `portal`) of a process share one thread, which ends when the last portal closes.
+- All open clients of a process share one thread, which ends when the last client closes. Each client reaches the thread
+  through a handle called a *portal* (see `portal`).
 - A forked child neither uses nor closes anything that its parent had open, even if no fork hook ran.
-- The garbage collector can run the program's finalizers on any thread, including the client's thread and gRPC's poller.
-  These two threads never wait for a call, and a caller stops waiting for them when a finalizer blocks them.
+- The garbage collector can run the program's finalizers on any thread, including the client's thread and gRPC's polling
+  thread. So these two threads never wait for a call to the cluster. If a finalizer blocks one of them, callers on other
+  threads stop waiting for it.
 """
 
 import asyncio
@@ -156,9 +158,11 @@ def _grpc_poller_threads() -> list[threading.Thread]:
 def _describe_program_frame(thread: threading.Thread) -> str | None:
     """Return a phrase for an error message that says where `thread` is running the program's code.
 
-    `thread` is the client's thread or gRPC's poller, so the program's code can only be a finalizer. Return "" if the
-    thread runs none of the program's code. Return None during an import, which legitimately runs modules and import
-    hooks, unless a finalizer has interrupted the import.
+    `thread` is the client's thread or gRPC's polling thread, on which the program's code can only run as a finalizer.
+    Return "" if the thread runs none of the program's code.
+
+    An import legitimately runs modules and import hooks. So return None during an import, unless a finalizer has
+    interrupted it.
     """
     pauses_collector = sys.version_info < (3, 11, 9) and gc.isenabled()
     if pauses_collector:

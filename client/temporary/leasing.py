@@ -73,7 +73,8 @@ NOT_RECORDED = "has no lease and will not be deleted now, but no keep is recorde
 NO_OUTAGE = ("HANDLER_DISABLED", "OWNER_UNKNOWN")
 """The reasons of an `Unavailable` error that do not mean an outage.
 
-They may last indefinitely, so a request to make a file permanent is not retried after them.
+These conditions may last indefinitely, so a request to make a file permanent is not retried if it fails with one of
+them.
 """
 WARNINGS_REMEMBERED_MAX = 1_024
 

@@ -174,7 +174,7 @@ class Rights:
         resource = getattr(request, "resource", "")
         verb = _choose_verb_to_check(right.verbs, grant.role)
         if resource and (getattr(request, "ticket", "") or (hasattr(request, "place") and request.HasField("place"))):
-            resource = ""  # With a ticket or a place, the method itself checks access to the resource.
+            resource = ""  # Given a ticket or a file's location, the method itself checks access to the resource.
         everywhere = right.scope is Scope.CLUSTER or (
             _has_all_namespaces_field(request.__class__) and request.all_namespaces
         )

@@ -1,7 +1,8 @@
-"""Asks every node whether a session's holder is still connected, before `CloseSilentSession` closes it (I18).
+"""Asks every node whether a session's holder is still connected, before `CloseSilentSession` closes the session (I18).
 
-The close operation carries the time of the holder's last heartbeat before the nodes were asked. Opening a stream counts
-as a heartbeat, so the state machine refuses the close if the holder has connected since then.
+The holder could connect between these questions and the close. So the close operation carries the time of the last
+heartbeat that was known before the nodes were asked. Opening a stream counts as a heartbeat, so the state machine
+refuses the close if the holder has connected since then.
 """
 
 import asyncio
@@ -19,9 +20,9 @@ ASK_S_MAX = 2.0
 
 
 async def require_holder_disconnected(call: Call, session_id: str) -> int:
-    """Return the time of the session's last heartbeat, or 0 if the session is unknown or has ended.
+    """Raise `CallError` if the session's holder has, or may have, an open stream to a node.
 
-    Raise `CallError` if its holder has, or may have, an open stream.
+    Otherwise return the time of the session's last heartbeat, or 0 if the session is unknown or has ended.
     """
     view = await call.read()
     session = view.machine.session(session_id, view.clock_ms)
@@ -31,7 +32,7 @@ async def require_holder_disconnected(call: Call, session_id: str) -> int:
     stream_id = view.machine.latest_stream_id(session_id)
     if not stream_id:
         return heard_ms
-    # A member below this feature level can only be a learner that serves no clients, so it need not be asked.
+    # A member that is too old for this feature can only be a learner that serves no clients, so it is not asked.
     nodes = [each.id for each in view.machine.members() if each.feature_level >= Features.silent_closes.level]
     answers = await asyncio.gather(*(_query_stream_state(call, each, session_id, stream_id) for each in nodes))
     if found := _reason_to_keep_session(dict(zip(nodes, answers, strict=True))):

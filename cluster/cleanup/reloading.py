@@ -3,12 +3,14 @@
 Invariants:
 
 - A change is applied completely or not at all. The reason for a rejection is logged once, and stays in the node's
-  status. Even then, each handler still reloads its own files, so a mistake elsewhere never blocks a rotated credential.
+  status. After a rejection, each handler still reloads its own files, so a mistake elsewhere never blocks a rotated
+  credential.
 - A file is used only if it was unchanged between two polls, and did not change while it was read.
-- No change makes a cleanup that was accepted earlier impossible to run, or redirects it to another target (I1, I16). A
-  store that the cluster has recorded may change, because the node then disables the handler. For other changes, all
-  resources are checked after a linearizable read, right before the handlers are swapped. A concurrent acquire may be
-  missed. It counts as made after the change, since no client can know which came first.
+- No change makes a cleanup that was accepted earlier impossible to run, or redirects it to another target (I1, I16).
+  If the cluster has a record of a store, changing that store is safe, because the node then disables the handler. For
+  other changes, all resources are checked after a linearizable read, right before the handlers are swapped. That check
+  may miss a concurrent acquire. Such an acquire counts as made after the change, since no client can know which came
+  first.
 
 This module does not deal with comparing stores (`store_comparison`), or with starting and stopping handlers
 (`cleanup.registry`).
@@ -145,8 +147,9 @@ class HandlerReloader:
     ) -> Exception | None:
         """Switch to the handler settings that the function `read` returns. Return the error, or None on success.
 
-        Handlers whose watched files have changed are recreated too; `only` restricts that to one handler. The switch is
-        abandoned if a file changes meanwhile, so that `read_versions()` differs from `found`.
+        Handlers whose watched files have changed are recreated too. If `only` names a handler, only that one is
+        recreated for this reason. `found` is the earlier result of `read_versions()`. If a file changes during the
+        switch, the two no longer match, and the switch is abandoned.
         """
         registry = self._registry
         try:
@@ -273,8 +276,8 @@ The new handler is None if the handler was removed. The description is "" if the
 def _find_risky_changes(registry: HandlerRegistry, wanted: HandlerRegistry) -> Iterator[tuple[str, _Change]]:
     """Yield (name, change) for each handler whose removal or change could break existing cleanups.
 
-    A change to a store that the cluster has recorded is omitted. It is safe, because the node detects the mismatch and
-    disables the handler.
+    If the cluster has a record of a handler's store, a change to that store is not yielded. Such a change is safe,
+    because the node detects the mismatch with the record and disables the handler.
     """
     for old in registry.handlers:
         name = old.settings.name

@@ -37,7 +37,7 @@ from garbagetruck.base.problems import ProblemError
 from garbagetruck.base.roots import TemporaryRoot
 
 ABSENT = ""
-"""The identity that `observe` returns for a target that does not exist."""
+"""What `observe` returns for a target that does not exist."""
 
 NOT_OBSERVED = "not-observed"
 """What `observe` returns if the handler has no read-only way to inspect its target."""
@@ -158,7 +158,7 @@ class Space:
     This counts both items that were purged from the trash and items that bypassed the trash.
     """
     purged_early_wall_ms: int = 0
-    """When trash was last deleted early because free space was low, in milliseconds since 1970."""
+    """When an item was last permanently deleted early to free space, in milliseconds since 1970."""
     purges_failed: int = 0
     """The number of failed purges since the handler started."""
     purge_problem: str = ""
@@ -364,9 +364,9 @@ class CleanupCall:
     It is `ABSENT` if no earlier attempt found the target.
     """
     overdue_s: float = 0.0
-    """For how many seconds, at least, the cleanup has been due.
+    """A lower bound for how many seconds the cleanup has been due.
 
-    The time counts from when the last lease had ended and the grace that clients requested had passed.
+    The time counts from the end of the grace that clients requested, which follows the end of the last lease.
     """
     erase: bool = False
     """True if an operator ran `cleanup now`. A handler that has a trash must then delete the target permanently."""
@@ -380,7 +380,8 @@ class CleanupCall:
     founded_ms: int = 0
     """When the cluster was founded, in milliseconds since 1970, or 0 if unknown.
 
-    A cluster that is founded again with the same id starts again with low fencing tokens.
+    This matters for fencing, because a cluster that is founded again with the same id starts again with low fencing
+    tokens.
     """
 
     def may_proceed(self) -> bool:
@@ -495,16 +496,17 @@ class Handler(ABC):
     def watched_files(self) -> Sequence[str]:
         """Return the paths of the files that `start` reads, such as keys and certificates. Must perform no I/O.
 
-        When one of the files changes, the node creates and starts a new handler, and stops this one after its last
-        call. The node does the same when a file changes from which a secret option was read.
+        When one of the files changes, the node creates and starts a new handler, and stops the old one after its last
+        call. The node also replaces the handler if a secret option was read from a file, and that file changes.
         """
         return ()
 
     def list_stores(self) -> Sequence[Store]:
         """Return the stores in which this handler deletes things.
 
-        This is called for every acquire, so it must be fast and perform no I/O. Leave credentials, timeouts and limits
-        out of the descriptions. If the result is empty, all non-secret options are treated as the store's description.
+        This method is called for every acquire, so it must be fast and perform no I/O. Leave credentials, timeouts and
+        limits out of the returned `Store` objects. If the result is empty, all of the handler's non-secret options
+        together are taken to describe its store.
         """
         return ()
 

@@ -5,7 +5,7 @@ contains a tag, followed by some of the operation's fields. An operation is writ
 all of its values, so an operation that uses no new field stays readable for older nodes.
 
 A released form must never change, and a tag must never be reused. To add a field, append it to the operation with a
-default, and add a form with a new tag and the newest feature level.
+default. Then add a form with a new tag and the newest feature level (the version that a node needs to read the form).
 """
 
 from collections.abc import Callable, Sequence

@@ -87,14 +87,14 @@ class BlockIndex:
         self._buckets[bucket_number] = bucket[:start] + bucket[start + size :]
 
     def __contains__(self, fingerprint: bytes) -> bool:
-        """Return True if some block may contain the fingerprint.
+        """Return True if some block may contain this hash.
 
         False positives are possible, false negatives are not.
         """
         return fingerprint[2:4] in self._buckets[fingerprint[0] << 8 | fingerprint[1]]
 
     def candidate_block_numbers(self, fingerprint: bytes) -> Iterator[int]:
-        """Yield the numbers of the blocks that may contain the fingerprint, in the order in which they were added.
+        """Yield the numbers of the blocks that may contain this hash, in the order in which they were added.
 
         Once the iteration has started, changes to the index do not affect it.
         """
@@ -234,7 +234,10 @@ class KeepTable(Table[int, KeepBlock]):
         self.put(block.number, replace(block, keeps=block.keeps + KEEP.pack(*keep), folders=folder_rows))
 
     def discard_by_name_and_target(self, name: bytes, target: bytes) -> None:
-        """Remove the keep of this name and target, if it is in the first `REPEATS_SOUGHT_MAX` blocks with that name."""
+        """Remove the record that this target was made permanent under this name.
+
+        Only the first `REPEATS_SOUGHT_MAX` blocks that contain the name are searched.
+        """
         for block in islice(self.blocks_containing(name), REPEATS_SOUGHT_MAX):
             if (start := _find_field_offset(block.keeps, name + target, KEEP.size)) >= 0:
                 self._remove(block, start)
@@ -252,7 +255,7 @@ class KeepTable(Table[int, KeepBlock]):
         return removed
 
     def rename(self, name: bytes, new_name: bytes) -> None:
-        """Replace the name fingerprint `name` with `new_name` in all keeps that have it."""
+        """Replace the name hash `name` with `new_name` in all records of permanent targets that have it."""
         for block in self.blocks_containing(name):
             assert self._index is not None, "the index must be built once the table has a block"
             if not _block_contains_fingerprint(block, new_name):
@@ -364,8 +367,8 @@ def _keep_positions_at_or_under(block: KeepBlock, target: bytes, folder: bytes) 
 
 
 class ReadingTable(Table[ResourceKey, Reading]):
-    """The resources whose holders are reading permanent (kept) targets, with a count of readers for each
-    fingerprint.
+    """The resources whose holders are reading permanent (kept) targets, with a count of readers for each target's
+    hash.
     """
 
     def __init__(self, digest: DigestSum, number: int) -> None:

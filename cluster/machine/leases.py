@@ -535,9 +535,10 @@ def _emit_lease_event(state: State, kind: EventType, lease: Lease, detail: Sente
 # only for the resource's last lease, and only if the resource has no hold.
 
 UNSWEPT_OTHERS_MAX = 32
-"""The most other leases that a release with `keep_resource` examines, in order to end those whose session has ended.
+"""Limits how many of a resource's other leases are examined when one lease is released with `keep_resource`.
 
-If the resource has more leases, none is examined, and the sweep ends them later. One batch may keep a thousand
+They are examined in order to end those whose session has ended. If the resource has more other leases than this, none
+is examined, and the regular expiry (`sweep`) ends them later. The limit is needed because one batch may keep a thousand
 resources, and its work delays every other request.
 """
 
@@ -557,7 +558,7 @@ def _other_leases_of_ended_sessions(state: State, lease: Lease) -> list[Lease]:
 def _check_keep_at_old_feature_level(state: State, lease: Lease) -> Refused | None:
     """Return a refusal if other leases or a hold prevent making the resource permanent, otherwise None.
 
-    This restriction applies only at feature levels without `Features.keep_while_in_use`.
+    This restriction applies only while the cluster has not yet enabled `Features.keep_while_in_use`.
     """
     resource = state.resources[(lease.namespace, lease.resource)]
     others = len(resource.leases) - 1 - len(_other_leases_of_ended_sessions(state, lease))
@@ -781,7 +782,7 @@ def lease_deadline_ms(state: State, lease: Lease) -> int | None:
 
 
 def has_session_ended(state: State, lease: Lease) -> bool:
-    """Return True if the lease's session has ended, so that the lease only remains until the sweep removes it."""
+    """Return True if the lease's session has ended, so that the lease is only waiting to be removed."""
     return lease_deadline_ms(state, lease) is None
 
 

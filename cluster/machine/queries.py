@@ -146,7 +146,7 @@ class NamespaceUsage:
     The hold was placed because the cluster's access control prevented the holder from renewing.
     """
     refused_holds: int = 0
-    """How many resources without a lease have a hold because their holder was refused.
+    """How many resources without a lease are protected by a hold because access control refused their holder.
 
     A resource that is in both `refused_keeps` and `refused_leases` counts once.
     """
@@ -211,7 +211,7 @@ class Summary:
     held_refused: int = 0
     """How many of the `held` resources have their hold because access control refused their holder."""
     kept: int = 0
-    """How many cleanups deleted nothing because of a keep, over all namespaces."""
+    """How many cleanups deleted nothing because their target had been made permanent, over all namespaces."""
     trashed: int = 0
     contains_kept: int = 0
     """How many orphans are not cleaned because one of their targets contains something that is kept."""
@@ -312,7 +312,10 @@ class Story:
     """Everything that the state records about one generation of a resource. `explain` shows this."""
 
     record: Resource | Tombstone | None
-    """The resource, or its tombstone if it has been cleaned. None if neither is left; `events` may then show why."""
+    """The resource, or the record of its finished cleanup (a tombstone).
+
+    It is None if neither is left. `events` may then show why.
+    """
     leases: tuple[LeaseView, ...]
     ended_leases: tuple[LeaseView, ...]
     obstacles: tuple[Obstacle, ...]
@@ -406,7 +409,7 @@ class Queries:
 
     @property
     def readable_features(self) -> Features:
-        """The features that all members can read, which are those of `feature_level`."""
+        """The features that all members are new enough to read in the log. They follow from `feature_level`."""
         return features.for_level(self.feature_level)
 
     @property
@@ -419,8 +422,8 @@ class Queries:
     def time_of_day(self, at_ms: int) -> int:
         """Convert a cluster time to Unix time in ms, or return 0 if it is unknown. No lease depends on the result.
 
-        For a moment in the past, every later state returns the same value, or 0. `cleanup/root_watch.py` relies on
-        that.
+        For a cluster time in the past, later calls return either the same Unix time or 0. `cleanup/root_watch.py`
+        relies on that.
         """
         return to_wall_clock_ms(self._state, at_ms)
 
@@ -462,7 +465,10 @@ class Queries:
         return tuple(self._state.digest_notes.values())
 
     def latest_digest_mismatch(self) -> DigestNote | None:
-        """Return the latest state digest on which nodes disagree, or None. Resuming cleanups clears the mismatch."""
+        """Return the latest hash of the state on which nodes disagree, or None.
+
+        The mismatch is cleared when cleanups are resumed.
+        """
         return membership.latest_digest_mismatch(self._state)
 
     @property
@@ -523,9 +529,10 @@ class Queries:
         return 0 if review is None else review.began_ms
 
     def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:
-        """Return the namespaces in which this brake's missing holders were shut down on purpose: see `scale_ins`.
+        """Return the namespaces in which the holders that this brake waits for were shut down on purpose: see
+        `scale_ins`.
 
-        There the brake delays only the cleanups of those holders' resources.
+        In those namespaces, the brake delays only the cleanups of those holders' resources.
         """
         review = self._state.brake_reviews.get(scope)
         return () if review is None else review.scaled_in
@@ -546,7 +553,9 @@ class Queries:
         return list(idle_holders.awaited_silent_holders(self._state))
 
     def awaited_until_ms(self, loss: IdleLoss) -> int:
-        """Return the cluster time until which this silent holder without leases is reported."""
+        """Return the cluster time until which the cluster reports this holder, which went silent while it had no
+        leases.
+        """
         return idle_holders.awaited_until_ms(self._state, loss)
 
     def count_silent_together(self) -> dict[str, int]:
@@ -611,9 +620,11 @@ class Queries:
         return quarantine.is_restore_recent(self._state)
 
     def next_deadline_ms(self) -> int | None:
-        """Return the cluster time at which the expiry sweep should next run, or None if nothing is scheduled.
+        """Return the cluster time at which expiries and other timers should next be processed, or None if there are
+        none.
 
-        The result may be too early, but is never too late. While the sweep has unfinished work, it is the current time.
+        The result may be too early, but is never too late. While such work is unfinished, the result is the current
+        time.
         """
         if self._state.draining.rows or self._state.retimings.rows or keeps.has_sweep_work(self._state):
             return self._state.clock_ms
@@ -638,7 +649,7 @@ class Queries:
     ) -> Page[LeaseView]:
         """Return a page of the leases that satisfy both `wanted` and `matches`.
 
-        A lease whose session has ended is listed, as ended, until the sweep removes it.
+        A lease whose session has ended is still listed, as ended, until the state machine gets to removing it.
         """
         labels = frozenset(wanted.labels)
 
@@ -734,14 +745,19 @@ class Queries:
         return [each.holder if each is not None and each.namespace == namespace else None for each in found]
 
     def refusal_changes_state(self, refusal: NoteRefusal) -> bool:
-        """Return True if applying this `NoteRefusal` would change the state. Otherwise it need not enter the log."""
+        """Return True if recording this refused call would change the state. Otherwise it need not be written to the
+        log.
+        """
         return lockouts.would_change_state(self._state, refusal)
 
     def session(self, session_id: str, clock_ms: int) -> SessionView | None:
         return find_session(self._state, session_id, clock_ms)
 
     def stream_due_in_ms(self, session_id: str, clock_ms: int) -> int | None:
-        """Return the time until the session's open stream should renew it, or None if the session is not open."""
+        """Return the time until the session should next be renewed through its open stream.
+
+        Return None if the session is not open.
+        """
         session = self._state.sessions.get(session_id)
         return None if session is None else overdue.stream_renewal_due_in_ms(self._state, session, clock_ms)
 
@@ -802,7 +818,7 @@ class Queries:
     def kept_by(self, resource: Resource | Tombstone) -> str:
         """Return the holder that made this resource permanent, or "".
 
-        This is recorded only while it is leased or held.
+        The holder is on record only while the resource still has a lease or a hold.
         """
         kept = self._state.kept.get((resource.namespace, resource.name))
         return "" if kept is None else kept.holder
@@ -823,7 +839,9 @@ class Queries:
         return keeps.namespaces_keeping(self._state, target)
 
     def keep_statistics(self) -> KeepFacts:
-        """Return statistics about the remembered keeps: their number, their memory use, and how far back they go."""
+        """Return statistics about the records of permanent targets: their number, memory use, and how far back they
+        go.
+        """
         return keeps.get_statistics(self._state)
 
     def classify_targets(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
@@ -881,7 +899,10 @@ class Queries:
         return any(note.unix_ms < unix_ms for note in since_restore)
 
     def reused_roots(self) -> list[str]:
-        """Return the progress files of the roots in which an earlier cluster with the same id has run cleanups."""
+        """Return the roots in which an earlier cluster with the same id has run cleanups.
+
+        Each root is given by its progress file, in which a leader records how far its log has got.
+        """
         return list(self._state.reused_roots)
 
     def absent_hosts(self) -> Mapping[HostKey, AbsentHost]:
@@ -913,7 +934,7 @@ class Queries:
         return self._state.batch_progress.rows.get((resource.namespace, resource.name))
 
     def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
-        """Return True if the claim with this token may commit another batch of rows."""
+        """Return True if the `sql` cleanup whose claim has this token may commit another batch of database rows."""
         return obstacles.may_commit_row_batch(self._state, key, token)
 
     def build_story(self, namespace: str, name: str, clock_ms: int) -> Story | None:
@@ -958,7 +979,9 @@ class Queries:
         )
 
     def first_lasting_obstacle(self, resource: Resource, until_ms: int) -> Obstacle | None:
-        """Return the first obstacle that would still block the resource's cleanup after `until_ms`, or None."""
+        """Return the first reason, such as a hold, that would still block the resource's cleanup after `until_ms`, or
+        None.
+        """
         return obstacles.first_lasting_obstacle(self._state, resource, until_ms)
 
     def expected_end(self, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
@@ -976,8 +999,9 @@ class Queries:
         return expectations.expected_end_from_leases(self._state, resource)
 
     def postponed_until_ms(self, resource: Resource, until_ms: int) -> int:
-        """Return when the resource's last hold, brake or similar wait ends, among those that end by `until_ms`, or
-        0.
+        """Return the latest end time of the holds, brakes and similar waits that delay the resource's cleanup.
+
+        Only waits that end by `until_ms` are considered. Return 0 if there is none.
         """
         return obstacles.postponed_until_ms(self._state, resource, until_ms)
 
@@ -1079,7 +1103,9 @@ class Queries:
         return heapq.merge(*(index.after(key, after) for key in keys))
 
     def deletions(self, matches: Callable[[Tombstone], bool], after: int, limit: int) -> Page[Tombstone]:
-        """Return a page of the tombstones of all namespaces that satisfy `matches`, the oldest first."""
+        """Return a page of the records of finished cleanups that satisfy `matches`, from all namespaces, oldest
+        first.
+        """
         record = self._state.deletions
         return build_page(record.after(after), lambda key: record[key] if matches(record[key]) else None, after, limit)
 
@@ -1167,9 +1193,10 @@ class Queries:
     def claimable_by_namespace(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
         """Return the claimable cleanups of this handler and `CleanupSpec.host` by namespace, the earliest due first.
 
-        For the trial of an open circuit breaker, cleanups that were never attempted are preferred, because a cleanup
-        that has failed before may fail for reasons of its own. The iterators are lazy, so read them before the state
-        changes.
+        An open circuit breaker lets one cleanup through to test the handler. For that test, cleanups that were never
+        attempted are preferred, because a cleanup that has failed before may fail for reasons of its own.
+
+        The iterators are lazy, so read them before the state changes.
         """
         state = self._state
         if not breakers.breaker_allows(state, handler) or sweep.blocks_all_claims(state):

@@ -90,7 +90,7 @@ def sweep(state: State) -> bool:
 def _list_lanes_with_work(state: State) -> list[Lane]:
     """Return the lanes (per-namespace timer queues) that have due work, in a pseudo-random order seeded by the clock.
 
-    One sweep may not get through all lanes, so the order must vary to let every lane have its turn.
+    One call of `sweep` may not get through all lanes, so the order must vary to let every lane have its turn.
     """
     lanes = {lane for lane in state.timers.due_lanes(state.clock_ms) if _has_state_changing_timer_due(state, lane)}
     lanes.update(state.timers.lane_for_timer(namespace, "") for namespace in state.draining.ids)
@@ -171,8 +171,9 @@ def _has_state_changing_timer_due(state: State, lane: Lane) -> bool:
 def _end_retry_wait(state: State, key: Any) -> bool:
     """If the resource was only waiting for a retry, add it to the ready queue and return True. Otherwise return False.
 
-    This changes only an index, which a node that loaded a snapshot has already updated while loading. To keep the nodes
-    identical, the step must therefore count neither against the sweep's budget nor as a backlog.
+    The ready queue is only an index. A node that loaded a snapshot has already updated it while loading, and so skips
+    this step. All nodes must still behave identically. The step must therefore count neither against the limit on work
+    per batch, nor as a backlog.
     """
     resource = state.resources[key]
     if resource.state is ORPHANED:
@@ -209,9 +210,10 @@ HISTORY_BYTES_MAX = {"ended_leases": 16 << 20, "chronicles": 16 << 20, "tombston
 The tables `tombstones` and `deletions` share the same record objects.
 """
 SIZE_EVICTIONS_PER_BATCH_MAX = 5_000
-"""The maximum number of rows that one sweep evicts from a history table that is over its memory limit.
+"""The most rows that are evicted, before each batch of operations, from a history table that is over its memory limit.
 
-This is more than a batch adds, but few enough that the first sweeps after an upgrade stay short.
+This is more rows than a batch adds. It is also few enough that eviction does not slow down the first batches after an
+upgrade.
 """
 
 
@@ -227,11 +229,11 @@ def set_history_age_limit(state: State, operation: BoundStories) -> Acknowledged
 
 
 def set_history_size_limit(state: State, mib_max: int) -> None:
-    """Set the memory budget of the history tables, and raise `tombstones_max` to the number of records that fit into
-    it.
+    """Set the memory budget of the history tables, and raise the row limit for cleaned resources to match.
 
-    `tombstones_max`, the row limit for cleaned resources, is never lowered: a single operation would then have to evict
-    all surplus rows. The row limit for ended leases is not raised, because `explain` scans all of them.
+    That row limit, `tombstones_max`, is raised to the number of records that fit into the budget. It is never lowered,
+    because a single operation would then have to evict all surplus rows. The row limit for ended leases is not raised,
+    because `explain` scans all of them.
     """
     state.history_mib_max = mib_max
     fitting = _history_table_bytes_max(state, "deletions") // ROW_BYTES
@@ -271,7 +273,7 @@ def _evict_expired_rows(state: State, table: Table[Any, R], kept_until_ms: Calla
         key, record = first
         table.pop(key)
         if isinstance(record, Chronicle) and key in state.resources:
-            # The resource still exists, and may for years. Move its chronicle to the end of the table, so that it does
-            # not block eviction. Only one chronicle is moved per batch.
+            # The resource still exists, and may for years. Move its stored events (its chronicle) to the end
+            # of the table, so that they do not block eviction. Only one chronicle is moved per batch.
             table.put(*first)
             return

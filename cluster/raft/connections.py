@@ -245,7 +245,7 @@ class PeerConnection:
         self.hello: wire.Hello | None = None
         """The peer's `Hello` message, or None until the peer has been admitted."""
         self.counts = True
-        """True if the peer's node id and disk id are as expected, so that its votes and acknowledgements count."""
+        """True if the peer has the expected node id and data folder, so that its votes and acknowledgements count."""
         self.asked = self.answered = 0
         """The number of the last health check sent to the peer (`asked`), and of the last one that it answered
         (`answered`).
@@ -297,7 +297,7 @@ class Connections:
         self._recently_connected: set[str] = set()
         self._is_closed = False
         self.connected: frozenset[str] = frozenset()
-        """The ids of the connected peers whose node id and disk id are as expected, so that their responses count."""
+        """The ids of the connected peers whose responses count: those with the expected node id and data folder."""
         self.vacant: dict[str, asyncio.Event] = {}
         """For each peer, an event that is set while there is no connection to it, not even one in its handshake.
 
@@ -332,9 +332,9 @@ class Connections:
         return connection.hello is not None and self._admission.is_allowed_sender(connection.hello)
 
     def recheck_admission(self) -> None:
-        """Check every established connection again, after the voters or their disk ids have changed.
+        """Check every established connection again, after the voters or the ids of their data folders have changed.
 
-        This disconnects peers whose disk has been replaced, and unknown nodes that turned out not to be voters.
+        This disconnects peers whose data folder has been replaced, and unknown nodes that turned out not to be voters.
         """
         for connection in [*self._established.values()]:
             assert connection.hello is not None
@@ -532,8 +532,9 @@ class Connections:
     def _dialled_recently(self, peer_id: str) -> bool:
         """Return True if this node dialled the peer so recently that both may have been dialling concurrently.
 
-        If the peer dials later than that, it has either lost the connection, or is a second process that runs on a copy
-        of the peer's data folder. Such a copy can be detected only if both processes are admitted.
+        If a connection from the peer arrives later than that, there are two possible causes. Either the peer has lost
+        the first connection, or a second process runs on a copy of the peer's data folder. Such a copy can be detected
+        only if the connections of both processes are accepted.
         """
         since_ns = self._monotonic_ns() - self._settings.handshake_ms_max * NS_PER_MS
         return any(each.link.expected == peer_id and each.opened_ns > since_ns for each in self._by_link.values())
@@ -679,8 +680,8 @@ class Peering:
     def send_health_checks(self, number: int) -> dict[str, int]:
         """Send the health check `number` to each peer, and return the last check that each peer has answered.
 
-        A peer that this node has dialled must also echo a large message on a separate probe connection. The dialling
-        side runs the probe, because it is known to be able to reach the other side.
+        If this node dialled a peer, that peer must also echo a large message on a separate test connection. The
+        dialling node opens the test connection, because it is known to be able to reach the other.
         """
         answered = self.connections.send_health_checks(number)
         timeout_ns = self._settings.connection_timeout_ms * NS_PER_MS
@@ -747,8 +748,9 @@ class Peering:
             await asyncio.sleep(backoff.next_s())
 
     def _time_without_connection_ms(self, peer: RaftMember) -> float:
-        """Return how long this node has been listening without a connection to `peer`. An address change does not reset
-        it.
+        """Return how long this node has been listening without a connection to `peer`.
+
+        A change of the peer's address does not reset this time.
         """
         up_ms = (asyncio.get_running_loop().time() - self._began_s) * 1_000
         return min(up_ms, self.connections.unconnected_for_ms(peer.node_id))

@@ -85,7 +85,7 @@ class Membership:
     def set_members(self, peering: Peering, members: Sequence[RaftMember]) -> None:
         """Replace the members to connect to.
 
-        Forget the disk ids of former members, so that their names can be reused.
+        Forget the data folder ids of former members, so that their names can be reused.
         """
         self._recorded = {each.node_id: each.disk_id for each in members if each.disk_id}
         peering.set_members(members)
@@ -158,20 +158,23 @@ class _Pending:
 
 
 class VoterChanger:
-    """Proposes voter changes, one at a time, and reports their outcome (hazard 17).
+    """Proposes voter changes, one at a time, and reports their outcome. This guards against pysyncobj's hazard 17.
 
-    Majorities of two configurations are sure to overlap only if these differ by one node. So a leader proposes a change
-    only when its log has no unapplied one (Ongaro's dissertation, section 4.1). It must also have applied an entry of
-    its own term: until then there may be a change that it does not know to be committed
+    Majorities of two sets of voters are sure to overlap only if the sets differ by one node. So a leader proposes a
+    change only when its log has no unapplied change (Ongaro's dissertation, section 4.1). The leader must also have
+    applied an entry of its own term: until then there may be a change that it does not know to be committed
     (https://groups.google.com/g/raft-dev/c/t4xj6dJTP6E).
 
-    A change is *sealed* by a second entry before anything relies on it. A node that does not know its last change to be
-    committed counts votes by the previous configuration. Once the removed node or the leader is gone, all remaining
-    nodes could wait for ever in that state. The seal proves the commit to every node that has it, and every majority
-    includes such a node once the seal is committed. So the node with the most recent log can win.
+    Before anything relies on a change, a second entry (the *seal*) repeats it. The reason is that a node counts votes
+    by the previous set of voters until it knows that its last change is committed. Without the seal, all remaining
+    nodes could wait for ever in that state once the removed node or the leader is gone. Any node that has the seal
+    knows that the change is committed. Once the seal is committed too, every majority includes such a node, so the node
+    with the most recent log can win an election.
 
-    An entry also names the founders' disks that `known` has, so that no node admits another disk under those names. A
-    refusal leaves the log unchanged. A leader never proposes its own removal: it transfers leadership first.
+    Each entry also lists the data folder ids of the initial voters, as far as `known` has them. No node then admits
+    another data folder under one of those voters' names.
+
+    A refused change leaves the log unchanged. A leader never proposes its own removal: it transfers leadership first.
     """
 
     def __init__(self, node_id: str, known: Membership) -> None:

@@ -180,8 +180,9 @@ class SentEntries:
 def starts_at_snapshot_placeholder(message: AppendEntries) -> bool:
     """Return True if the message's first entry is a placeholder for a real entry that only a snapshot contains.
 
-    A log that starts from a snapshot begins with two placeholders, and pysyncobj sends the second like any entry. A
-    follower that needs exactly that entry would apply a no-op in place of the committed command.
+    A log that starts from a snapshot begins with two placeholders, and pysyncobj sends the second like any other entry.
+    If a follower that needs exactly that entry received the placeholder, it would apply a no-op in place of the
+    committed command.
     """
     return bool(message.entries) and is_placeholder(message.entries[0], message.prev_term)
 
@@ -376,11 +377,11 @@ class GuardedTransport(StockTransport):
             self.connections.send(connection, message)
 
     def _limit_commit_index(self, message: AppendEntries) -> AppendEntries:
-        """Cap the message's commit index, so that it announces no voter change before this leader has stored that
-        commit.
+        """Cap the message's commit index, so that followers do not learn too early that a voter change is committed.
 
-        A node exits permanently when it learns that its removal is committed. If the leader then restarted and had
-        forgotten the commit, it would wait for that node's vote.
+        The leader must first have stored that commit on its own disk. A node exits permanently when it learns that its
+        removal is committed. If the leader then restarted and had forgotten the commit, it would wait for that node's
+        vote.
         """
         consensus = self._consensus
         pending = consensus.journal.voter_changes_after(consensus.voters.index)

@@ -23,7 +23,7 @@ PROTOCOL = 3
 FORMAT = 1
 """The oldest format version of log entries.
 
-Each node announces the newest that it reads (`RaftSettings.entry_format`).
+Each node announces the newest version that it can read (`RaftSettings.entry_format`).
 """
 MEMBERSHIP_FORMAT = 2
 """The first version of the log entry format that supports voter changes.

@@ -208,8 +208,8 @@ class Leadership(ApplyListener):
         Return True if another node has become the leader. Otherwise this node resumes leading, if Raft still has it as
         the leader. The call takes a bounded time.
 
-        Cancelling the caller does not cancel the transfer. The log drops all proposals until the transfer ends, so it
-        would also drop this node's next `EnterEpoch`.
+        Cancelling the caller does not cancel the transfer, because this node could not resume leading any sooner. To
+        resume, it must propose an `EnterEpoch` entry, and the Raft log drops all proposals until the transfer ends.
         """
         if self._hand_over_task is None:
             self._hand_over_task = self._transfers.create(self._run_hand_over(to), "hand-over")
@@ -441,9 +441,10 @@ class Ticker:
         self._cancel_timer()
 
     def schedule_next_tick(self) -> None:
-        """Tick now if a tick is due, or else schedule the next tick.
+        """If the state machine's clock must advance now, trigger a log entry (a tick). Otherwise schedule the next
+        tick.
 
-        Call this after entries were applied, and after a successful clock probe.
+        Call this after entries were applied, and after each successful test that renewals get through (a clock probe).
         """
         if not self._running:
             return
@@ -533,10 +534,14 @@ class BackgroundProposal:
 class LeaderDefaults(ApplyListener):
     """Proposes the default settings that a new or upgraded cluster does not have yet.
 
-    These are the newest feature level that all members support, the recording and retention of each resource's events,
-    and the cluster-wide brake. The brake is proposed only once there are enough holders to trigger it, so that a
-    cluster with no use for it does not log the newer operation. Settings that an operator has made are never
-    overwritten.
+    The defaults are:
+
+    - the newest version of the log's operations (feature level) that all members support;
+    - the recording and retention of each resource's events;
+    - the cluster-wide brake. It is proposed only once there are enough holders to trigger it, so that a cluster with
+      no use for it does not write the brake's newer kind of operation to its log.
+
+    Settings that an operator has made are never overwritten.
     """
 
     def __init__(

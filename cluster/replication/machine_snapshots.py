@@ -124,7 +124,7 @@ class InspectionInPieces:
         self._buffer = bytearray()
 
     def add(self, piece: bytes) -> None:
-        """Inspect the next piece. Raise `SnapshotUnfit` if it is invalid, or `StateTooNew` if its level is too high."""
+        """Inspect the next piece. Raise `SnapshotUnfit` if it is invalid, or `StateTooNew` if its format is too new."""
         self._buffer += piece
         with _translate_decoding_errors():
             for chunk in _pop_complete_chunks(self._buffer):

@@ -17,7 +17,7 @@ def generate_next_step_commands(folder: KubernetesFolder) -> Iterator[str]:
     file = partial(format_path_for_shell, folder.path)
     release = folder.release
     values = folder.values
-    # The cluster id is kubectl's field manager, so that applying this folder cannot overwrite another's Secrets.
+    # Use the cluster id as kubectl's field manager, so that this command cannot overwrite another cluster's Secrets.
     manager = shlex.quote(folder.cluster_id)
     apply_secrets = f"kubectl apply --server-side --field-manager {manager} --filename {file(SECRETS)}"
     chart = f"{release.name} {file(CHART)} --namespace {release.namespace} --values {file(VALUES)}"

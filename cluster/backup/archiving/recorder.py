@@ -55,7 +55,8 @@ EXPIRE_S = 60.0
 CLOCK_TRUSTED_AFTER_MS = 86_400_000
 """How long a forward jump of the wall clock is ignored when old history rows are deleted.
 
-This keeps a wrong clock from deleting rows early. If the retention is shorter than this, the retention is used.
+The delay keeps a wrong clock from deleting rows early. If the history's retention period is shorter, the jump is
+ignored only for that period.
 """
 LAG_WARNING_S = 60.0
 GAP_WARNING_MS = 86_400_000
@@ -111,7 +112,8 @@ class Recorder(ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        # A snapshot may end at an internal Raft entry. The history must cover it too, or a restart would find a gap.
+        # The history must cover Raft's internal entries too. A snapshot may end at such an entry, and a node that
+        # restarts from that snapshot would otherwise find a gap.
         index = self.applied_index()
         if index > self._backlog.last.entry:
             self._backlog.add(Mark(index, self.machine.clock_ms), ())
@@ -185,7 +187,8 @@ class Recorder(ApplyListener):
             elif self._should_accept_gap(seen):
                 await self._append_batch(incarnation, seen, self._build_gap_before_backlog(seen))
             else:
-                # An empty append tests the storage. If it fails, other nodes cannot write either, so the wait restarts.
+                # This node is waiting for another one to write the missing entries. An empty append tests the storage
+                # meanwhile. If the append fails, other nodes cannot write either, so the wait starts again.
                 if seen.incarnation == incarnation.number:
                     await self.storage.history.append(incarnation, seen, seen, ())
                 return False
@@ -223,7 +226,10 @@ class Recorder(ApplyListener):
             self._expired_ns = None
 
     def _update_extent(self, extent: Extent | None) -> None:
-        """Remember how far the history reaches, drop the backlog entries that it covers, and update the stall timer."""
+        """Remember how far the history reaches, and drop the buffered entries that it covers.
+
+        Also update the timer that measures how long the history has not advanced.
+        """
         before = self._position
         self._extent = extent
         position = self._position
@@ -260,8 +266,8 @@ class Recorder(ApplyListener):
         return self.is_leading() or (self._written is not None and self._written == self._position)
 
     def _has_stalled_for(self, more_s: float) -> bool:
-        """Return True if the history has been stalled for `more_s` seconds longer than a follower waits before it
-        writes.
+        """Return True if the history has not advanced for a follower's usual wait before writing, plus `more_s`
+        seconds.
         """
         wait_s = STALL_S + 2 * self.interval_s + more_s
         return self._stalled_ns is not None and self.monotonic_ns() - self._stalled_ns >= wait_s * NS_PER_S

@@ -122,8 +122,9 @@ class NodeWorkerCalls(WorkerCalls):
             raise NoLeader(f"the leader could not record that the worker's host is back: {error}") from error
 
     async def _handle_answers(self, request: worker_pb2.AnswerRequest, grant: Grant) -> worker_pb2.AnswerResponse:
-        """Pass a worker's answers to this leader's tasks, and propose reports for tasks that an earlier leader
-        assigned.
+        """Pass a worker's answers on to the tasks that this leader assigned.
+
+        If an earlier leader assigned a task, propose a report of the answer to the log instead.
         """
         roster = self._executor.roster
         others = [each for each in request.answers if not roster.has_task(request.worker_id, each.task_id, grant)]

@@ -96,8 +96,8 @@ class StoreError(Exception):
     may_be_lock: bool = False
     """True if the store may have denied a deletion because the object is under a retention period or a hold.
 
-    That is the case if the response does not name a missing permission. SeaweedFS sends the same response for both
-    causes.
+    A lock is considered possible whenever the denial does not name a missing permission, because SeaweedFS sends the
+    same response for a lock and for a missing permission.
     """
 
     @override

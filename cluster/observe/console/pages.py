@@ -125,7 +125,7 @@ class Problem(NamedTuple):
 
 
 class Overdue(NamedTuple):
-    """The age of the oldest overdue cleanup for one namespace and reason, as the console shows it."""
+    """How long the oldest late cleanup has been due, for one namespace and one reason for waiting."""
 
     level: str
     namespace: str
@@ -150,11 +150,12 @@ class Section:
 def list_allowed_actions(
     state: str, *, has_failed: bool = False, has_work: bool = True, is_held: bool = False, goes_on: bool = False
 ) -> tuple[str, ...]:
-    """Return the actions to offer for a resource, as keys of `actions.ACTIONS`. `state` is a name such as "dead
-    letter".
+    """Return the actions to offer for a resource, as keys of `actions.ACTIONS`.
 
-    `has_work` is True if the resource has a cleanup that no keep prevents. `goes_on` is True if the cleanup deletes in
-    several parts, so that a hold can still stop it. The state machine validates each action again when it is run.
+    `state` is a name such as "dead letter". `has_work` is True if the resource has a cleanup, and no keep prevents that
+    cleanup. `goes_on` is True if the cleanup deletes in several parts, so that a hold can still stop it.
+
+    The state machine validates each action again when it is run.
     """
     if state in ("", "cleaned"):
         return ()

@@ -1,14 +1,15 @@
-"""Makes the journal's records durable: entries, terms and votes.
+"""Makes the records of the Raft log on disk (the journal) durable: entries, terms and votes.
 
-`JournalWriter` collects the records that arrive during one sync into the next group. `Segments.append` writes and syncs
-that group.
+The journal is stored in files called *segments*. `JournalWriter` collects the records that arrive during one sync into
+the next group. `Segments.append` writes and syncs that group.
 
 Invariants:
 
 - Records become durable in order, so a term and a vote are durable before any later entry.
 - `durable` rises only after a sync has returned. Every OSError becomes DiskFailed, and nothing is written after it.
-- A segment gets its name once its header and the node's metadata are durable in it, and further records once the name
-  is durable. So every segment is readable, and deleting old ones loses no term or vote.
+- A new segment gets its file name only once its header and the node's metadata are durable in it. Further records are
+  written to it only once that name is durable. So every segment is readable, and deleting old ones loses no term or
+  vote.
 - A group is written only when everything before it is durable. Nothing is overwritten.
 - Segments are deleted whole, the oldest first, each durably before the next. So there is never a hole.
 
@@ -342,8 +343,8 @@ class JournalWriter:
         with self._writing:
             self.raise_if_write_failed()
             try:
-                # Count the deletions first, so that each one runs after the records that were queued before it, as far
-                # as those fit into this group.
+                # Count the pending deletions before taking the records to write. Each deletion then runs after the
+                # records that were queued before it, except for any that do not fit into this write.
                 deletions = len(self._deletions)
                 if group := self._dequeue_records_for_one_sync():
                     self._segments.append(group)
