@@ -55,10 +55,10 @@ Forks come in bursts. The first fork schedules the reopening after `REOPEN_AFTER
 reopening only as far as this minimum requires.
 """
 JOIN_S_MAX = 0.1
-"""How long to wait for the timer thread to exit after the reopening of the shared client was cancelled.
+"""How long to wait for the timer that reopens the shared client to exit, after that timer was cancelled.
 
-The wait is limited, because a timer that has just fired is blocked on the client's lock. Once that timer gets the lock,
-it does nothing.
+The wait is limited, because a timer that has just fired is blocked on the client's lock. Leaving such a timer behind is
+harmless: once it gets the lock, it does nothing.
 """
 
 

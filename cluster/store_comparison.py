@@ -55,9 +55,9 @@ class Comparison:
     Requests for leases whose cleanup uses this handler are then refused.
     """
     unidentified: Stores = ()
-    """The unrecorded stores whose id is not known yet.
+    """The stores that the cluster has not recorded, and whose id is not known yet.
 
-    Each could be a recorded store that has moved or been renamed.
+    Without its id, such a store cannot be told from a recorded store that has moved or been renamed.
     """
 
     @cached_property
@@ -91,7 +91,7 @@ class Comparison:
         return any(target.startswith(f"{each.prefix}/") for each in self.unidentified)
 
     def is_ambiguous(self, target: str) -> bool:
-        """Return True if a stored target could be in either of two stores: a moved one, or a new one at its old
+        """Return True if a recorded target could be in two stores: one that moved, and a new one at its old
         location.
         """
         return bool(self._moved_prefixes) and sum(target.startswith(f"{each.spelling}/") for each in self.stores) > 1
@@ -250,8 +250,9 @@ def find_duplicate_handlers(sights: Sights) -> Iterator[tuple[str, str, str]]:
 
 
 def list_handlers_to_record(sights: Sights, records: Records) -> list[str]:
-    """Return the handlers whose stores should be recorded: those in use, and those that share a store with one in
-    use.
+    """Return the handlers whose stores the cluster should record.
+
+    These are the handlers that are in use, and any handler that shares a store with one of them.
     """
     used = [name for name in sights if name in records or ANY_HANDLER in records]
     places = {each.place for name in used for each in sights[name] if each.prefix}

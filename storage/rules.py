@@ -76,7 +76,7 @@ def require_current_incarnation(incarnation: Incarnation, reserved_id: str | Non
 
 
 def require_current_term(writer: Writer, latest_term: int) -> None:
-    """Raise Fenced if a leader of a later term has resumed the archive or written to it."""
+    """Raise Fenced if a leader of a later Raft term has resumed archiving the log, or has written to the archive."""
     if writer.term < latest_term:
         raise Fenced(
             f"the leader of term {writer.term} may no longer write to the archive: term {latest_term} has taken over",
@@ -219,13 +219,13 @@ class ContentDigest:
 # The latest snapshots are always kept, and so is every entry that a kept snapshot needs.
 
 THINNED_MAX = 100
-"""The most snapshots that one pruning pass removes to get down to `count_max`. Later passes remove the rest."""
+"""The most snapshots that one pruning pass removes when there are more than `count_max`. Later passes do the rest."""
 
 
 def select_snapshots_to_delete(newest_first: Sequence[StoredSnapshot], retention: Retention, now_ms: int) -> list[str]:
     """Return the ids of the complete snapshots that the retention policy does not keep.
 
-    If the clock behind `now_ms` was set back, no snapshot expires early.
+    If `now_ms` comes from a clock that was set back, no snapshot expires early because of that.
     """
     protected = _find_previous_incarnation_snapshots(newest_first)[: retention.count_min]
     candidates = [each.header for each in newest_first[retention.count_min :] if each not in protected]

@@ -146,7 +146,7 @@ class _FleetCut(Fault):
 
 @dataclass(slots=True)
 class _Fleet:
-    """The services, and the proxies between them and the nodes."""
+    """The scenario's simulated services, and the proxies between them and the nodes."""
 
     stage: Stage
     wires: Sequence[Wire]

@@ -34,7 +34,10 @@ async def kill_mid_cleanup(stage: Stage) -> None:
 
 
 async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
-    """Suspend a leader just before its delete, recreate the object, and check that the late delete is fenced."""
+    """Suspend a leader just before it deletes an object, and create the object again.
+
+    Then check that the leader's delayed delete spares the new object.
+    """
     vault, stale_pid = await _block_cleanup_at(stage, key, Point.CLAIMED)
     async with stage.with_fault(Stop(stage.cluster.find_node_by_pid(stale_pid))):
         vault.open_gate(Point.CLAIMED, key)

@@ -74,7 +74,7 @@ MAIN = "from garbagetruck.cli.main import main; main()"
 GARBAGETRUCK = (*children.python(), "-c", ENDS_WITH_PARENT + MAIN)
 """The command line that runs this installation's `garbagetruck` command, regardless of PATH."""
 FILES_ONLY = "[handlers.file]\ndirectories = false\n"
-"""Configuration that restores a node's default of not deleting folders, which `garbagetruck up` overrides."""
+"""Configuration that forbids deleting folders. That is a node's default, but `garbagetruck up` would allow it."""
 GRANT = '[bench]\nrole = "admin"\nnamespaces = ["bench"]\ncleanups = ["file:/"]\n'
 NODES = 3
 STOP_TIMEOUT_S = 60.0

@@ -66,8 +66,9 @@ KIND = Column("KIND")
 
 
 def _read_cleanup_env_var_as_one_value(context: typer.Context, value: list[str] | None) -> list[str] | None:
-    """Treat the environment variable of --cleanup as one value. typer would split it at spaces, which a path may
-    contain.
+    """Treat the environment variable for --cleanup as one value.
+
+    typer would otherwise split the variable at spaces, although a path may contain spaces.
     """
     source = context.get_parameter_source("cleanup")
     if source is not None and source.name == "ENVIRONMENT":

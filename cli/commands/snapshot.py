@@ -568,7 +568,7 @@ NEEDS_CREDENTIALS = "with GARBAGETRUCK_TLS_AUTHORITY and your credentials set"
 NOT_IN_REPORT = ("source", "wait_ms", "may_be_missing", "doubt", "next")
 UNIT = Path("/etc/systemd/system/garbagetruck.service")
 CHART_FILE = "found.py"
-"""The file that the Helm chart mounts beside a node's configuration. Its presence shows that this is a Helm release."""
+"""The file that the Helm chart mounts beside a node's configuration. If it exists, Helm installed the node."""
 
 
 def _print_restore_report(invocation: Invocation, fields: Fields) -> None:

@@ -46,7 +46,7 @@ RESOURCE_BYTES_MAX = 1_024
 KEEPS_REMEMBERED_MAX = 4_096
 CONCURRENT_REPEATS_MAX = 16
 POLL_INTERVAL_S = 5.0
-"""The interval at which an idle client polls the cluster to detect a restore."""
+"""The interval at which an idle client polls the cluster, to learn whether it was restored from a backup."""
 POLLS_MAX = 720
 """The number of successful polls after which an idle client stops checking for a restore.
 
@@ -151,9 +151,7 @@ class Keeps:
         self._watching = None
 
     async def _watch_for_restores(self) -> None:
-        """Repeat the keeps whenever a check is requested, and poll the cluster while the client makes no other
-        calls.
-        """
+        """Whenever woken, resend the keeps that a restore may have lost. Poll the cluster while the client is idle."""
         connection = self._caller.connection
         while True:
             answers = connection.answers

@@ -28,13 +28,13 @@ BROKEN_STREAM = re.compile("RST_STREAM|^Stream removed")
 OUT_OF_SERVICE = frozenset({"NOT_LEADER", "NO_LEADER", "NO_QUORUM", "DRAINING", "STARTING", "OUTCOME_UNKNOWN", ""})
 """The error reasons that mean that the node cannot serve requests, so a new connection to its address may help.
 
-Reasons that mean overload are not included, because reconnecting would only add load.
+Error reasons that report overload are left out, because reconnecting would only add load.
 """
 
 NO_ANSWER = (errors.Unavailable, errors.OutcomeUnknown, errors.DeadlineExceeded)
 """The exceptions of a call that did not get a definite result."""
 TEMPORARY_REFUSALS = frozenset({"HANDLER_DISABLED", "OWNER_UNKNOWN", "RATE_LIMITED"})
-"""The reasons with which a working cluster refuses a request temporarily. They are raised as `Unavailable`."""
+"""The error reasons with which a working cluster refuses a request temporarily. The client raises `Unavailable`."""
 
 _CODE_NAMES = {number: name for name, number in code_pb2.Code.items()}
 
@@ -128,7 +128,7 @@ def error_from_status(status: status_pb2.Status) -> errors.GarbageTruckError:
             errors.FieldViolation(violation.field, violation.description) for violation in bad_request.field_violations
         ),
     )
-    # The class's default reason is overwritten: an empty reason shows that the status comes from a proxy or from gRPC.
+    # Overwrite the exception's default reason even with "", which shows that the status came from a proxy or gRPC.
     error.reason = reason
     return error
 

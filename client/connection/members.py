@@ -40,9 +40,7 @@ The list of members is refreshed more often until the cluster has this many.
 """
 POLL_S_MAX = 30.0
 PAUSE_AFTER_REFUSAL_S = 10.0
-"""How long to wait before polling a discovered address again, after it refused this client or served another
-cluster.
-"""
+"""How long to wait before polling a discovered node again, if it refused this client or is in another cluster."""
 PAUSE_AFTER_SLOW_FORK_S = 60.0
 """How long clients skip optional connection attempts, after any connection attempt has delayed a fork."""
 

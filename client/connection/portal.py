@@ -51,7 +51,7 @@ The loop has to poll. If the process forks and the child closes its copy of the 
 the parent's loop.
 """
 CLOSED_GENERATOR_S_MAX = 0.5
-"""How long a generator that is being closed waits for the exit of its `with` block.
+"""How long a generator that is closed inside a `with` block waits for that block to exit.
 
 The wait must be short, because the garbage collector may close the generator while any lock is held.
 """
@@ -72,8 +72,8 @@ class _Job(Generic[T]):
     def give_up(self, undo: Callable[[T], object] | None = None, *, cancels: bool = True) -> None:
         """Abandon the task, and cancel it unless `cancels` is False.
 
-        The task is cancelled only after its first step, so that its `finally` clauses run. If the task succeeds anyway,
-        `undo` is called with the result.
+        The task is cancelled only after it has begun to run, so that its `finally` clauses run. If the task succeeds
+        anyway, `undo` is called with the result.
         """
 
         def undo_result(task: asyncio.Future[T]) -> None:

@@ -199,7 +199,7 @@ class Expiry:
     name: str
     expires_wall_ms: int
     lifetime_ms: int = 0
-    """The certificate's total validity period. It is 0 for a token, and from a node before version 0.7."""
+    """The certificate's total validity period. It is 0 for a token, and if the node is older than version 0.7."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -274,11 +274,14 @@ class FleetBrake:
     """The cluster time at which the brake engaged, or 0 if it is not engaged."""
     reason: str
     missing_holders: int
-    """The number of holders that the brake is waiting for."""
+    """The number of holders that have stopped renewing, and whose return the brake is waiting for."""
     holders: int
     """The total number of holders when the brake engaged, or 0 if it is not engaged."""
     revision: int
-    """The revision of the settings. It is 0 if they were never set, because a node is too old for this brake."""
+    """The revision of the brake's settings.
+
+    It is 0 if they were never set because some node is too old for this brake.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,9 +374,9 @@ class CleanupStatus:
     """The names of the namespaces whose brake is engaged."""
     paused_namespaces: tuple[str, ...]
     oldest_overdue_ms: int
-    """The longest time that any cleanup has been due, not counting paused, braked or held cleanups.
+    """The longest time that any cleanup has been due, or 0 if none is due.
 
-    0 if none is due.
+    Cleanups that are stopped by a pause, a brake or a hold are not counted.
     """
     unknown_handlers: Mapping[str, int]
     """The number of waiting cleanups for each handler that the leader does not have."""
@@ -411,7 +414,7 @@ class CleanupStatus:
     overdue: tuple[OverdueCleanup, ...] = ()
     """The delays of cleanups that are due but not done, for any reason.
 
-    Warnings come first, and then the oldest.
+    Entries with the severity "warning" come first. Within each severity, the oldest comes first.
     """
 
 
@@ -488,18 +491,25 @@ class ClusterStatus:
     feature_level: int
     """The feature level (version of its operations) that the cluster uses: the lowest level of its members."""
     age_ms: int
-    """How out of date the counts may be, in milliseconds of real time. It is above 0 when there is no leader."""
+    """How out of date this status's counts may be, in milliseconds of real time.
+
+    It is above 0 when there is no leader.
+    """
     keeps: KeepStatus = KeepStatus()
     warning_advice: Mapping[str, str] = field(default_factory=dict)
     """The `garbagetruck` command that each warning recommends, if any, by the warning's text."""
     quorum: Quorum | None = None
-    """The number of voters, and how many of them may fail. It is None from a node before version 0.4."""
+    """The number of voting nodes, and how many of them may fail.
+
+    None if the answering node is older than version 0.4.
+    """
     critical_warnings: tuple[str, ...] = ()
     """The subset of `warnings` that needs immediate action, even at night."""
     warning_details: tuple[WarningDetail, ...] = ()
     """The node and a machine-readable reason for each of `warnings`.
 
-    It is empty from a node before version 0.7, and if the caller's grant covers only a part of the cluster.
+    It is empty if the answering node is older than version 0.7, or if the caller's grant covers only a part of the
+    cluster.
     """
 
 
@@ -565,7 +575,7 @@ class Event:
     target: str = ""
     """For an event of the type "cleanup_done": the cleaned target, as long as the cluster remembers the deletion."""
     step_outcomes: tuple[CleanupOutcome, ...] = ()
-    """The outcome of each of the resource's cleanups, for the types "cleanup_done" and "resource_forgotten".
+    """The outcome of each of the resource's cleanups, in events of the types "cleanup_done" and "resource_forgotten".
 
     It is empty if there was only one cleanup, and its target was not kept.
     """
@@ -585,7 +595,7 @@ class Worker:
     concurrency: int
     """The maximum number of tasks that the worker runs concurrently."""
     running: int
-    """The number of tasks that the worker currently has, including those that are queued there."""
+    """The number of tasks (requests from the cluster) that the worker currently has, including those in its queue."""
     fences: bool
     """True if a delayed cleanup by this worker never deletes a target that was created again under the same name."""
     contested: bool

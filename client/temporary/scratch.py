@@ -91,8 +91,7 @@ class Scratch:
 
     @classmethod
     def create_local(cls, name: str, mode: int | None, *, is_folder: bool) -> Self:
-        """Create a file or folder without a lease in the system's temporary folder, and register and return its
-        `Scratch`.
+        """Create an unleased file or folder in the system's temporary folder. Register and return its `Scratch`.
 
         The file or folder is deleted when the process exits, at the latest. It stays if the process is killed.
         """
@@ -121,8 +120,8 @@ class Scratch:
         return self._blocks > 1
 
     def require_lease(self) -> None:
-        """Raise `LeaseLost` if the lease on the file or folder is lost, unless a test has simulated a crash of its
-        holder.
+        """Raise `LeaseLost` if the lease on the file or folder is lost, unless a test has simulated the holder's
+        crash.
         """
         block = self._block
         if block is not None and block.lease.lost.is_set() and not block.has_crashed:
@@ -184,9 +183,9 @@ def _marker_path(thing: Path) -> Path:
 
 
 async def delete_or_release_all(unused: list[Scratch], *, on_thread: bool) -> None:
-    """Delete these files and folders with `fallback=True`, or release their leases, because they have no users left.
+    """Delete these `fallback=True` files and folders, or release their leases, because no block uses them any more.
 
-    Cancelling the caller does not stop this.
+    Cancelling the caller does not stop the deletions and releases.
     """
 
     def end() -> None:
@@ -254,9 +253,7 @@ def check_destination(destination: Place) -> None:
 
 
 def build_fallback_forbids_error(field: str, problem: str, remedy: str) -> InvalidArgument:
-    """Return the error for an operation that `fallback=True` forbids, because the operation needs a file with a
-    lease.
-    """
+    """Return the error for an operation that needs a leased file, and is therefore forbidden with `fallback=True`."""
     return invalid(
         field, f"a block with `fallback` is private scratch, so {problem}; {remedy}, or leave `fallback` out"
     )

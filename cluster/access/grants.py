@@ -93,9 +93,9 @@ class Grant:
     spelled: tuple[str, ...] = field(default=(), repr=False, compare=False)
     """The canonical targets that the paths and URLs in `cleanups` resolve to on this node. See `spellings.py`."""
     explained: tuple[str, ...] = field(default=(), repr=False, compare=False)
-    """The entries of `cleanups` as error messages list them.
+    """The entries of `cleanups`, formatted for error messages.
 
-    An entry that refers to a store but allows nothing is followed by the reason.
+    If an entry refers to a store but allows no cleanup in it, the text also says why.
     """
 
     def can(self, verb: str) -> bool:
@@ -199,7 +199,7 @@ def token_proof(token: str) -> str:
 
 
 def format_proof_line(token: str, expires: date | None = None) -> str:
-    """Return the `proofs = [...]` line that adds this token to a grant in the grants file."""
+    """Return the `proofs = [...]` line that makes a grant in the grants file accept this token."""
     if expires is None:
         return f'proofs = ["{token_proof(token)}"]'
     return f'proofs = [{{ proof = "{token_proof(token)}", expires = {expires.isoformat()} }}]'

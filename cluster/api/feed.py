@@ -38,9 +38,9 @@ class Cursor:
     """The (namespace, resource) that the watch is for. An empty string matches any value."""
     after: int
     behind: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set when there may be new events for this watch.
+    """An `asyncio.Event` that is set when there may be new cluster events for this watch.
 
-    While it is clear, the feed has found no new event that matches.
+    While it is not set, the feed has found no new cluster event that matches the watch.
     """
 
 
@@ -80,11 +80,10 @@ class EventFeed:
                 self._task = None
 
     def read(self, cursor: Cursor, wanted: Callable[[Event], bool], filter_key: Hashable) -> bytes:
-        """Advance the cursor past the next slice of events, and return the wanted events as a serialized
-        `WatchResponse`.
+        """Advance the cursor past the next slice of events, and return the wanted ones as a serialized `WatchResponse`.
 
-        Slices end at multiples of `EVENTS_PER_SLICE`, so that lagging watches reach the same positions and share cached
-        slices. Raise `EventsGone` if the events have already been discarded.
+        A slice is a range of events that ends at a multiple of `EVENTS_PER_SLICE`. Lagging watches therefore reach the
+        same positions, and can share cached slices. Raise `EventsGone` if the events have already been discarded.
         """
         after = cursor.after if cursor.behind.is_set() else max(cursor.after, self._scanned)
         last = min(self._machine.event_index, after + EVENTS_PER_SLICE - after % EVENTS_PER_SLICE)

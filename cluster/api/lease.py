@@ -58,7 +58,7 @@ POSITION_DIGITS_MIN = 3
 RESPONSE_BYTES_MAX = 4 * 1024 * 1024 - 1_024
 """The largest response that a client with gRPC's default limit can receive, minus room for the header.
 
-A thousand results always fit if their labels are left out.
+A batch response with a thousand results always fits if the labels are left out of the results.
 """
 NO_ID = "-"
 """The placeholder for a denied id in a batch, so that the other ids keep their positions. It matches no real id."""
@@ -358,9 +358,9 @@ def _is_revocation(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
 def _resolve_revoking_actor_name(call: Call, request: object, is_foreign: bool) -> str:
     """Return the name to record as the one who ended a lease or session on behalf of its holder.
 
-    Return "" if the caller is not an operator, but a client that is tidying up after its own program. The difference
-    matters because a `with` block protects its file with a file lock, and only an operator's release overrides that
-    lock.
+    Return "" if the caller is a client that is tidying up after its own program, rather than an operator. The
+    difference matters because a `with` block protects its file with a file lock. Only a release by an operator
+    overrides that lock.
     """
     claimed = getattr(request, "actor", None)
     reason = getattr(request, "reason", "")
@@ -473,7 +473,8 @@ def _get_stored_cleanups(call: Call, request: AnyAcquireRequest) -> Sequence[Cle
 def authorize_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec, recorded: Sequence[CleanupSpec]) -> CleanupSpec:
     """Return the cleanup with its canonical target. Raise `CallError` if it is invalid, or the grant forbids it.
 
-    Access to the handler is checked before the parameters are parsed. An equal cleanup in `recorded` is reused.
+    Access to the handler is checked before the parameters are parsed. `recorded` has the cleanups that the cluster
+    already stores for the resource. If one of them equals the requested cleanup, it is reused.
     """
     rights = call.rights
     grant = call.rights.grant

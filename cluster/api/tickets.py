@@ -50,8 +50,8 @@ def encode_ticket(call: Call, secret: bytes, place: temporary_pb2.Place) -> str:
 def decode_ticket_location(call: Call, text: str) -> temporary_pb2.Place:
     """Decode a ticket, and return the location of its file. Raise `CallError` if the ticket is invalid.
 
-    The error's reason is not GONE for a ticket that is damaged or was sent to the wrong cluster. GONE would make the
-    receiving program drop the message that carried the ticket.
+    A ticket that is damaged or was sent to the wrong cluster deliberately does not get the error reason GONE. That
+    reason would make the receiving program drop the message that carried the ticket.
     """
     remedy = f"pass on exactly its text, which begins with {TICKET_PREFIX}"
     if not TICKET_FORM.fullmatch(text):

@@ -76,7 +76,7 @@ class _Leadership:
     """The unknown handlers that have already been logged."""
     loops: set[asyncio.Task[None]] = field(default_factory=set)
     opening: set[str] = field(default_factory=set)
-    """The handlers for which a proposal to open the circuit breaker is in flight."""
+    """The handlers whose circuit breaker this leader has proposed to open, while the proposal is still pending."""
     batches: set[asyncio.Task[None]] = field(default_factory=set)
     """The tasks that each run one batch of cleanup attempts. Every running attempt belongs to one of these tasks."""
     backlogs: dict[str, Backlog] = field(default_factory=dict)
@@ -95,9 +95,12 @@ class _Started(NamedTuple):
 class CleanupExecutor:
     """Starts attempts at due cleanups while this node is the leader. Runs on the node's main loop.
 
-    Start the registry before the node first leads, and stop it after `stop`. `node_id` identifies the executor in
-    claims. `monotonic_ns` must include suspended time (`CLOCK_BOOTTIME`), because a claim also expires while the host
-    sleeps. `on_fatal` stops the node after a bug in the executor; it may be called more than once.
+    The caller must start the registry of handlers before the node first leads, and stop the registry only after calling
+    `stop`.
+
+    `node_id` identifies the executor in claims. `monotonic_ns` must include suspended time (`CLOCK_BOOTTIME`), because
+    a claim also expires while the host sleeps. `on_fatal` stops the node after a bug in the executor; it may be called
+    more than once.
     """
 
     def __init__(
@@ -220,9 +223,9 @@ class CleanupExecutor:
         self._resting.clear()
 
     async def drain(self, timeout_s: float) -> bool:
-        """Start no more attempts in this term, and wait for the running ones.
+        """Start no more attempts in this term as leader, and wait for the running ones.
 
-        Return False if some outlast `timeout_s`.
+        Return False if some are still running after `timeout_s`.
         """
         leadership = self._leadership
         if leadership is None:
@@ -380,7 +383,7 @@ class CleanupExecutor:
     def _pick_resources(
         self, handler: str, waiting: Mapping[str, Iterator[Resource]], has_room: Callable[[], bool]
     ) -> Iterator[Resource]:
-        """Yield the waiting resources that are not busy, in fair order, while the handler may start more."""
+        """Yield, in fair order, the waiting resources that may get an attempt, while the handler may start more."""
         found = self._turns.iter_in_fair_order(
             handler, waiting, lambda: has_room() and self._may_start_attempt(handler)
         )

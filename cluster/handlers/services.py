@@ -265,7 +265,10 @@ RETRY_DELAY_S_MIN = 1.0
 RETRY_DELAY_S_MAX = 86_400.0
 """The longest retry delay that a service can request."""
 SECRET_CHARACTERS_MIN = 8
-"""The minimum length at which a word of a credential is redacted. Shorter words, such as `Bearer`, are shown."""
+"""The minimum length of a word in a credential for that word to be redacted from error messages.
+
+Shorter words, such as `Bearer`, are shown.
+"""
 
 
 def find_words_to_redact(values: Iterable[str]) -> tuple[str, ...]:
@@ -399,7 +402,7 @@ class TlsOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     def server_name_override(self, host: str) -> str:
         """Return the normalized `server_name` if it differs from `host`, and otherwise "".
 
-        The override is part of a store's description, because a load balancer may use it to choose the service.
+        The result helps to identify the handler's store, because a load balancer may choose the service by this name.
         """
         return "" if normalize_host(self.server_name) == normalize_host(host) else normalize_host(self.server_name)
 

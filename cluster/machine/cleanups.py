@@ -94,7 +94,7 @@ GONE_OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY
 """Maps each reported result which means that the target is gone to the cleanup outcome that is recorded for it."""
 _DELETED_NOTHING = frozenset({CleanupOutcome.ALREADY_GONE, KEPT})
 _NO_CLEANUP_LEFT = CleanupReported(ResourceState.CLEANED, 0)
-"""The response that tells the executor that the resource has no further cleanup to run."""
+"""The response to an attempt's report if the resource has no further cleanup to run."""
 _BETWEEN_BATCHES = (ReportResult.GOES_ON, ReportResult.NOT_ATTEMPTED)
 _PROGRESS = {
     ReportResult.GOES_ON: (AnswerKind.GOES_ON, EventType.CLEANUP_GOES_ON),
@@ -103,7 +103,7 @@ _PROGRESS = {
 
 
 def grant_claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> CleanupClaimed | Refused:
-    """Grant an executor the exclusive right to attempt a resource's cleanup until a deadline, or return a refusal."""
+    """Grant the leader the exclusive right to attempt a resource's cleanup until a deadline, or return a refusal."""
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
     if refusal := _check_claim(state, operation, resource, sweep_behind=sweep_behind):
@@ -157,7 +157,7 @@ def _check_claim(
 
 
 def apply_report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
-    """Apply an executor's report on a cleanup attempt. Refuse the report if its claim is no longer current."""
+    """Apply the reported result of a cleanup attempt. Refuse the report if the attempt's claim is no longer current."""
     resource = state.resources.get((operation.namespace, operation.resource))
     if resource is None or resource.claim is None or resource.claim.token != operation.token:
         return Refused(
@@ -268,8 +268,8 @@ def _schedule_next_batch(
 def _shorten_embargo(state: State, resource: Resource, current_claim: Claim) -> None:
     """Move the end of the resource's embargo earlier, if a long attempt succeeded well before its deadline.
 
-    The embargo is the period in which the resource's name cannot be leased again. It was counted from the claim's
-    deadline. Since the attempt is over, it is counted from now instead.
+    The embargo is the period in which the resource's name cannot be leased again. That period was counted from the
+    claim's deadline. Since the attempt is over, the period is counted from now instead.
     """
     embargo = state.embargoes.rows.get(resource.key)
     unused_claim_ms = current_claim.deadline_ms - state.clock_ms
@@ -339,9 +339,9 @@ def _schedule_erase_from_trash(state: State, resource: Resource, until_ms: int) 
 
 
 def _trash_expiry_times(resource: Resource, until_ms: int) -> TrashTimes:
-    """Return the trash expiry time of each of the resource's cleanups so far, with `until_ms` for the current cleanup.
+    """Return, for each of the resource's cleanups so far, the time until which its target stays in a trash.
 
-    Return an empty tuple if none of the targets is in a trash.
+    `until_ms` is that time for the current cleanup. Return an empty tuple if none of the targets is in a trash.
     """
     earlier_times = resource.trash[: resource.step] or (0,) * resource.step
     times = (*earlier_times, until_ms)
@@ -407,9 +407,10 @@ def _schedule_unfinished_cleanup(
 ) -> CleanupReported:
     """Schedule the next attempt of a cleanup that did not fail, but whose target is not known to be gone yet.
 
-    Partial progress resets the failure count. A backend may also accept a delete request and carry it out later. Such a
-    request is assumed to stay pending for at least the delay that the backend specified, whatever an operator decides
-    in the meantime.
+    If the attempt made partial progress, the failure count is reset.
+
+    If the handler's backend accepted the delete request to carry it out later, the request is assumed to stay pending
+    for at least the delay that the backend specified. No decision of an operator shortens that time.
     """
     current_claim = resource.claim
     kind, event = _PROGRESS[result]
@@ -509,7 +510,7 @@ def _clamp_delay_ms(again_in_ms: int) -> int:
 
 
 def expire_claim(state: State, resource: Resource) -> None:
-    """End a claim whose deadline has passed without a report. Its executor must have stopped the attempt by now."""
+    """End a claim whose deadline has passed without a reported result. The attempt must have been stopped by now."""
     current_claim = resource.claim
     assert current_claim is not None, "a resource must have a claim for that claim to expire"
     # The timeout counts as a failure even if the leader has changed. Otherwise a cleanup that crashes its node on
@@ -525,11 +526,13 @@ def expire_claim(state: State, resource: Resource) -> None:
 
 
 def cancel_claim_after_restore(state: State, resource: Resource) -> None:
-    """End a claim that was restored from a backup. The old cluster's executor may still run until the deadline.
+    """End a claim that was restored from a backup.
 
-    The attempt counts as failed, and no new claim is granted before its deadline. If an operator's decision ("done" or
-    "abandoned") was waiting for the claim to end, the operator must repeat it. Until then the cleanup is a dead letter,
-    so that a target which the operator abandoned is not deleted after all.
+    The attempt counts as failed. The old cluster may still be running it, so no new claim is granted before the claim's
+    deadline.
+
+    If an operator's decision ("done" or "abandoned") was waiting for the claim to end, the operator must repeat that
+    decision. Until then the cleanup is a dead letter, so that an abandoned target is not deleted after all.
     """
     current_claim = resource.claim
     assert current_claim is not None, "a resource must have a claim for a restore to cancel that claim"
@@ -631,8 +634,9 @@ def _update_byte_counters(state: State, ending: Ending) -> None:
 def _update_outcome_counters(state: State, resource: Resource, outcome: CleanupOutcome) -> None:
     """Add the outcome of the current cleanup to the namespace's counters.
 
-    A resource with several cleanups is counted once: at its first deletion, or after its last cleanup if none of them
-    found anything. Each cleanup that is skipped because of a keep is counted separately.
+    A resource with several cleanups is counted only once. That happens when the first of them deletes something, or
+    after the last one if none found anything to delete. However, each cleanup that is skipped because of a keep is
+    counted separately.
     """
     if state.features.step_outcomes and resource.steps is not None and outcome is not KEPT:
         before = resources.finished_step_outcomes(resource)
@@ -819,8 +823,8 @@ def _make_dead_letter(state: State, resource: Resource, error: Sentence) -> Reso
 def skip_kept_cleanup(state: State, operation: KeepCleanup, resource: Resource) -> CleanupReported | Refused:
     """End a due cleanup without deleting anything.
 
-    This happens if the target was made permanent, if the handler asks to keep the whole resource, or if the cleanup had
-    already been done before a restore.
+    There are three possible causes: the target was made permanent, the handler asks to keep the whole resource, or the
+    cluster was restored from a backup and the cleanup had already been done before the restore.
     """
     if refusal := _refuse_if_resource_changed(state, operation, resource) or _refuse_if_held(resource):
         return refusal

@@ -591,7 +591,10 @@ def remove_expired_holds(state: State, resource: Resource) -> None:
 
 
 def _forget_orphan_without_holds(state: State, resource: Resource) -> None:
-    """Remove an orphan that will never be cleaned, once its last hold is gone. Only its holds kept it in the state."""
+    """Remove an orphan that will never be cleaned, once its last hold is gone.
+
+    The holds were the only reason for the cluster to remember the resource.
+    """
     if not resource.holds and resource.state is ORPHANED and not state.will_be_cleaned(resource):
         kept = state.kept.get(resource.key)
         kept_by = None if kept is None else kept.holder
@@ -685,7 +688,7 @@ def apply_new_minimum_grace(state: State, progress: Retiming) -> None:
 
 
 def _recompute_due_time(state: State, orphan: Resource) -> None:
-    """Update an orphan's due time from its current grace. A due resource returns to its grace if that has not ended."""
+    """Update an orphan's due time from its current grace. If it was due but that grace is not over, it waits again."""
     due_ms = max(state.clock_ms, grace_ends_ms(state, orphan, max(orphan.orphaned_ms, orphan.held_until_ms)))
     if orphan.state is ORPHANED:
         if due_ms != orphan.due_ms:

@@ -179,8 +179,9 @@ def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
 
 
 def _describe_unreachable_members(settings: NodeSettings) -> list[str]:
-    """Return a note for each member that cannot be reached. That is not an error, as the cluster may not be running
-    yet.
+    """Return a note for each member that cannot be reached.
+
+    These are notes rather than errors, because the cluster may not be running yet.
     """
     node = settings.node
 

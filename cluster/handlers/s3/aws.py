@@ -30,9 +30,10 @@ from garbagetruck.cluster.handlers.s3.options import S3Options
 CREDENTIALS_PAUSE_S = 1.0
 """The minimum interval between two loads of the host's AWS credentials."""
 CREDENTIALS_WAIT_S = 10.0
-"""How long a load of the host's credentials may take before another load is started.
+"""How long loading the host's AWS credentials may take before a second try is started.
 
-The slow load is not cancelled. The timeout doubles each time, so that few threads are left hanging.
+The slow try is not cancelled, and still occupies its thread. The timeout doubles each time, so that few threads are
+left hanging.
 """
 
 

@@ -65,9 +65,9 @@ _OPERATIONS = {
 }
 """The HTTP method and the fixed part of the query string for each S3 operation."""
 _OPTIONAL = frozenset({"get_object_legal_hold", "get_object_retention"})
-"""The operations for which the account does not need permission.
+"""The S3 operations that the handler's account need not be permitted to call.
 
-If the store denies one of them, the credentials are not reloaded.
+A denial of one of them therefore does not make the handler reload its credentials.
 """
 _HEADERS = frozenset({"If-Match", "x-goog-if-generation-match"})
 """The request arguments that are sent as HTTP headers instead of in the query string."""

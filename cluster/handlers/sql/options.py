@@ -95,7 +95,7 @@ class StatementOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, 
     unless_every: str = "5m"
     """How long a waiting cleanup pauses before it runs the `unless` query again."""
     unfenced: bool = False
-    """Whether the operator accepts that a late run of this statement could delete re-created rows."""
+    """Whether the operator accepts that a delayed run of this statement could delete rows that were created again."""
 
 
 class SqlOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -224,9 +224,9 @@ class Step:
 
     @property
     def spares_newer_rows(self) -> bool:
-        """True if the step cannot harm re-created rows even without an `observe` query.
+        """True if a delayed run of the step cannot harm rows that were created again, even without an `observe` query.
 
-        That is the case if it uses `:fencing_token`, or only locks rows.
+        That is the case if the step uses `:fencing_token`, or only locks rows.
         """
         return self.compares_token or self.only_locks
 
@@ -291,9 +291,10 @@ class Statement:
 
     @cached_property
     def is_fenced(self) -> bool:
-        """True if a late attempt cannot delete re-created rows, thanks to the `observe` query or to fencing tokens.
+        """True if a delayed attempt cannot delete rows that were created again in the meantime.
 
-        For a batched statement, an `observe` query that selects only a count is not sufficient.
+        Either the `observe` query or fencing tokens can ensure this. If the statement deletes in batches, an `observe`
+        query that selects only a count is not sufficient.
         """
         if self.observe is None:
             return self.compares_tokens

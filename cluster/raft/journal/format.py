@@ -60,7 +60,7 @@ class RecordKind(IntEnum):
     RESET = 4
     """Remove all log entries. The log continues at `index`, and `term` is the term of the entry before that index."""
     SEAL = 5
-    """Mark this segment as complete. `index` is the sequence number of the next segment, which already exists."""
+    """Mark this journal file as complete. `index` is the sequence number of the next file, which already exists."""
 
 
 ENTRY, METADATA = int(RecordKind.ENTRY), int(RecordKind.METADATA)
@@ -100,12 +100,15 @@ class Metadata(msgspec.Struct, frozen=True):
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
-    """The header of a segment file, which names the cluster and disk that own it and links to the previous segment."""
+    """The header of one journal file (a segment).
+
+    It names the cluster and disk that own the file, and links to the previous segment.
+    """
 
     cluster_id: str
     disk_id: str
     sequence: Natural
-    """The segment's number. A journal's segments are numbered consecutively, starting at 1."""
+    """The number of this journal file. A journal's files are numbered consecutively, starting at 1."""
     first_index: Natural
     """The index that the next log entry would get when this segment (journal file) was created.
 
@@ -122,7 +125,7 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ForeignFormat(Exception):
-    """A segment's header is intact, but has a format version that this code cannot read."""
+    """A journal file's header is intact, but has a format version that this code cannot read."""
 
     def __init__(self, found: int) -> None:
         super().__init__(f"format {found}")
@@ -133,7 +136,7 @@ _header_decoder: msgspec.msgpack.Decoder[SegmentHeader] = msgspec.msgpack.Decode
 
 
 def encode_header(header: SegmentHeader) -> tuple[bytes, int]:
-    """Encode a segment's header page. Return the page and its checksum, which seeds the segment's other checksums."""
+    """Encode a journal file's header page. Return the page and its checksum, which seeds the file's other checksums."""
     body = msgspec.msgpack.encode(header)
     page = _PREFIX.pack(SEGMENT_MAGIC, FORMAT, len(body)) + body
     seed = crc32(page)
@@ -143,7 +146,7 @@ def encode_header(header: SegmentHeader) -> tuple[bytes, int]:
 
 
 def decode_header(page: bytes) -> tuple[SegmentHeader, int]:
-    """Decode a segment's header page. Return the header and its checksum, which seeds the segment's other checksums.
+    """Decode a journal file's header page. Return the header and its checksum, which seeds the file's other checksums.
 
     Raises ValueError if the page is damaged, and ForeignFormat if its format version is unknown.
     """
@@ -216,9 +219,9 @@ class InvalidRecord(Exception):
 
 
 class Tip:
-    """The position of the log's end, and the current term, vote and commit index.
+    """The position of the Raft log's end, and the current term, vote and commit index.
 
-    This is all the state that is needed to validate the next record, or to start a new segment.
+    This is all the state that is needed to validate the next journal record, or to start a new journal file.
     """
 
     def __init__(self, *, next_index: int = 1, previous_term: int = 0, metadata: Metadata | None = None) -> None:
