@@ -151,8 +151,8 @@ async def _finish_run_and_await_cleanups(
 ) -> None:
     """Finish the run: verify the leases, release the long-lived ones, and wait until all orphans are deleted.
 
-    Then wait until the nodes were sampled at enough equal log indexes to compare their states, and check that there are
-    no dead letters.
+    Then wait until the nodes' states can be compared, which takes enough samples of the nodes at the same log indexes.
+    Finally, check that there are no dead letters.
     """
     await cluster.leader()
     await check_final_leases(context, seed)

@@ -35,8 +35,8 @@ def make_blocking_until_signal(method: Callable[Concatenate[Any, P], Coroutine[A
 def _run_until_interrupted(coroutine: Coroutine[Any, Any, None]) -> None:
     """Run the coroutine on a new thread, and block until it ends.
 
-    The first and the second interruption each cancel the coroutine, and go on waiting for it. A third stops the
-    waiting.
+    On the first and the second interruption (such as Ctrl-C), this function cancels the coroutine, and keeps waiting
+    for it to end. On the third, it stops waiting.
     """
     first = Future[None]()
     second = Future[None]()
@@ -95,13 +95,14 @@ def _delayed_sigterm() -> Iterator[None]:
         if signal.getsignal(signal.SIGTERM) is interrupt:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-    # A forked child gets the default action back, because a Python handler runs only after a blocking call returns.
+    # Restore SIGTERM's default action in a forked child. With a Python handler, the child would react to the signal
+    # only after a blocking call returns.
     at_fork(ForkStep.SIGTERM, in_child=restore_default_action)
     signal.signal(signal.SIGTERM, interrupt)
     try:
         yield
     except _Terminated:
         signal.raise_signal(signal.SIGTERM)
-        raise SystemExit(128 + signal.SIGTERM) from None  # PID 1 in a container survives the signal
+        raise SystemExit(128 + signal.SIGTERM) from None  # reached as a container's PID 1, which survives
     finally:
         restore_default_action()

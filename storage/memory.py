@@ -79,7 +79,11 @@ class KeptCluster:
     written_at_ms: int | None = None
 
     def require_latest_incarnation(self, incarnation: Incarnation) -> None:
-        """Raise Fenced if `incarnation` may not write, because it is not the highest one reserved in the storage."""
+        """Raise Fenced unless `incarnation` is the highest one that is registered in the storage. Only that one may
+        write.
+
+        An incarnation is one life of the cluster, and each restore begins a new one.
+        """
         rules.require_current_incarnation(
             incarnation, *rules.look_up_reservation(incarnation, self.incarnations.values())
         )

@@ -146,8 +146,9 @@ class TestNode(Node):
 
     @override
     def _watch_stores(self) -> None:
-        """Skip the check for changed stores. A test changes its handlers on purpose, and has no operator to approve
-        that.
+        """Skip the check that detects when a handler points to a different store.
+
+        A test changes its handlers on purpose, and has no operator to approve the change.
         """
 
     async def set_api_port_open(self, *, is_open: bool) -> None:

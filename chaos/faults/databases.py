@@ -28,7 +28,7 @@ SCHEMA = "garbagetruck"
 END_SESSIONS = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'garbagetruck%'"
 """The SQL that ends the nodes' database sessions, as a restart would.
 
-A node checks the schema version when it reconnects.
+This makes the nodes reconnect, which is when they check the schema version.
 """
 
 

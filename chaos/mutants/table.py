@@ -46,4 +46,7 @@ FORMER_NAMES = {
     "nobody-confirms-leadership": "leader-skips-quorum-check",
     "functions-need-no-embargo": "worker-cleanup-skips-embargo",
 }
-"""Maps the mutant names of version 0.3, which the command still accepts, to the current names."""
+"""Maps the names that the deliberate bugs (mutants) had in version 0.3 to their current names.
+
+The command still accepts the old names.
+"""

@@ -1,4 +1,4 @@
-"""Runs a trial, which checks that a simulator finds a violation with a mutant, and none without it."""
+"""Runs a trial, which checks that a simulator finds a violation with a deliberate bug, and none without it."""
 
 import re
 from collections.abc import Container, Iterable
@@ -19,7 +19,10 @@ class TrialOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Trial:
-    """The result of a trial. `said` is the violation that caught the mutant, or the reason why it was not caught."""
+    """The result of testing whether the simulator detects a deliberate bug.
+
+    `said` is the violation that revealed the bug, or the reason why the bug was not detected.
+    """
 
     fate: TrialOutcome
     said: str

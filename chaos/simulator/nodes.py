@@ -40,7 +40,7 @@ MEMORY_BYTES = 1 << 30
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeEnvironment:
-    """The network, storage and settings that all nodes of a run share, and the callbacks of the oracles."""
+    """The network, storage and settings that all nodes of a run share, and the callbacks of the run's checkers."""
 
     network: Network
     storage: MemoryStorage | None

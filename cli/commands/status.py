@@ -33,7 +33,7 @@ from garbagetruck.cli.output.render import (
 from garbagetruck.client import ClusterStatus, Event, Truck
 
 NOTICES_SHOWN_MAX = 20
-"""The most notices of one kind that `status` prints as text. The JSON output includes all."""
+"""The most messages of one kind on why cleanups wait that `status` prints as text. The JSON output includes all."""
 CRITICAL = "[critical] "
 UNFINISHED = (("goes_on", "partly deleted"), ("accepted", "accepted"), ("not_yet", "postponed"))
 REMOVED = ("deleted_bytes", "trashed_bytes", "unknown_sizes")
@@ -106,9 +106,9 @@ def status(
 
 
 async def _fetch_status_with_quorum(truck: Truck) -> ClusterStatus:
-    """Fetch the cluster's status, and compute its `quorum` field here if the node is older than version 0.4.
+    """Fetch the cluster's status. If the node is older than version 0.4, compute the `quorum` field in this process.
 
-    Such a node reports only in its warnings which nodes have no leader.
+    With such a node, the status's warnings are the only source for which nodes have no leader.
     """
     found = await truck.status()
     if found.quorum:

@@ -1,6 +1,6 @@
 """The guardian: a helper process that runs a user's command, and ensures that it does not outlive its deadline.
 
-`lease exec`, `run` and `worker` are its parent, and talk to it over a socket. The guardian:
+Its parent process is `lease exec`, `run` or `worker`, and talks to it over a socket. The guardian:
 
 - starts the command, forwards signals to it, and reports signals that were sent to it directly;
 - terminates all of the command's processes on request, or when the deadline passes without being extended;
@@ -11,10 +11,10 @@ command's last process.
 
 It must import only the standard library, because it runs as a script in a bare interpreter, which starts quickly.
 
-PR_SET_PDEATHSIG alone would not kill the children of a shell. A process group alone would miss processes that leave it,
-as `timeout` does, and at a terminal the command has to share the group of its pipeline. So on Linux the guardian is a
-subreaper, and kills all its descendants. Elsewhere it kills the command's process group, or at a terminal only the
-command.
+On Linux the guardian is a subreaper, and kills all its descendants, because simpler ways would miss some processes.
+PR_SET_PDEATHSIG would not kill the children of a shell. Killing a process group would miss processes that leave it, as
+`timeout` does. Also, at a terminal the command has to share the group of its pipeline. On other systems the guardian
+kills the command's process group, or at a terminal only the command.
 """
 
 import ctypes
@@ -66,7 +66,7 @@ IS_FROZEN = bool(getattr(sys, "frozen", False))
 
 
 class Order(IntEnum):
-    """The messages that the parent process sends to the guardian. Each has one integer argument."""
+    """The messages that the parent sends to the guardian (the command's supervisor). Each has one integer argument."""
 
     SIGNAL = auto()
     """Send the given signal to the command."""
@@ -111,7 +111,7 @@ class GuardianReport(IntEnum):
     KILLED = auto()
     """The command did not exit after SIGTERM, so the process that supervises it is sending SIGKILL."""
     SENT_TO_ALL = auto()
-    """The guardian itself received the given signal.
+    """The guardian (the command's supervisor) itself received the given signal.
 
     This shows that the signal was sent to every process, including the command, as Slurm and systemd do.
     """
@@ -194,7 +194,7 @@ class Guardian:
         self._pipe: int | None = None
         """The command's output pipe, if the parent has passed it in a `LINGER` message.
 
-        Once the parent process is gone, the guardian reads this pipe instead of the socket.
+        Once the parent process is gone, this process reads the pipe instead of its socket to the parent.
         """
         self._kill_by_ms = deadline_ms + kill_after_ms
         self._alarm_ms = deadline_ms
@@ -202,7 +202,7 @@ class Guardian:
         self._job_watcher = 0
 
     def detach_from_shell_job(self, watched: frozenset[int]) -> None:
-        """Move the guardian into a new session, so that killing or stopping the shell's job does not affect it.
+        """Move this process into a new OS session, so that killing or stopping the shell's job does not affect it.
 
         A forked child stays in the job's process group, and reports the signals that the job receives.
         """
@@ -289,7 +289,7 @@ class Guardian:
         """Give the parent `patience_ms` more to extend a deadline that has passed.
 
         The wait is counted from now and not from the deadline, because the parent may have been suspended together with
-        the guardian.
+        this process.
         """
         self._alarm_ms = now_ms() + self._patience_ms
         self._on_alarm = self._terminate_overdue_command
@@ -313,7 +313,7 @@ class Guardian:
     def _kill_all_processes(self) -> None:
         """Send SIGKILL to all of the command's processes, and schedule a repeat in case one has just forked.
 
-        A process of another user cannot be killed, so the guardian waits for it to exit.
+        A process of another user cannot be killed, so this process waits for it to exit.
         """
         pause_s = POLL_S if self._signal_all(signal.SIGKILL) else CLOCK_CHECK_S_MAX
         self._alarm_ms = now_ms() + round(pause_s * 1_000)
@@ -398,8 +398,8 @@ def original_environment() -> dict[str, str]:
 def _set_process_name() -> bool:
     """Change this process's name and command line to "guardian". Return True if that succeeded.
 
-    Otherwise `pkill -f garbagetruck` or `killall python` would also hit the guardian, which would wrongly conclude that
-    the signal was sent to every process.
+    Without the new name, `pkill -f garbagetruck` or `killall python` would also hit this process. It would then wrongly
+    conclude that the signal was sent to every process, including the command that it supervises.
     """
     with suppress(OSError, ValueError), Path("/proc/self/mem").open("wb", buffering=0) as memory:
         stat_fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()

@@ -41,7 +41,7 @@ from garbagetruck.client.temporary import places, scratch
 
 USER_POLL_S_MIN = 0.2
 USER_POLL_S_MAX = 60.0
-"""The longest interval between checks for a process that runs as another user.
+"""The longest interval between checks of whether one of the command's processes runs as another user.
 
 The interval starts short and doubles, because servers usually switch users soon after they start.
 """
@@ -225,7 +225,7 @@ def _report_remaining_process(command: Command) -> None:
 
 
 def _kill_remaining_descendants() -> None:
-    """Kill and reap any remaining descendants. There are some only if somebody killed the guardian."""
+    """Kill and reap any remaining descendants. There are some only if somebody killed the command's supervisor."""
     while orphans := guardian.list_descendants():
         for pid in orphans:
             guardian.send_signal(pid, signal.SIGKILL)

@@ -24,7 +24,7 @@ _HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9
 ADMIN_LINES = {"holders": 'holders = ["admin", "admin-*", "undo"]', "cleanups": 'cleanups = ["*"]'}
 """The lines of the admin's grant that are needed to undo a mistake, and to erase a kept file.
 
-`holders` is deliberately not `*`. With that, the admin would release other programs' leases as if they were its own.
+`holders` is deliberately not `*`, which would make the admin release other programs' leases as if they were its own.
 """
 
 _CLUSTER = """\

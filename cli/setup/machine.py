@@ -15,7 +15,10 @@ CONFIG_FOLDER = "/etc/garbagetruck"
 DATA_FOLDER = "/var/lib/garbagetruck"
 OWN_FOLDERS = (CONFIG_FOLDER, DATA_FOLDER, "/opt/garbagetruck")
 PORTS = {"api": 7601, "http": 7201, "raft": 7301, "peer": 7501}
-"""The ports in a member's addresses. `api` is the TLS port, because running clients use it to reach new members."""
+"""The ports in a member's addresses.
+
+`api` is the API's TLS port, because running clients connect to that address when they learn of a new member.
+"""
 PLAIN_PORT = 7101
 
 

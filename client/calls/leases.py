@@ -202,10 +202,10 @@ class Leases(ShortTracebacks):
     def _record_cleanup_and_unkeep(
         self, lease: Lease, resource: str, cleanup: CleanupArgument, *, unkeep: bool
     ) -> None:
-        """Update the client's records of keeps after an acquire.
+        """After an acquire, update what the client remembers about making resources permanent.
 
-        The lease's cleanup is stored, in case the resource is kept later and that keep must be sent again after a
-        restore. If `unkeep` has made the resource temporary again, its earlier keep is forgotten.
+        The lease's cleanup is stored, because the resource may be kept later, and the request to keep it must be sent
+        again after a restore. If `unkeep` has made the resource temporary again, the client forgets that it was kept.
         """
         lease.described.cleanup = cleanup
         if unkeep:
@@ -847,7 +847,10 @@ class LeaseCalls(Service):
         reason: str = "",
         is_own: bool = False,
     ) -> Reply[lease_pb2.BatchReleaseResponse]:
-        """Release a batch of leases. With `is_own`, a release `on_behalf` is not recorded as an operator's action."""
+        """Release a batch of leases.
+
+        A release `on_behalf` of the holder is recorded as an operator's action, unless `is_own` is set.
+        """
         return await self._caller.mutate(
             lambda stubs: stubs.lease.BatchRelease,
             timeout,
@@ -952,7 +955,7 @@ def _build_item(
 def _find_field_unknown_to_old_nodes(item: lease_pb2.AcquireItem) -> str:
     """Return the name of a field that is set in the item and that older nodes would ignore, or "" if there is none.
 
-    Such fields need the feature level `ITEM_FIELDS_LEVEL`.
+    Such fields need a cluster whose feature level (the version that all nodes support) is at least `ITEM_FIELDS_LEVEL`.
     """
     if item.cleanups:
         return "a list of cleanups"

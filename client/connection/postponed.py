@@ -3,8 +3,8 @@
 - The calls are sent as soon as the cluster answers again. Calls for the same ticket keep their order, so that the
   ticket is ended before the block's lease is released.
 - When the client is closed or the program exits, the queued calls get one last attempt.
-- Only calls that give something up are postponed. If such a call is never sent, a deletion can only happen later, never
-  earlier.
+- Only calls that give up a protection, such as releases, are postponed. If such a call is never sent, a deletion can
+  only happen later, never earlier.
 """
 
 import asyncio

@@ -101,8 +101,8 @@ class Recovery:
         for batch in batched(wanted, BATCH_ITEMS_MAX):
             requests = await self._find_missing_leases(batch)
             if self.leaked and any(each.generation for each in requests.values()):
-                # The cluster lets a holder exceed its quota only once to replace an expired lease. A replacement whose
-                # response was lost may have used up that exception.
+                # First release any leases that were granted but whose responses were lost. A holder may exceed its quota
+                # only once to replace an expired lease, and such a lease may have used up that exception.
                 await self.leaked.release(self.call_timeout_s())
             await self._drop_cleaned_resources(requests)
             failure = await self._reacquire(requests) or failure
@@ -236,9 +236,9 @@ def build_replacement_request(
     `end` is the error with which the lease's renewal was refused. `is_later` is True if the cluster was restored from a
     backup since the lease was granted.
 
-    After an expiry, the request sets `existing`. Otherwise an older node, which ignores `generation`, would create a
-    resource that is already gone. After a restore, the request does not set `existing`, because the restore may also
-    have lost the resource, or the record that its target is permanent.
+    After an expiry, the request sets `existing`, so that it fails if the resource is gone. Otherwise an older node,
+    which ignores `generation`, would create the resource again. After a restore, the request does not set `existing`,
+    because the restore may also have lost the resource, or the record that its target is permanent.
     """
     asked = replace(
         asked, resource=lease.resource, unkeep=False, generation=0, lost_generation=0, root=None, drawn=False

@@ -36,8 +36,9 @@ Location = str | os.PathLike[str]
 
 MARK_BYTES_MAX = 256
 CREATE_TRIES_MAX = 5
-"""How many times to try creating a file, since a handler with `remove_empty_folders` may just have removed its
-parent.
+"""How many times to try creating a file.
+
+Retries are needed because a handler with `remove_empty_folders` may just have removed the file's parent folder.
 """
 PROBE_PREFIX = ".garbagetruck-probe-"
 UNIT_FILES = ("/etc/systemd/system/garbagetruck-worker@.service", "/etc/garbagetruck/worker.env")
@@ -59,7 +60,7 @@ def parse_location(location: object, field: str) -> str:
         return text
     if text.startswith("file:///"):
         text = import_module("urllib.request").url2pathname(text.removeprefix("file://"))
-    elif "://" in text or text.startswith("s3:/"):  # `Path` drops the second slash
+    elif "://" in text or text.startswith("s3:/"):  # `Path` turns "s3://" into "s3:/"
         raise invalid(field, f"{text!r} is neither a path nor a URL that begins with s3://; give one of those")
     path = Path(text).expanduser() if text.startswith("~/") else Path(text)
     path = path.absolute()
@@ -226,7 +227,8 @@ def format_path_or_url(place: Place) -> str:
 def lock_against_deletion(place: Place, *, is_part: bool = False) -> Lock:
     """Lock a local file or folder against deletion, and return the lock.
 
-    With `is_part`, the file lies in a leased folder, so each folder between it and the root is locked instead.
+    Pass `is_part` for a file that lies in a leased folder. Each folder between the file and the root is then locked
+    instead of the file.
     """
     paths = map(str, Path(place.path).parents[:-1]) if is_part else [place.path]
     taken = Lock(f"{place.root}/{HOST_FILE if place.host else ID_FILE}", paths)
@@ -283,7 +285,7 @@ def nearest_existing_path(path: Path) -> Path:
 def read_root_identity(place: Place) -> tuple[str, str, str] | None:
     """Return the root's path, id and machine as this process sees them, for `LeaseRequest.root`. None for a bucket.
 
-    Call `describe_root_mismatch` first, which verifies that id.
+    Call `describe_root_mismatch` first, which verifies the root's id.
     """
     if is_in_bucket(place):
         return None
@@ -293,7 +295,7 @@ def read_root_identity(place: Place) -> tuple[str, str, str] | None:
 def describe_root_mismatch(place: Place, asked: Place | None = None) -> str:
     """Return an error message if this process does not see the same root folder as the cluster does, and else "".
 
-    `place` is from a node's response, and `asked` is the place that the request named.
+    `place` is the location (root and path) in a node's response, and `asked` is the location that the request named.
     """
     if not place.root or is_in_bucket(place):
         return ""

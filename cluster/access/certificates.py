@@ -29,7 +29,7 @@ ISSUERS_CACHED_MAX = 64
 HANDSHAKE_CACHE_S = 60
 """How long the result of a test handshake is cached.
 
-A failed handshake is then retried, because it may have failed only due to high load.
+After this time the handshake is tried again, because an earlier failure may have been due only to high load.
 """
 OUT_OF_DATE = "has expired, or is not valid yet"
 

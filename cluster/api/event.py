@@ -50,8 +50,8 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
         while True:
             await call.read_for_expensive_query(STALE, "watches")
             if rights.checked:
-                # A watch stays on its old connection after the client has renewed its certificate, so the watch
-                # does not show that the old certificate is still needed.
+                # Do not record this check as a use of the client's certificate. A watch stays on its old connection
+                # after the client has renewed the certificate, so it does not show that the old one is still needed.
                 rights.identify(is_use=False)
                 rights.check_method_access(request)
             try:

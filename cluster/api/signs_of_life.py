@@ -33,12 +33,12 @@ WAITING_IDS_MAX = 200_000
 Once the queue is a tenth full, it rejects records that would change nothing according to this node's state.
 """
 HOLDER_WEIGHT = 500
-"""How much a record that names a holder counts toward `WAITING_IDS_MAX`.
+"""How much a queued record of a refused call counts toward the limit `WAITING_IDS_MAX`, if it names a holder.
 
 Looking up a holder costs about as much as looking up this many lease ids.
 """
 RESOURCE_WEIGHT = 2
-"""How much each resource in a queued record counts toward `WAITING_IDS_MAX`.
+"""How much each resource in a queued record of a refused call counts toward the queue's limit, `WAITING_IDS_MAX`.
 
 Looking up a resource costs about as much as looking up this many lease ids.
 """
@@ -92,8 +92,8 @@ class SignsOfLife:
         return self._waiting[sign, owns]
 
     async def report_lockouts(self, access: Access) -> None:
-        """Record in the cluster that holders cannot connect to this node, if a client CA was removed or a certificate
-        is invalid.
+        """If a client CA was removed or a certificate is invalid, record in the cluster that holders cannot connect
+        here.
 
         These holders would otherwise look dead, because the node never sees their failed TLS handshakes.
         """
@@ -158,14 +158,16 @@ class SignsOfLife:
         return replace(sign, lease_ids=foreign_ids(sign.lease_ids), session_ids=foreign_ids(sign.session_ids))
 
     def _is_supported_by_cluster(self, sign: NoteRefusal) -> bool:
-        """Return True if the cluster's feature level allows this kind of `NoteRefusal` operation in the Raft log."""
+        """Return True if the cluster's version allows this kind of `NoteRefusal` operation in the Raft log."""
         features = self._machine.features
         return features.wide_lockouts if sign.resources or sign.prefixes or sign.cause else features.lockouts
 
     def _would_change_state(self, sign: NoteRefusal) -> bool:
-        """Return True if committing this `NoteRefusal` would change the state.
+        """Return True if committing this `NoteRefusal` (a record that a refused caller is alive) would change the
+        state.
 
-        If the cluster does not support the operation, check the pause of cleanups that would be committed instead.
+        If the cluster does not support the operation, a pause of cleanups would be committed instead. In that case,
+        return True if the pause would change the state.
         """
         machine = self._machine
         namespace = machine.namespace(sign.namespace)

@@ -45,9 +45,10 @@ class BatchHandler(Handler):
 
 
 async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-    """Inspect the targets of a batch of cleanups, and pass each identity or exception to the callback `answer`.
+    """Inspect the targets of a batch of cleanups, and pass each result or exception to the callback `answer`.
 
-    `handlers` has one entry per cleanup. The entries are all the same handler, unless workers run the cleanups.
+    A result is the target's identity: a value that changes when the target is replaced. `handlers` has one entry per
+    cleanup. The entries are all the same handler, unless workers run the cleanups.
     """
     if isinstance(handlers[0], BatchHandler):
         await handlers[0].observe_all(parameters, answer)

@@ -2,7 +2,7 @@
 
 Invariants:
 
-- A client chooses only a path.
+- The only part of the call that a client chooses is a path.
 - Only a response message can report success. An error status, even NOT_FOUND, never does.
 - An attempt sends its call once (I8), before its deadline, and only to an allowed address (see services.py).
 - Credentials are sent only over TLS, unless the operator enables plaintext. They are redacted from quoted responses.
@@ -199,7 +199,8 @@ async def _choose_healthy_channel(opened: _Channels, metadata: Metadata, within_
     """Return a channel to a healthy server. If there is none, return a channel on which calls fail with the reason.
 
     gRPC's built-in health check rejects a server that does not know the service's name, or that requires metadata. So
-    while the load-balanced channel has no healthy server, this function checks one over the direct channel.
+    while the load-balanced channel has no healthy server, this function checks a server itself, over the fallback
+    channel that has no built-in health check.
     """
     if opened.channel.get_state(try_to_connect=True) is grpc.ChannelConnectivity.READY:
         return opened.channel

@@ -1,8 +1,8 @@
-"""The types that the executor exchanges with a built-in handler that deletes rows in several transactions.
+"""The types that the cleanup executor exchanges with a built-in handler that deletes rows in several transactions.
 
-`observe` returns a `BatchedIdentity`. The executor then reserves a number of batches in the claim, and calls `clean`
-with a `BatchedCall`. The handler counts its commits in that call's `Tally`, so the executor knows the count even if the
-call times out.
+Each transaction is a *batch*. The handler's `observe` returns a `BatchedIdentity`. The executor then records in the
+claim how many batches may be committed, and calls the handler's `clean` with a `BatchedCall`. The handler counts its
+commits in that call's `Tally`, so the executor knows the count even if the call times out.
 """
 
 from collections.abc import Callable
@@ -13,7 +13,10 @@ from garbagetruck.cluster.handlers.interface import CleanupCall
 
 
 class BatchedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots
-    """The identity that `observe` returns for database rows that are deleted in several transactions (batches)."""
+    """The result of a handler's `observe` for database rows that are deleted in several transactions (batches).
+
+    Like any such result, it identifies the target, so that a replaced target can be detected.
+    """
 
     batches_max: tuple[int, ...]
     """The maximum number of batches for each batched step, in step order."""

@@ -331,7 +331,7 @@ def _build_handler_config(folder: Path, options: UpOptions) -> tuple[dict[str, A
     }
     if _may_delete_directories(folder, options):
         defaults[_FILE_HANDLER]["directories"] = True
-    if not is_installed("worker"):  # otherwise these tables would configure the plug-in named "worker"
+    if not is_installed("worker"):  # if a plug-in has the name "worker", these tables would configure it
         defaults |= _WORKER_HANDLERS
     file = options.handlers
     try:

@@ -109,7 +109,7 @@ def delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool)
 def fleet_delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
     """Return True if the cluster-wide brake currently delays cleanups in this namespace.
 
-    `with_scale_ins` has the same meaning as in `brakes.delays_cleanups`.
+    Pass `with_scale_ins=False` for orphans that no missing holder has leased, as for `brakes.delays_cleanups`.
     """
     if not _is_fleet_brake_active(state) or not namespace.brake.enabled:
         return False
@@ -329,7 +329,8 @@ def _find_new_mass_loss(state: State, scope: str) -> MassLoss | None:
 def _should_check_for_mass_loss(state: State, scope: str) -> bool:
     """Return True if the brake should count its missing holders now.
 
-    An engaged brake counts again only after its time window has passed, so that it reacts only to new losses.
+    An engaged brake counts again only after its `window_ms` has passed, so that it reacts only to holders that have
+    newly gone missing.
     """
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None:
@@ -486,8 +487,8 @@ def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, r
     """Release a brake.
 
     If `waits` is set, cleanups stay delayed for the minimum grace, so that holders can lease their orphans again.
-    `returning` means that the first holders have just come back. The delay then lasts at least as long as the brake's
-    time window, so that the other holders can follow. `RETURN_MS_MAX` limits both delays.
+    `returning` means that the first of the missing holders have just come back. The delay then lasts at least the
+    brake's `window_ms`, so that the other holders can come back too. `RETURN_MS_MAX` limits both delays.
     """
     _forget_missing_holders(state, scope)
     state.brake_reviews.discard(scope)

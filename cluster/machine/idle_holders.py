@@ -161,7 +161,10 @@ def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Ite
 
 
 def _can_count_idle_holders(state: State, names: Collection[str]) -> bool:
-    """Return True if the feature level counts idle holders, and these namespaces have few enough sessions to read."""
+    """Return True if holders without leases can be counted in these namespaces.
+
+    The cluster's version must support that, and the namespaces must have few enough sessions to read them all.
+    """
     sessions = sum(state.session_tokens.counts.get(name, 0) for name in names)
     return state.features.idle_holders and max(sessions, len(state.idle_losses)) < COUNTED_MAX
 
@@ -172,9 +175,10 @@ def _idle_sessions(state: State, names: Collection[str]) -> Iterator[Session]:
 
 
 def _is_idle(state: State, key: HolderKey) -> bool:
-    """Return True if the holder has no lease that it renews, no recently expired lease, and is not counted as overdue.
+    """Return True if the brakes do not already count this holder through its leases.
 
-    The brakes already count every other holder through its leases.
+    That is the case if the holder has no lease that it renews, has no recently expired lease, and is not counted as
+    late with its heartbeats.
     """
     name, holder = key
     if holder in state.renewed_leases[name]:
@@ -203,9 +207,9 @@ def _was_last_heartbeat_near_any(state: State, loss: IdleLoss, times_ms: Sequenc
 def _may_be_replacement(state: State, key: HolderKey, silent_since_ms: int) -> bool:
     """Return True if the holder is so new that it may have been started to replace one of the silent holders.
 
-    It must have first appeared after the silence began, or in a deployment shortly before. A holder that appeared at
-    about the same time as the silent holders (within the brake's `window_ms`) belongs to the same deployment as they
-    do, and so does not replace them.
+    The holder must have first appeared after they went silent, or in a deployment shortly before that. But if it first
+    appeared at about the same time as the silent holders did (within the brake's `window_ms`), it belongs to their
+    deployment, and so does not replace them.
     """
     name, _ = key
     newcomers_after_ms = max(

@@ -54,8 +54,8 @@ def stream_renewal_due_in_ms(state: State, session: Session, clock_ms: int) -> i
 def _is_idle(state: State, session: Session) -> bool:
     """Return True if the session had no leases at its holder's last heartbeat.
 
-    An open stream also renews such a session. Otherwise a holder that is busy in a long native call would seem to have
-    lost its connection.
+    While its gRPC stream is open, such a session is kept alive without heartbeats, just like one with leases. Otherwise
+    a holder that is busy in a long native call would seem to have lost its connection.
     """
     if known := state.overdue.get(session.id):
         return known.is_idle
@@ -139,9 +139,9 @@ def _silence_wait_end_ms(state: State, session: Session) -> int:
 
 
 def cap_deadlines_at_ttl(state: State, session_ids: Iterable[str]) -> None:
-    """Cap the deadlines of these overdue sessions at one TTL from now.
+    """Cap the deadlines of these sessions, whose heartbeats are late, at one TTL from now.
 
-    When a capped deadline passes, the sweep recomputes how long to wait for the silent holder.
+    When a capped deadline passes, the code that processes expiries recomputes how long to wait for the silent holder.
     """
     for session_id in session_ids:
         session = state.sessions.rows[session_id]
@@ -155,7 +155,10 @@ def _set_deadline(state: State, session: Session, deadline_ms: int) -> None:
 
 
 def promised_deadline_ms(state: State, session: Session) -> int:
-    """Return the deadline on which the session's holder may rely. An overdue session may actually last longer."""
+    """Return the deadline on which the session's holder may rely.
+
+    If the session's heartbeats are late, the cluster may actually keep the session alive for longer.
+    """
     if state.features.silence_waits and (overdue := state.overdue.rows.get(session.id)):
         return max(state.clock_ms, overdue.heard_ms + session.ttl_ms, overdue.promised_ms)
     return session.deadline_ms
@@ -183,7 +186,7 @@ class Spared(StrEnum):
 
 
 def build_silent_close_refusal(holder: str, because: Spared, predicate: str) -> Refused:
-    """Return the refusal for a request to close a session only if its holder is silent.
+    """Return the refusal of a request of the form "close this session only if its holder is silent".
 
     `predicate` completes the message "its holder NAME ...".
     """
@@ -250,7 +253,7 @@ def find_silence(state: State, session_id: str) -> Silence | None:
     until_ms = _silence_wait_end_ms(state, session)
     is_waiting = session_id in state.leases_by_session and session.deadline_ms > state.clock_ms + session.ttl_ms
     if state.features.silence_waits and is_waiting and lockouts.is_refused(state, session):
-        until_ms = session.deadline_ms  # A refused call does not end a wait for the holder that has already begun.
+        until_ms = session.deadline_ms  # If the wait for the holder has begun, a refused call does not end it.
     if not until_ms or state.clock_ms <= heard_ms + session.ttl_ms:
         return None
     # The deadline shows what keeps the session alive. An open stream sets it at most one TTL ahead, whereas the wait

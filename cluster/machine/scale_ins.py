@@ -55,19 +55,19 @@ its missing holders turn out to have been shut down on purpose.
 
 
 def is_scaled_in(state: State, scope: str, name: str) -> bool:
-    """Return True if the scope's engaged brake has found that the namespace's missing holders were shut down on
-    purpose.
+    """Return True if the engaged brake has found that the missing holders in `name` were shut down on purpose.
 
-    In the namespace `name`, the brake then blocks only the cleanups of those holders' resources.
+    `scope` identifies the brake, and `name` is a namespace. In that namespace, the brake then blocks only the cleanups
+    of those holders' resources.
     """
     review = state.brake_reviews.get(scope)
     return review is not None and name in review.scaled_in
 
 
 def copy_with_expired_holder_recorded(state: State, resource: Resource, lease: Lease) -> Resource:
-    """Return a copy of the resource that records, in `lost_by`, that this lease's holder lost its lease by expiry.
+    """Return a copy of the resource that lists the holder of this expired lease in `lost_by`. The caller stores it.
 
-    A holder that never renews cannot go missing, and is not recorded. The caller stores the copy.
+    A holder that never renews is not listed, because the brakes cannot count it as missing.
     """
     has_lost_before = resource.ends is not None and resource.ends.expired
     lost_by = resource.lost_by if has_lost_before else ()
@@ -119,8 +119,8 @@ def begin_scale_in_review(state: State, scope: str, missing: list[HolderKey]) ->
     if earlier := get_scale_in_review(state, scope):
         names.update(earlier.unconfirmed)
         suspects = _merge_holder_lists(earlier.suspects, suspects)
-        # Keep the time of the earlier loss of holders. Only a holder that was there before that loss can prove, by
-        # renewing, that the loss was not an outage.
+        # Keep the time at which holders first went missing. Only a holder that existed before then can prove, by
+        # renewing, that there was no outage.
         if earlier.unconfirmed:
             began_ms = earlier.began_ms
     state.brake_reviews.put(scope, BrakeReview(scope, began_ms, suspects, tuple(sorted(names))))
@@ -129,9 +129,9 @@ def begin_scale_in_review(state: State, scope: str, missing: list[HolderKey]) ->
 def get_scale_in_review(state: State, scope: str) -> BrakeReview | None:
     """Return what the scope's brake has found out about whether its missing holders were shut down on purpose.
 
-    Return None if the brake is not engaged. An engaged brake may have no stored `BrakeReview` yet: it engaged at an
-    older feature level, or for a single holder whose silence was noticed late. The result then has the most cautious
-    assumptions.
+    Return None if the brake is not engaged. If an engaged brake has no stored `BrakeReview` yet, return one with the
+    most cautious assumptions. That happens if the brake engaged under an older version of the cluster, or because of a
+    single holder whose silence was noticed late.
     """
     since_ms = brake_scopes.engaged_since_ms(state, scope)
     if since_ms is None:
@@ -162,8 +162,8 @@ def check_for_scale_in_if_due(state: State, scope: str) -> None:
 def _detect_scale_ins(state: State, review: BrakeReview) -> BrakeReview:
     """Sample the current holders to find the namespaces whose missing holders were shut down on purpose.
 
-    Return a copy of `review` with those namespaces in `scaled_in`. If many more holders have gone silent, add them to
-    `suspects`, the missing holders that may still be working, instead.
+    Return a copy of `review` with those namespaces in `scaled_in`. But if many more holders have gone silent, return a
+    copy that instead adds those holders to `suspects` (the missing holders that may still be working).
     """
     scope = review.scope
     renewing = {name: sample_renewing_holders(state, name) for name in _namespaces_blocked_by_brake(state, scope)}
@@ -265,8 +265,9 @@ def _sort_holders_unless_too_many(holders: Iterable[HolderKey]) -> Suspects:
 def _find_new_mass_silence(state: State, scope: str, renewing: dict[str, dict[str, int]]) -> set[HolderKey]:
     """Return the holders that recently went silent if they are enough to engage a brake, or else an empty set.
 
-    This detects a second outage while the brake is already engaged. The brake itself misses such an outage during its
-    first time window, and until one of those holders loses a lease.
+    This detects a second outage while the brake is already engaged. The brake's own check would be too late: it notices
+    nothing during the first `window_ms` after the brake engaged, and nothing before a lease of one of those holders
+    expires.
     """
     silent: set[HolderKey] = set()
     others: set[HolderKey] = set()

@@ -362,7 +362,7 @@ class BaseTable(ABC):
 
     @abstractmethod
     def flush_pending(self) -> None:
-        """Process all pending changes, so that the digest includes them."""
+        """Process all pending changes, so that the digest (the hash of the whole state) includes them."""
 
     @abstractmethod
     def flush_if_needed(self) -> None:
@@ -1167,10 +1167,9 @@ class ResourceTable(BaseTable):
                 self._names.add(each.namespace, each.name)
 
     def _update_size_digest_and_view(self, numbers: Iterable[int], old: Sequence[bytes], new: Sequence[bytes]) -> None:
-        """Update the size, the digest and any open view after the encoded rows `old` were removed and `new` were
-        stored.
+        """Update the table's size, the state's hash and any open view, after encoded rows were removed or stored.
 
-        `numbers` are the generations of the rows in `old`.
+        `old` are the removed rows, `numbers` are their generations, and `new` are the stored rows.
         """
         if self._view is not None:
             for number, row in zip(numbers, old, strict=True):
@@ -1346,8 +1345,9 @@ class RequestTable(BaseTable):
         self._numbers = HashedNumbers()
         """An index from the hash of each encoded key to its row number."""
         self._collisions: dict[bytes, int] = {}
-        """The row numbers of the keys whose hash equals an earlier key's. This is very rare, but must not lose a
-        request.
+        """The row numbers of the keys whose hash equals an earlier key's.
+
+        Such a collision is very rare, but it must not cause a request's record to be lost.
         """
 
     def __len__(self) -> int:
@@ -1365,8 +1365,9 @@ class RequestTable(BaseTable):
 
     @property
     def oldest_ms(self) -> int:
-        """The time at which the oldest row was recorded, or `NEVER_MS` if there is none. Cached, because every batch
-        reads it.
+        """The time at which the oldest row was recorded, or `NEVER_MS` if there is none.
+
+        It is cached, because it is read for every batch of operations that is applied.
         """
         if self._oldest_ms is None:
             self._oldest_ms = self._read_record(self._first).recorded_ms if self else NEVER_MS

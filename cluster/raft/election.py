@@ -10,8 +10,8 @@ pause or a partition would depose a healthy leader. The adapter disables that ti
   other nodes' vote requests, unless that leader asked for the election (a leadership transfer).
 - When two nodes run PreVote rounds concurrently, the more recent log wins, then the greater id. A node that grants a
   PreVote delays its own round. This makes split votes rare.
-- A node whose term or vote is not durable yet neither requests nor grants PreVotes. A higher term would abort the
-  running election, so disks that are slower than the timeouts would never elect a leader.
+- A node whose term or vote is not durable yet neither requests nor grants PreVotes. Otherwise a higher term would abort
+  the running election, and nodes whose disks are slower than the timeouts would never elect a leader.
 - A leader whose connection breaks is probably dead, so its followers wait little more than the minimum timeout. PreVote
   makes a wrong guess harmless.
 
@@ -125,8 +125,9 @@ class Election:
         self._round = None
 
     def on_timeout_now(self, leader: str, term: int, now: ElectionState) -> bool:
-        """Handle a leader's `TimeoutNow`. Return True if this node should start an election immediately, without
-        PreVote.
+        """Handle `TimeoutNow`, the message with which a leader transfers its leadership to this node.
+
+        Return True if this node should start an election immediately, without PreVote.
         """
         if leader != self._leader or term != now.term or now.role is not Role.FOLLOWER or not self._voters.votes:
             return False

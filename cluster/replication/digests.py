@@ -40,7 +40,7 @@ The number must be the same on all nodes.
 OWN_DIGESTS_MAX = 1_024
 """How many digests (hashes) of its own state a node stores. When there are more, the oldest is dropped."""
 NOTED_AFTER_ENTRIES = 1_024
-"""The number of log entries after which the leader writes its next digest to the log."""
+"""The number of log entries after which the leader again writes a digest (hash) of its state to the log."""
 NOTED_AFTER_MS = 30_000
 """The time after which the leader writes a newer hash of its state to the log, even if there have been few entries."""
 REPORT_WAIT_MS = 5_000
@@ -90,7 +90,7 @@ class DigestWatch(ApplyListener):
         self._proposal = BackgroundProposal(monotonic_ns=monotonic_ns, on_fatal=on_fatal)
         self._stopped = False
         self.agreed_index = 0
-        """The highest log index at which this node's digest matched the one that another node wrote to the log."""
+        """The highest log index at which this node's state hash matched one that another node wrote to the log."""
         self.differences = 0
         """The number of digest mismatches that this process has seen."""
 
@@ -168,7 +168,9 @@ class DigestWatch(ApplyListener):
     # -- comparing -----------------------------------------------------------------------------------------------------
 
     def _compare_digests(self, noted: DigestNote, own: int) -> None:
-        """Stop cleanups if this node's digest, or a reported one, differs from the leader's digest in `noted`."""
+        """Stop cleanups if this node's state hash, or one that a node reported, differs from the leader's in
+        `noted`.
+        """
         if own != noted.digest:
             self._stop_cleanups_for_mismatch(noted, self._node_id, own)
         elif noted.noted_by != self._node_id:
@@ -193,7 +195,8 @@ class DigestWatch(ApplyListener):
         )
 
     def _release_cleanups_if_resolved(self, notes: Sequence[DigestNote]) -> None:
-        """Allow this node to start cleanups again if the digest mismatch has been resolved.
+        """Allow this node to start cleanups again if the mismatch between the nodes' digests (state hashes) is
+        resolved.
 
         Normally an operator resolves a mismatch by resuming cleanups. But if no report of the mismatch reached the log,
         the cluster never paused. The mismatch then counts as resolved once a later digest from another node matches, or
@@ -223,7 +226,9 @@ class DigestWatch(ApplyListener):
         return True
 
     def _find_overdue_report(self, notes: Sequence[DigestNote]) -> ReportDigest | None:
-        """Return the report that a follower forwarded, if it is still not in the log after `REPORT_WAIT_MS`."""
+        """Return a follower's report of its state hash, if the report is still not in the log after
+        `REPORT_WAIT_MS`.
+        """
         if self._forwarded_report is None:
             return None
         report, received_ns = self._forwarded_report
@@ -235,7 +240,9 @@ class DigestWatch(ApplyListener):
         return report if is_overdue else None
 
     def _should_report_mismatch(self, noted: DigestNote, own: int) -> bool:
-        """Return True if there is a mismatch at this index, and the log does not have this node's digest for it yet."""
+        """Return True if the state hashes differ at `noted.index`, and the log lacks this node's hash for that
+        index.
+        """
         reported = membership.digests_by_node(noted).get(self._node_id)
         return reported != own and (own != noted.digest or noted.has_mismatch)
 

@@ -84,9 +84,10 @@ def fork_handlers_are_off() -> bool:
 def use_small_thread_stacks() -> Iterator[None]:
     """Give new threads a small stack during the `with` block, to avoid a crash in gRPC's fork handlers.
 
-    Use this while creating gRPC channels, because the first channel starts the polling thread of `grpc.aio`. In a
-    forked child, gRPC's fork handlers write to that thread's stack, to wake it for the parent's failed calls. By then
-    the C library has given the stack to one of gRPC's new threads, unless the stack is too small for those threads.
+    Use this while creating gRPC channels, because the first channel starts the polling thread of `grpc.aio`. That
+    thread does not exist in a forked child, so the C library gives its stack to one of gRPC's new threads there. gRPC's
+    fork handlers still write to the stack, to wake the polling thread for the parent's failed calls. A stack that is
+    too small for the new threads is not given to them, which avoids the crash.
 
     This does nothing if gRPC's fork handlers are disabled.
     """

@@ -1,7 +1,7 @@
 """The jobs that simulated programs run, written as an application would write them.
 
-Jobs choose some names from a small shared set, so that they collide with each other. A job's function name is also its
-name for `--faults`.
+Jobs choose some resource names from a small shared set, so that the jobs collide with each other. To select a job with
+`--faults`, use the name of its function.
 """
 
 import asyncio

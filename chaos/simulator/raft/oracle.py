@@ -6,7 +6,8 @@
 - An entry's index and term determine its content.
 - Two majorities at the same time overlap, also while the voters change (`electorate`).
 - A leader changes the voters only after its previous change is committed.
-- A confirmation covers every entry that was acknowledged before it was requested.
+- When a node confirms that it is still the leader, its commit index covers every entry that was acknowledged before the
+  confirmation was requested.
 """
 
 from collections.abc import Callable, Sequence

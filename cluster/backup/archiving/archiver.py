@@ -109,20 +109,18 @@ _log = structlog.get_logger(__name__)
 
 
 class IncarnationNotReady(Exception):
-    """Nothing can be written to the storage, because the incarnation (the cluster since its last restore) has no id
-    yet.
+    """Nothing can be written to the storage, because the current incarnation has no id yet.
 
-    The message gives the reason.
+    An incarnation is one life of the cluster, and each restore begins a new one. The message gives the reason.
     """
 
 
 @dataclass(kw_only=True, eq=False)
 class IncarnationKeeper:
-    """Reserves the cluster's incarnation in the storage, and stops cleanups if a restored cluster has replaced this
-    one.
+    """Stops cleanups if the storage shows that a restored cluster has replaced this one.
 
-    An incarnation is the cluster since its creation or last restore. This class also gives the incarnation its id. Runs
-    on the node's main loop.
+    Each life of the cluster, from its creation or a restore until the next restore, is an *incarnation*. This class
+    gives the current incarnation its id, and reserves it in the storage. Runs on the node's main loop.
     """
 
     node_id: str
@@ -136,8 +134,8 @@ class IncarnationKeeper:
 
     def __post_init__(self) -> None:
         self._finding = ""
-        """Why this process has stopped cleanups: the storage holds a conflicting copy of the cluster. Empty if it does
-        not.
+        """If this process stopped cleanups because the storage holds a conflicting copy of the cluster, the message
+        that says so. Otherwise empty.
         """
         self.superseded = False
         """True once this process has found a conflicting copy of the cluster in the storage.
@@ -325,7 +323,8 @@ class SnapshotCopier:
             header = await self._get_or_take_snapshot(fresh=fresh)
             state_header = await self._run_on_executor(lambda: self._read_state_header(header))
             if state_header.succession is not None:
-                # The snapshot that a restore writes holds only the data to rebuild the state from, so take a real one.
+                # This snapshot was written by a restore. It does not hold the state, but only the data from which to
+                # rebuild it, so take an ordinary snapshot.
                 header = await self._get_or_take_snapshot(fresh=True)
             await self._require_log_matches_archive(incarnation.number, header.index)
             latest = self._latest if self._latest_local == header.snapshot_id else None

@@ -236,7 +236,7 @@ class StoredSource:
     location: str
     """The storage's address or folder, for display."""
     incarnation: int
-    """The number of the incarnation that wrote the snapshot and the entries."""
+    """The number of the incarnation (life of the cluster between restores) that wrote the snapshot and the entries."""
     snapshot: StoredSnapshot | None
     """The snapshot that the restore starts from, or None if it replays the archive from entry 1."""
     found: Inspection | None
@@ -338,9 +338,9 @@ async def read_stored_source(
 ) -> StoredSource:
     """Verify the snapshot and the archived entries up to `point`, and return a description of them.
 
-    `level` is the highest feature level to accept, and `skips` lists the entries to skip, as on a running node. `base`
-    is a snapshot that was verified earlier, and is reused if the plan's candidates have not changed. Raises
-    SourceDamaged, NothingToRestore and StorageError.
+    `level` is the highest feature level (version of the cluster's features) to accept. `skips` lists the log entries to
+    skip, as on a running node. `base` is a snapshot that was verified earlier. It is reused if the plan still lists the
+    same snapshots to start from. Raises SourceDamaged, NothingToRestore and StorageError.
     """
     if base is None or (base.plan.incarnation, base.plan.snapshots) != (plan.incarnation, plan.snapshots):
         base = await find_base_snapshot(storage, plan, level)
@@ -386,8 +386,8 @@ async def read_stored_source(
 async def _require_snapshot_matches_archive(storage: Storage, plan: Plan, header: SnapshotHeader) -> None:
     """Raise SnapshotUnfit if the archived entry at the snapshot's index has a different term than the snapshot.
 
-    That happens after the disks were rolled back to an earlier time. Rolled-back disks may also repeat the same terms,
-    which this check cannot detect. So the copier compares the entries themselves
+    That happens after the disks were rolled back to an earlier time. This check misses a rollback after which the same
+    terms were used again. So the code that copies snapshots to the storage compares the entries themselves
     (`archiving.archiver.log_diverges_from_archive`).
     """
     if not any(span.first_index <= header.index <= span.last_index for span in plan.spans):
@@ -471,7 +471,8 @@ async def _iter_intact_payloads(
 ) -> AsyncIterator[bytes]:
     """Yield the payloads of a range of archived entries, skipping the damaged ones.
 
-    A restore that stops at a damaged entry also omits the intact entries after it, so their TTLs must be counted.
+    The caller needs the lease TTLs in all entries that a restore omits. If the restore stops at a damaged entry, those
+    include the intact entries after it.
     """
     for _ in range(DAMAGED_MAX):
         if first_index > last_index:

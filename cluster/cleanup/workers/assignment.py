@@ -41,11 +41,11 @@ from garbagetruck.v1 import worker_pb2
 BEGIN_WITHIN_S = 5.0
 """How long a worker has to begin a task. After that the claim is released, so the resource can be leased again."""
 WORKER_SHARE = 0.8
-"""The share of the observe timeout that the worker is given."""
+"""The time that a worker is given to inspect a target, as a fraction of the timeout for that inspection."""
 LEADER_SHARE = 0.9
-"""The share of the observe timeout after which the leader stops waiting for the worker.
+"""How long the leader waits for a worker to inspect a target, as a fraction of the timeout for that inspection.
 
-The share is below 1 because reaching the full timeout would count as a failed cleanup attempt.
+The fraction is below 1 because reaching the full timeout would count as a failed cleanup attempt.
 """
 EARLIER_S_MAX = 0.1
 """The most by which a worker's task times out before the cleanup attempt that it belongs to.
@@ -53,9 +53,9 @@ EARLIER_S_MAX = 0.1
 The task must time out first, so that the error message can name the worker.
 """
 DRIFT_SHARE = 0.001
-"""The margin for clock drift: a worker's time limit is shorter than the attempt's by at least this share.
+"""The margin for clock drift: a worker's time limit is shorter than the attempt's by at least this fraction.
 
-A worker's clock may lose seconds over hours.
+The margin is needed because a worker's clock may fall seconds behind over several hours.
 """
 BYTES_MAX = 2**53 - 1
 

@@ -106,8 +106,8 @@ def read_cluster_file(folder: Path, owners: Collection[int] = ()) -> tuple[str, 
 def find_cluster_conflict(real: str, own: str, folders: Iterable[Path], owners: Collection[int] = ()) -> str | None:
     """Return an error message for the root `real` if a cluster other than `own` is running in one of `folders`.
 
-    One exception is allowed: a cluster may run inside another cluster's temporary folder, as in a test. Both clusters
-    then expect the inner cluster's files to be deleted together with that folder.
+    It is not a conflict if one cluster runs inside another cluster's temporary folder, as in a test. Both clusters then
+    expect the inner cluster's files to be deleted together with that folder.
     """
     for folder in folders:
         is_across_temporary_folder = DRAWN_NAME.findall(str(folder)) != DRAWN_NAME.findall(real)

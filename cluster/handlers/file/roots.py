@@ -305,8 +305,9 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
     If the root's path still leads to the same folder, this takes only a few system calls. A different folder is checked
     in full. If the path does not exist, as while a symbolic link is being replaced, the root keeps its last real path.
 
-    With `closely`, even an unchanged folder gets more checks. Its id is read again, its file system is sent a request
-    that bypasses all caches, and its mount, its permissions and any rival cluster are checked.
+    With `closely`, even an unchanged folder gets more checks. Its id is read again, and its file system is sent a
+    request that bypasses all caches. Its mount and its permissions are checked too, and so is whether another cluster
+    cleans there.
     """
     root = before.root
     if root.configured != root.real:

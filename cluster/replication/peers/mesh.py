@@ -248,10 +248,10 @@ class PeerMesh(ConnectionListener):
             await connection.link.drain()
 
     async def request_status(self, node_id: str, check: tuple[str, ...] = (), check_s: float = 0.0) -> StatusResponse:
-        """Request a peer's status. If `check` lists node ids, the peer first checks its own health and its links to
-        them.
+        """Request a peer's status.
 
-        `check_s` limits the time for those checks. Raise `PeerUnreachable` on failure. The caller must apply a timeout.
+        If `check` lists node ids, the peer first checks its own health and its connections to those nodes, for at most
+        `check_s`. Raise `PeerUnreachable` on failure. The caller must apply a timeout.
         """
         response = await self.request(node_id, partial(self._build_status_request, check=check, check_s=check_s))
         if not isinstance(response, StatusResponse):
@@ -259,7 +259,10 @@ class PeerMesh(ConnectionListener):
         return response
 
     async def query_stream_state(self, node_id: str, session_id: str, latest_stream_id: str) -> Sighting:
-        """Return the state of a session's stream on the node `node_id`, which may be this node. See `MemberStreams`."""
+        """Return the state of a session's gRPC stream on the node `node_id`, which may be this node.
+
+        See `MemberStreams`.
+        """
         if node_id == self._node_id:
             return self.own_streams.get_stream_state(session_id, latest_stream_id)
         response = await self.request(node_id, lambda number: StreamRequest(number, session_id, latest_stream_id))
@@ -268,9 +271,7 @@ class PeerMesh(ConnectionListener):
         return response.sighting
 
     def announce_memory_alarm(self, low: bool) -> None:
-        """Send the state of this node's memory alarm to every peer, so that a new leader already has it when
-        elected.
-        """
+        """Tell every peer whether this node is low on memory, so that a newly elected leader already knows."""
         self._record_memory_alarm(self._node_id, low=low)
         for node_id in sorted(self.connected):
             if (connection := self._connections.get(node_id)) is not None:
