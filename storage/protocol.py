@@ -65,7 +65,10 @@ class SnapshotSink(Protocol):
 
 
 class SnapshotStorage(Protocol):
-    """Stores the snapshots of all nodes and incarnations of one cluster. Only complete ones are listed or read."""
+    """Stores the snapshots of all nodes of one cluster, including those from before a restore.
+
+    Only complete snapshots can be listed or read.
+    """
 
     async def begin(self, header: SnapshotHeader) -> SnapshotSink:
         """Start writing a snapshot, and delete this node's unfinished snapshots that have the same
@@ -97,10 +100,10 @@ class SnapshotStorage(Protocol):
         """
 
     async def prune(self, incarnation: Incarnation, retention: Retention, now_ms: int) -> Sequence[str]:
-        """Delete the snapshots that `retention` does not keep, and return their ids. Raises Fenced.
+        """Delete the snapshots that `retention` does not keep, and return their ids.
 
         An unfinished snapshot is deleted once there are `count_min` newer complete ones. `now_ms` is the caller's
-        wall-clock time.
+        wall-clock time. Raises Fenced if a restored cluster has superseded the caller.
         """
 
 
@@ -112,10 +115,11 @@ class ArchiveStorage(Protocol):
     """
 
     async def resume(self, writer: Writer) -> Span | None:
-        """Make `writer` the archive's only writer, and return the last span, or None if the incarnation has none.
+        """Make `writer` the only writer of the archived log, and return the last span (contiguous range of entries).
 
-        Afterwards no write of a lower term succeeds, not even one that is in flight. A new leader must call this, and
-        so must any leader after StorageFailed. Raises Fenced.
+        Return None if nothing was archived since the cluster's founding or its latest restore. Afterwards no write from
+        a lower Raft term succeeds, not even one that is in flight. A new leader must call this, and so must any leader
+        after StorageFailed. Raises Fenced if the writer has been superseded.
         """
 
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
@@ -243,7 +247,10 @@ class IncarnationStorage(Protocol):
 
 
 class Storage(Protocol):
-    """The storage of one cluster, as an async context manager. Enter it once; entering works even if it is down."""
+    """The storage of one cluster, as an async context manager.
+
+    Enter it only once. Entering succeeds even if the database or folder is unreachable.
+    """
 
     cluster_id: str
     snapshots: SnapshotStorage

@@ -21,7 +21,7 @@ class Act(Enum):
     STARTS = "starts"
     """An API call that creates a lease. Leases must be created in the order of their fencing tokens."""
     ENDS = "ends"
-    """The call releases its lease. This is valid even if the lease has already ended."""
+    """An API call that releases a lease. The call is valid even if the lease has already ended."""
     IS_LIVE = "is live"
     IS_OVER = "is over"
     HOLDS = "holds"

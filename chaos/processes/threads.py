@@ -1,4 +1,4 @@
-"""Stalls one thread of a chaos node when an order file names it: `main-loop` or `raft-thread`.
+"""Stalls one thread of a node, `main-loop` or `raft-thread`, when a chaos test writes that name into a control file.
 
 This imitates a garbage collection, a page fault or a blocking call. All other threads keep running. The thread stalls
 just after it has read the clock, so it continues with a stale time. The thread records the length of the stall as proof

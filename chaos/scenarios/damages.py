@@ -18,7 +18,8 @@ LOAD_S = 2.0
 SNAPSHOTS = 2
 """The number of snapshots that a node retains.
 
-The scenario waits for this many, because a node that still has its whole log can start without any snapshot.
+Before it corrupts snapshots, the scenario waits until the node has this many and has trimmed its log. A node that still
+had its whole log could start without a snapshot.
 """
 SNAPSHOTS_S_MAX = 120.0
 

@@ -41,7 +41,10 @@ It does so only when every holder has had a recent heartbeat. If that has not ha
 POLL_S = 0.1
 LATE_MEMBERS = 2
 LATE_S = 7.0
-"""How long after the others the two late holders reconnect. This exceeds the grace, but not the brake's window."""
+"""How much later than the other holders the two late holders reconnect.
+
+The delay is longer than the grace, but no longer than the time window within which the brake counts expiries.
+"""
 RESUME_SHARE = 0.2
 """The probability that a holder opens its session with `resume`, so that it takes its leases again after an expiry."""
 

@@ -1,7 +1,7 @@
 """The benchmark scenario `keeps`: compares a cluster that remembers a million kept resources with one that has none.
 
-Creating ten million keeps through the API would take an hour. So the state machine's own code adds them to a saved
-snapshot, from which the cluster is restored. The baseline cluster is restored in the same way.
+Creating keeps through the API is slow: ten million would take an hour. So the state machine's own code adds the keeps
+to a saved snapshot, from which the cluster is restored. The cluster without keeps is restored in the same way.
 """
 
 import asyncio

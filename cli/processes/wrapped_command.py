@@ -191,9 +191,9 @@ class WrappedCommand(ABC, Generic[LeaseT]):
         return code
 
     async def _wait_for_command(self, command: Command, *, is_patient: bool) -> int:
-        """Wait until the guardian has exited, and return the command's exit code in a shell's convention.
+        """Wait until the helper process that runs the command (the guardian) has exited.
 
-        Raises `OSError` if the command could not be started.
+        Return the command's exit code as a shell would report it. Raises `OSError` if the command could not be started.
         """
         pid = None
         returncode = None
@@ -216,7 +216,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                     self._count_received_signal(number, Receiver.ALL)
                 case GuardianReport.SENT_TO_JOB, number:
                     self._count_received_signal(number, Receiver.JOB)
-        if returncode is None and pid is not None:  # somebody killed the guardian
+        if returncode is None and pid is not None:  # somebody killed the helper process that runs the command
             guardian.send_signal(pid if self._in_foreground else -pid, signal.SIGKILL)
         if returncode is None:
             returncode = await command.guardian.wait()

@@ -74,8 +74,8 @@ class Comparison:
         self._unlisted: list[str] = []
         """The application's references that match no listed file or object.
 
-        Such a reference may name a link or an empty folder. That can still be a resource, and a restore from backup may
-        have lost the record that it was kept.
+        They still matter, because such a reference may name a link or an empty folder. A link or an empty folder can be
+        a resource, and a restore from backup may have lost the record that it was kept.
         """
 
     async def read_store(self, truck: Truck, advance: Advance) -> None:

@@ -186,9 +186,10 @@ class Mentions:
     def _build_search_terms(self, path: str) -> tuple[list[Words], list[str]]:
         """Return two lists of search terms for a path.
 
-        The first has word sequences, which may match anywhere in a line. The second has shorter suffixes of the path,
-        which match only as a whole table cell. If the path ends with the name of another file that is referenced, a
-        word sequence that is one word longer than that name is added.
+        The first list has word sequences, which may match anywhere in a line. If the path ends with the name of another
+        file that is referenced, this list also gets a sequence that is one word longer than that name.
+
+        The second list has shorter suffixes of the path, which match only as a whole table cell.
         """
         *shorter, ending = self._path_suffixes_until_distinctive(path)
         marks = [split_words(ending)[-MARK_WORDS_MAX:]]

@@ -90,7 +90,8 @@ def _wrap_queries_in_transaction(flags: _Flags) -> _Flags:
     """
     before = [("-1", ""), _QUIET, ("-c", _SET_LOCAL)]
     if any(value in {"ON_ERROR_STOP=0", "ON_ERROR_STOP=off"} for _, value in flags):
-        # Set ON_ERROR_ROLLBACK only here, because its savepoints prevent the user from setting an isolation level.
+        # Set ON_ERROR_ROLLBACK only if the user lets psql continue after errors, because the savepoints that it creates
+        # prevent the user from setting an isolation level.
         before.append(("-v", "ON_ERROR_ROLLBACK=on"))
     return [*before, *flags, _QUIET, ("-c", _SET_LOCAL)]
 

@@ -107,9 +107,11 @@ class Attempts(Generic[ResponseT]):
     ) -> tuple[ResponseT, int]:
         """Start another attempt, and return the first response to any attempt in flight, with that attempt's send time.
 
-        Raises the new attempt's error, or DEADLINE_EXCEEDED after `within_s` seconds without a response. The wait is
-        extended while `may_give_up` returns False, as when gRPC is still connecting to the only node. Another attempt
-        would then wait for the same connection, and would hide the fact that no node was reached.
+        Raises the new attempt's error, or DEADLINE_EXCEEDED after `within_s` seconds without a response.
+
+        The wait is extended for as long as `may_give_up` returns False, for example while gRPC is still connecting to
+        the only node. Giving up would not help then: the next attempt would wait for the same connection, and would
+        hide the fact that no node was reached.
         """
         latest = asyncio.create_task(attempt_call)
         self._in_flight[latest] = sent_ns
@@ -491,11 +493,11 @@ class Connection:
         self._portal.run_exit(leave, error)
 
     async def try_exit_in_background(self, leave: Leave, error: BaseException | None) -> bool:
-        """Run the exit of an `async with` block in the background if the block can no longer await it.
+        """Run the exit of an `async with` block in the background if the block can no longer await that exit.
 
-        Return True if the exit was started in the background. A block cannot await when its coroutine is being closed,
-        or within a cancelled anyio scope, which cancels every `await` again. In the second case this method starts the
-        exit and re-raises the cancellation.
+        Return True if the exit was started in the background. A block cannot await in two cases. One is that its
+        coroutine is being closed. The other is that it is inside a cancelled anyio scope, which cancels every `await`
+        again. In the anyio case, this method starts the exit and then re-raises the cancellation.
         """
         portal = self._portal
         if portal is None or not portal.is_open:
@@ -630,8 +632,7 @@ class Connection:
                 override = override or self._error_if_other_cluster(endpoint, incarnation_from_error(error), failures)
                 error = override or error
                 failure = failed if override is None else None
-            # Retry a request that was refused as too old only if no attempt can have been applied. The cluster may
-            # have forgotten the request id by now, and would then apply the request twice.
+            # Retry `RequestTooOld` only if no attempt can have been applied: the cluster may have forgotten the id.
             unknown = mutates and attempts.uncertain_since_ns is not None
             may_retry = isinstance(error, RequestTooOld) and not unknown
             may_retry |= error.reason in ACCESS_REASONS and self._endpoints.replace_refused_channel(endpoint)

@@ -1,7 +1,7 @@
 """Releases *leaked* leases: leases that the cluster may have granted to a session, but that the program never received.
 
-- A leaked lease is released on behalf of its holder, so its cleanup waits for one TTL. The program may be about to
-  acquire the resource again.
+- A leaked lease is released on behalf of its holder, which makes the cleanup wait for one TTL. That wait matters
+  because the program may be about to acquire the resource again.
 - An acquire with an unknown outcome is released by its request id. Unlike retrying the acquire, that can never create a
   lease.
 """

@@ -21,7 +21,7 @@ With 3, a certificate that was used at least every 10 minutes counts as unused a
 been idle for at least `IDLE_MS_MIN`.
 """
 USES_MAX = 256
-"""The most certificates that are tracked for one entry in a grant's `proofs`.
+"""The most certificates that are tracked for one credential that a grant accepts (one entry in its `proofs`).
 
 Beyond this limit, the least recently used certificate is dropped.
 """

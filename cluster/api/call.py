@@ -315,9 +315,10 @@ class Call:
         return self._view
 
     async def item_errors(self, refusals: Sequence[tuple[int, Refused]]) -> list[error_pb2.ItemError]:
-        """Convert the refusals of a batch, given as (position, refusal) in rising order, to `ItemError` messages.
+        """Convert the refusals of a batch to `ItemError` messages. `refusals` has (position, refusal) in rising order.
 
-        The first `ITEMS_PER_SLICE` are converted without yielding, because they may belong to an urgent renewal.
+        The first `ITEMS_PER_SLICE` refusals are converted without yielding to the event loop, because they may belong
+        to an urgent renewal.
         """
         items: list[error_pb2.ItemError] = []
         for position, refused in refusals:

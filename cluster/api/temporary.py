@@ -49,7 +49,7 @@ An attempt is repeated if another resource has come to track the file between th
 NOT_LEASED: dict[str, Any] = {"leased": "no"}
 """The error metadata for a refused keep of a file that has no lease.
 
-The client then only warns, instead of failing.
+A client that receives this metadata only warns, instead of failing.
 """
 LEASED_ELSEWHERE: dict[str, Any] = {"leased": "elsewhere"}
 """The error metadata for a call that is refused because another tenant has leased the file."""

@@ -131,8 +131,8 @@ class RootWatch:
         self._present_ids: dict[str, str] = {}
         """The id that was last read from each root folder, by path.
 
-        If a folder shows no id, but the handler's recorded stores suggest that it is a root with a known conflict, that
-        root's id is used.
+        There is one substitution, for a folder that shows no id. If the stores that the cluster has recorded for the
+        handler suggest that the folder is a root with a known conflict (a sign of lost writes), that root's id is used.
         """
         self._unlogged: dict[str, RootConflict | None] = {}
         """The signs of lost writes that this node has found in roots, but that are not recorded in the Raft log.
@@ -259,7 +259,7 @@ class RootWatch:
         try:
             is_clear = await self._read_and_update_progress(root)
         except OperatingError:
-            first_index = -1  # a conflict may have been found but not recorded, so the root must stay unchecked
+            first_index = -1  # a sign of lost writes may not have been recorded, so the root must stay unchecked
         except (RootChangedError, FileNotFoundError):
             root.lacks_file = False  # the next check retries, and the registry reports a root that has changed
         except (OSError, ValueError) as error:

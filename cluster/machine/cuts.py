@@ -248,10 +248,10 @@ def _group_by_scope(state: State, silent: Iterable[_Silent]) -> dict[str, list[_
 
 
 def _namespaces_in_scope(state: State, scope: str) -> list[str]:
-    """Return the names of the namespaces that a scope covers.
+    """Return the names of the namespaces in `scope`, which is one namespace, or `FLEET` for the whole cluster.
 
-    For `FLEET` this is every namespace whose brake is enabled. Unlike `brake_scopes.counted_namespaces`, it includes
-    namespaces whose own brake is already engaged.
+    For `FLEET`, the result has every namespace whose brake is enabled. Unlike `brake_scopes.counted_namespaces`, it
+    includes namespaces whose own brake is already engaged.
     """
     if scope == FLEET:
         return [each.name for each in state.namespaces.values() if each.brake.enabled]

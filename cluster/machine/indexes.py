@@ -941,8 +941,9 @@ class Timers:
                 self._agenda.push(lane, deadline_ms, kind, key)
 
     def next_due(self, lane: Lane, clock_ms: int) -> tuple[TimerKind, TimerKey] | None:
-        """Return the kind and key of the timer that `take` would return next, without removing it. None if nothing is
-        due.
+        """Return the kind and key of the next due timer in the queue `lane`, without removing it.
+
+        It is the timer that `take` would return. Return None if no timer is due.
         """
         if (due := self.take(lane, clock_ms)) is None:
             return None

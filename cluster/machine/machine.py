@@ -238,7 +238,11 @@ class Machine(Queries):
 
 
 def _apply_if_feature_enabled(state: State, operation: Operation) -> Outcome:
-    """Apply an operation if all members can read it, and on success raise the feature level in use to its level."""
+    """Apply an operation if all members can read it.
+
+    Each operation requires a certain feature level (log format version). If the operation succeeds, the level that the
+    cluster uses is raised to that level.
+    """
     outcome = features.refuse_if_not_enabled(state.members.values(), state.level_used, operation) or _apply(
         state, operation
     )

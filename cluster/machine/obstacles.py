@@ -176,10 +176,10 @@ def _describe_expiry_backlog(state: State, namespace: Namespace) -> str:
 
 
 def may_commit_row_batch(state: State, key: ResourceKey, token: int) -> bool:
-    """Return True if the claim with this token may commit another batch of rows.
+    """Return True if the cleanup that was claimed with this token may commit another batch of database deletions.
 
-    The claim must still be current, and nothing may have blocked the cleanup since the claim: no hold, no pause or
-    brake or similar, and no operator's decision.
+    The claim must still be current. Also, nothing may have blocked the cleanup since the claim, such as a hold, a
+    pause, a brake or an operator's decision.
     """
     resource = state.resources.get(key)
     if resource is None or resource.claim is None or resource.claim.token != token:

@@ -80,10 +80,10 @@ def make_label_from_hostname(name: str) -> str:
 
 
 def make_label_from_node_name(name: str) -> str:
-    """Convert the name of a Kubernetes node to the readable first part of a host id, which is unique for each name.
+    """Convert the name of a Kubernetes node to a label, the readable first part of a host id.
 
-    A checksum of the name is appended if the name contains characters such as dots, or is long enough to be mistaken
-    for a truncated name.
+    Different names get different labels. To ensure that, a checksum of the name is appended if the name contains
+    characters such as dots, or is long enough to be mistaken for a truncated name.
     """
     sanitized = _sanitize_label(name)
     if sanitized == name and len(name) < LABEL_CHARACTERS_MAX:

@@ -326,11 +326,11 @@ The time is long enough for the other nodes to hold an election without that nod
 
 
 class Latecomer:
-    """A scenario in which one of three founders starts late, after another founder has lost its disk.
+    """A scenario in which one of the three initial nodes starts late, after another has lost its disk.
 
-    Two founders start and acknowledge entries. One of them loses its disk while the other is down, and comes back empty
-    to join. Only then does the third founder start. Just one disk was lost, so the acknowledged entries must survive,
-    and the two empty nodes must not overwrite them.
+    Two nodes start and acknowledge entries. One of them loses its disk while the other is down, and comes back with an
+    empty disk to rejoin. Only then does the third node start. Just one disk was lost, so the acknowledged entries must
+    survive, and the two empty nodes must not overwrite them.
 
     The caller must not start the host `late`, because this class does.
     """

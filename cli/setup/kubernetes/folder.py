@@ -41,7 +41,10 @@ SECRETS = "secrets.yaml"
 EXAMPLE = "example.yaml"
 CHART = "chart"
 RECORD_KEY = "kubernetes"
-"""The key in written.json that names the Helm release. A folder for machines does not have it."""
+"""The key in written.json that names the Helm release.
+
+The key is absent if the folder was generated for plain machines rather than for Kubernetes.
+"""
 CERTIFIED_PODS_MIN = 5
 """The minimum number of pods that get a certificate, so that the cluster can grow later without the CA's key."""
 _SECRET_KEY = re.compile(r"[A-Za-z0-9._-]+")

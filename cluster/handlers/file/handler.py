@@ -308,7 +308,9 @@ class FileHandler(BatchHandler):
     async def clean(self, call: CleanupCall) -> CleanupResult:
         try:
             return await self._run_with_root_refresh(call.parameters, partial(self._clean, call))
-        except InvalidParametersError as error:  # The cleanup has an absolute path into the root's former folder.
+        except (
+            InvalidParametersError
+        ) as error:  # The cleanup's absolute path is in the folder that used to be the root.
             problem = f"the root is another folder now, and {call.target} cannot be cleaned: {error}"
             return CleanupResult.failed(problem, retryable=False, of_target=True)
         except RootChangedError as error:
@@ -316,9 +318,9 @@ class FileHandler(BatchHandler):
 
     @override
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-        """Observe a batch of targets in shared threads.
+        """Inspect a batch of targets before their claims, with several targets sharing each thread.
 
-        Targets that need more than a quick check fall back to `observe`.
+        A target that needs more than a quick check is passed to the method `observe` instead.
         """
         async with open_call_task_group(answer) as start:
             with Inbox() as inbox:

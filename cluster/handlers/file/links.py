@@ -1,7 +1,8 @@
 """Distinguishes ctime changes that this handler caused, by removing a hard link, from changes that others made.
 
-Removing one hard link changes the ctime that all links share, so the identities committed in the claims for the other
-links no longer match. Such a claim is still valid if every change since its observation was a removal by this handler.
+A claim records its target's ctime, as part of the identity that is checked before the deletion. Removing one hard link
+changes the ctime that all links share, so the claims for the other links no longer match. Such a claim is still valid
+if every change since its target was observed was a removal by this handler.
 
 This module does not deal with how files are removed.
 """

@@ -131,7 +131,10 @@ _TARGET_SPECIFIC_ERRNOS = frozenset(
 )
 """The error numbers that may indicate a problem with one target, and not with its whole root or disk."""
 _REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS, errno.EXDEV})
-"""The error numbers that prove that a rename did not happen. On a network file system, other errors do not."""
+"""The error numbers that prove that a rename did not happen.
+
+After any other error, a rename on a network file system may have happened nevertheless.
+"""
 _NOT_RENAMED = (
     "; the file system cannot rename it: give it the project quota of its folder and of the trash, or make its project "
     "a root of its own; for a folder in a lower layer of overlayfs, mount with redirect_dir=on; or remove it yourself"
@@ -669,7 +672,10 @@ class Removal:
             self._trashed_bytes = compute_freed_file_bytes(status)
 
     def _build_trash_note(self, parent: int, status: os.stat_result, running_ms: int) -> Note:
-        """Build the metadata to store with the trashed target. `running_ms` is the time on the trash's clock."""
+        """Build the metadata to store with the trashed target.
+
+        `running_ms` is the current reading of the trash's own clock, which is separate from the wall clock.
+        """
         call = self.call
         now_ms = wall_ms()
         levels_up = reversed(range(len(self.place.parents)))

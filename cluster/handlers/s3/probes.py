@@ -28,10 +28,10 @@ It returns True if the store confirms the deletion, and False if the key is miss
 
 
 class Probes:
-    """Sends test deletions to one S3 store, to find out whether it enforces their conditions.
+    """Sends test deletions (probes) to one S3 store, to find out whether it enforces their conditions.
 
-    Each probe uses a reserved key under the given prefix, and raises `StoreError` if a failed request leaves the result
-    open.
+    Each probe uses a reserved key under the given prefix. A probe raises `StoreError` if it cannot reach a conclusion
+    because a request failed.
     """
 
     def __init__(self, connection: StoreConnection, store: Store, options: S3Options) -> None:
@@ -77,10 +77,12 @@ class Probes:
     async def _enforces_etags(self, delete: _Delete, bucket: str, key: str) -> bool:
         """Return True if a test shows that the store checks the ETag of a conditional deletion.
 
-        The first test deletes a missing key with an ETag condition. SeaweedFS responds with 412. AWS responds with 404,
-        but with 204 if there is no condition. That test is inconclusive for Google (always 404), for Ceph and MinIO
-        (always 204), and where a bucket policy denies unconditional deletions. In those cases a real object is needed,
-        which is written only if `probe_object` is set.
+        The first test deletes a missing key with an ETag condition. Two kinds of response show that the condition was
+        checked: SeaweedFS responds with 412, and AWS responds with 404 where an unconditional deletion gets 204.
+
+        That test is inconclusive for Google (always 404), for Ceph and MinIO (always 204), and where a bucket policy
+        denies unconditional deletions. In those cases a second test with a real object is needed. The object is written
+        only if `probe_object` is set.
         """
         try:
             is_reported_missing = not await delete(bucket, key, _NO_ETAG)

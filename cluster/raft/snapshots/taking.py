@@ -41,7 +41,10 @@ INTERVAL_SPREAD = 1.0
 Nodes often start together, and would otherwise take their snapshots at the same time.
 """
 IDLE_SHARE = 0.125
-"""The fraction of the usual log growth that triggers a snapshot once `snapshot_interval_ms` has passed."""
+"""The fraction of the usual log growth that is enough to trigger a snapshot when the last snapshot is old.
+
+A snapshot counts as old after `snapshot_interval_ms`.
+"""
 ID_BYTES = 16
 
 _log = structlog.get_logger(__name__)
