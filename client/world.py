@@ -86,7 +86,8 @@ def grpc_timeout(within_s: float) -> float:
 class _FromRealTime(float):
     """A timeout for which `anything + timeout` returns the real time plus the timeout.
 
-    Adjusting a plain number by the clock's offset would be wrong if freezegun is configured to ignore gRPC.
+    This gives gRPC a correct deadline even if a test has patched `time.time`. Adjusting a plain timeout by the patched
+    clock's offset would not do: it would be wrong if freezegun is configured to leave gRPC's clock alone.
     """
 
     __slots__ = ()

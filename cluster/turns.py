@@ -54,9 +54,9 @@ class TurnBudget:
         self._quiet_steps = 0
 
     def call_after_pause(self, resume: Callable[[], None]) -> None:
-        """Pause bulk work so that the loop can accept new calls, or join the current pause.
+        """Pause bulk work so that the event loop can accept new calls, unless it is paused already.
 
-        Call `resume` when it ends.
+        The callback `resume` is called when the pause ends.
         """
         self._resting.append(resume)
         self._quiet_steps = 0
@@ -99,9 +99,9 @@ class TurnBudget:
         self._pause_while_calls_arrive(REST_STEPS_MAX if self._waiters or self._resting else 0)
 
     def _pause_while_calls_arrive(self, steps: int) -> None:
-        """Keep bulk work paused while new calls keep arriving, for up to `steps` more iterations of the event loop.
+        """Keep bulk work paused while new calls keep arriving, for up to `steps` more intervals of `REST_STEP_S`.
 
-        The pause ends early once no call has arrived for `QUIET_STEPS` iterations.
+        The pause ends early once no call has arrived for `QUIET_STEPS` intervals.
         """
         if steps and self._quiet_steps < QUIET_STEPS:
             self._quiet_steps += 1

@@ -287,8 +287,9 @@ class Cluster:
             entered.close()
 
     def _end_open_blocks(self) -> None:
-        """End the temporary blocks that the test has left open, which would otherwise be leased again in the next
-        test.
+        """End the `with` blocks for temporary files that the test has left open.
+
+        Otherwise the client would take their leases again during the next test.
         """
         for holder in {each.holder for each in self._clients.sessions.copy() if each.holder.startswith("temp@")}:
             self._clients.crash(holder)

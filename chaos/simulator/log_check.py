@@ -93,7 +93,10 @@ class LogCheck:
         self._last_event_index = state.event_index
 
     def on_applied(self, node: SimulatedNode, applied: Applied) -> None:
-        """Check a node's digest after an entry. If no node has applied the entry before, pass it to the oracles."""
+        """Check a node's state hash after it has applied a log entry.
+
+        If no node has applied the entry before, also pass the entry to the invariant checkers.
+        """
         machine = node.machine
         index = node.applier.applied_index
         digest = machine.digest()

@@ -45,7 +45,8 @@ def format_list_error(text: str, remedy: str) -> str:
 def check_new_root(root: str, flag: str, remedy: str) -> None:
     """Raise `UsageError` if a root that is given to `init` looks like a list of paths.
 
-    The root is on other machines, where a comma could be part of its name, so a comma alone only causes a warning.
+    If a comma is the only sign of a list, just warn. The root is a folder on other machines, and its name there could
+    really contain a comma.
     """
     if not is_list_of_folders(root):
         return

@@ -245,7 +245,8 @@ async def measure_release(etcd: Etcd, run: Run) -> list[Row]:
 async def measure_mass_expiry(etcd: Etcd, run: Run) -> list[Row]:
     """Measure how long etcd takes to delete the keys of many leases that expire together.
 
-    TTLs are whole seconds, so the leases expire within one second. The time is measured from the end of that second.
+    etcd's TTLs are whole seconds, so the expiries are spread over up to one second. The time is measured from the end
+    of that second.
     """
     count = run.operations or scenarios.ENDING_LEASES
     deadline_s = time.perf_counter() + count / FILLED_PER_S_MIN + scenarios.EXPIRY_TTL_MS / 1_000

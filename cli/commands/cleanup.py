@@ -519,7 +519,10 @@ def _describe_pause_scope(invocation: Invocation, everywhere: bool, *, paused: b
 BATCH_ITEMS_MAX = 250
 """The maximum number of cleanups in one request. It is small, so that a batch does not delay other calls for long."""
 CHOSEN_MAX = 100_000
-"""The maximum number of cleanups that one bulk command acts on, except with --host. Users repeat it for more."""
+"""The maximum number of cleanups that one bulk command acts on. To act on more, users repeat the command.
+
+The limit does not apply with --host.
+"""
 CHOSEN_DEFAULT = 10_000
 REFUSALS_SHOWN_MAX = 100
 """The maximum number of refusals that a bulk command lists individually. Any further refusals are only counted."""
@@ -648,7 +651,7 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
 
     async def end_grace(truck: Truck) -> None:
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
-        with suppress(GarbageTruckError):  # the grace has ended even if this read fails
+        with suppress(GarbageTruckError):  # only notes depend on this read; the grace is already ended
             for each in (await truck.resources.explain(resource)).obstacles:
                 if each.kind not in ROUTINE:
                     print_note(
@@ -698,7 +701,7 @@ def _warn_about_locks(chosen: Iterable[PendingCleanup]) -> None:
 
 async def _warn_about_blocked_cleanups(truck: Truck, invocation: Invocation, names: Collection[str]) -> None:
     """Warn about the reasons why some of the named resources cannot be cleaned yet."""
-    with suppress(GarbageTruckError):  # the grace has ended even if this read fails
+    with suppress(GarbageTruckError):  # only warnings depend on this read; the grace is already ended
         coming = truck.cleanups.preview(within=SOON_S, with_timers=False, page_size=PAGE_ITEMS_MAX)
         held = Counter([each.blocked_because async for each in coming if each.blocked_by and each.resource in names])
         for because, number in held.most_common(REFUSALS_SHOWN_MAX):
@@ -990,8 +993,10 @@ async def _find_matching_cleanups(
     """Return up to `limit` cleanups that match the filters, and whether more of them match.
 
     Cleanups in `states[0]` are listed first. So when `cleanup now` is repeated, it finds the orphans that it has not
-    handled yet before the ones that it has already made due. If `moved` is true, only cleanups whose target has moved
-    are returned. For `cleanup now`, resources that are in doubt after a restore are left out.
+    handled yet before the ones that it has already made due.
+
+    If `moved` is true, only cleanups whose target has moved are returned. For `cleanup now`, a resource is left out if
+    a restore may have lost a request to keep it.
     """
     found: dict[str, PendingCleanup] = {}
     in_doubt = 0

@@ -60,9 +60,10 @@ class SecondLease:
     _is_replaced: asyncio.Event = field(default_factory=asyncio.Event)
 
     async def start(self) -> None:
-        """Acquire the second lease, or print a warning if it is refused.
+        """Acquire the second lease, or print a warning if the cluster refuses it.
 
-        An outage raises an error, because this machine may already be cut off from the cluster.
+        An outage raises an error instead of only a warning, because this machine may already be cut off from the
+        cluster.
         """
         if self.first.lease.state is not LeaseState.ACTIVE:  # a reused --request-id can return an ended lease
             return

@@ -162,7 +162,7 @@ class CommandCleaner:
 
 
 async def _wait_for_command(command: Command, end: _CommandResult) -> None:
-    """Record the guardian's reports in `end`, until all of the command's processes have exited.
+    """Wait until all of the command's processes have exited, and record in `end` what their supervisor process reports.
 
     Raise `OSError` if the command could not be started.
     """

@@ -27,7 +27,7 @@ NAMES_PER_COMMAND_MAX = 200
 IsUsed = Callable[[str, bool], bool]
 """A predicate that returns True if the application refers to a cleanup's target.
 
-Its arguments are the target and the resource's `in_doubt` flag.
+Its arguments are the target, and whether a restore may have lost a request to keep the resource (`in_doubt`).
 """
 
 
@@ -103,7 +103,8 @@ async def _find_referenced_resources(truck: Truck, handler: str, is_used: IsUsed
         steps = [(each, step) for each in doomed for step in get_record_cleanups(each) if step.handler == handler]
         answers = await truck.inspect_targets([step for _, step in steps], names_only=True)
         targets = [(each, answer.target) for (each, _), answer in zip(steps, answers, strict=True)]
-        # For resources in doubt, the targets of all handlers are checked, because several may clean the same store.
+        # If a restore may have lost a resource's keep (`in_doubt`), check its targets under all handlers, because
+        # several handlers may clean the same store.
         targets += [(each, step.target) for each in doomed if each.in_doubt for step in each.steps or (each,)]
         used_by_name = {each.name: each for each, target in targets if target and is_used(target, each.in_doubt)}
         for used in used_by_name.values():

@@ -39,7 +39,10 @@ This is longer than it takes to try all followers, so that a stream ends up at t
 """
 
 RECONNECT_NS = NS_PER_S // 4
-"""A channel is replaced after it has been unavailable for this time multiplied by the number of endpoints."""
+"""How long a channel may be unavailable before it is replaced, per endpoint.
+
+The actual limit is this value times the number of endpoints.
+"""
 
 RELOAD_NS = NS_PER_S
 """The minimum interval between two reloads of the token and TLS files. They are reloaded before a call."""

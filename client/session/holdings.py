@@ -97,8 +97,8 @@ class Holdings:
             await ended.wait()
             if not task.cancelled():  # The task is cancelled only when the session stops.
                 task.result()
-        # The cluster may already have applied `unkeep`, so raising a refusal would wrongly suggest that nothing has
-        # changed.
+        # If the session was closed during an acquire with `unkeep`, the resource may already be temporary again. A
+        # refusal would wrongly suggest that nothing has changed, so raise `OutcomeUnknown`.
         if tracked.asked.unkeep and self._state.lost.is_given_back:
             raise OutcomeUnknown(
                 f"the session was closed during the acquire of {tracked.asked.resource!r}, so the resource may no "
@@ -222,8 +222,8 @@ class Holdings:
             return
         connection = self._caller.connection
         wait = None
-        # If the file has vanished, only the cluster knows whether a cleanup deleted it. The program needs that
-        # response, so the wait is not shortened.
+        # A block with `fallback=True` normally waits only briefly for the release. But if its file has vanished, the
+        # program needs the cluster's response, because only the cluster knows whether a cleanup deleted the file.
         if tracked.is_scratch and not tracked.may_have_been_cleaned:
             wait = connection.create_fallback_time_limit()
         await connection.postponed.send(
@@ -315,7 +315,10 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
         self._tracked.is_admitted = True
 
     def mark_as_fallback_block(self) -> None:
-        """Record that the lease is for a file or folder with `fallback=True`, so that leaving waits only briefly."""
+        """Record that the lease is for a temporary file or folder that was requested with `fallback=True`.
+
+        At the end of such a block, the client waits only briefly for the cluster.
+        """
         self._tracked.is_scratch = True
 
     def record_file_location(self, place: Place) -> None:

@@ -83,8 +83,10 @@ def scan_open_descriptors(thing: Path) -> Iterator[tuple[int, str] | None]:
     """Yield one item for each open file descriptor of this process, to find those that write to `thing` or below it.
 
     The item is (descriptor, path) for such a descriptor, and None for any other. This reads /proc, so it finds nothing
-    outside Linux. Opening the file to ask the kernel would be faster, but closing it again would release this process's
-    POSIX locks on the file, such as SQLite's.
+    outside Linux.
+
+    It would be faster to open the file and ask the kernel whether it has writers. But closing the file again would
+    release this process's POSIX locks on it, such as SQLite's.
     """
     real = os.path.realpath(thing)
     with suppress(OSError), os.scandir("/proc/self/fd") as links:
@@ -121,8 +123,8 @@ def find_links_to_temporary(thing: Path, stays: bool) -> dict[Path, Path]:
 def copy_into_open_file(source: Path, into: BinaryIO) -> None:
     """Copy `source` into the open file `into`, and close `into`.
 
-    The caller opens the file while it holds the lease. So a copy that continues after a cancellation creates no new
-    file.
+    The destination is passed already open so that the caller can create it while it holds the lease. If the caller is
+    then cancelled and the copy continues, the copy creates no new file.
     """
     with into, source.open("rb") as file:
         shutil.copyfileobj(file, into)

@@ -121,7 +121,8 @@ async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb
 
 
 async def forget(call: Call, request: resource_pb2.ForgetRequest) -> resource_pb2.ForgetResponse:
-    # Ignore `request.actor` during an upgrade, so that a retry on an older node builds the same operation.
+    # Older nodes do not know `request.actor`. It is ignored until the upgrade is complete, so that a retry of this
+    # request on such a node builds the same operation.
     claimed_actor = request.actor if call.node.machine.features.causes else ""
     operation = ForgetResource(
         call.entered_ms,

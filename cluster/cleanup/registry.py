@@ -331,7 +331,7 @@ class HandlerRegistry:
         """
         comparison = self._comparisons.get(cleanup.handler, _NOT_COMPARED)
         if comparison.is_ambiguous(cleanup.target):
-            with suppress(Exception):  # a plug-in may raise; the handler checks the fallback target before it deletes
+            with suppress(Exception):  # a plug-in may raise; the target is then a guess, checked before deleting
                 derived = self._handlers[cleanup.handler].handler.canonical_target(dict(cleanup.parameters))
                 if comparison.to_stored_target(derived) == cleanup.target:
                     return derived
@@ -441,11 +441,10 @@ class HandlerRegistry:
         return polled.stores if polled else build_store_records(registered.settings, registered.list_stores(), {})
 
     def add_placeholder_stores(self, sights: Sights) -> Sights:
-        """Return the stores by handler, adding a placeholder for each handler whose stores define no prefix for its
-        targets.
+        """Return the stores by handler, with a placeholder store added for some handlers.
 
-        Access grants refer to targets by prefix. The placeholder's `spelling` supplies a prefix that all targets of the
-        handler share.
+        Access grants refer to targets by prefix, but the stores of some handlers define no prefix. Each such handler
+        gets a placeholder, whose field `spelling` is a prefix that all of the handler's targets share.
         """
 
         def placeholder_stores(name: str) -> Stores:

@@ -1,8 +1,8 @@
-"""Pure functions for cleanups that delete rows in batches: how many batches a claim reserves, and how they are
-reported.
+"""Pure functions for cleanups that delete database rows in batches.
 
-A claim and its report take about as long as one batch, so several batches share one claim. But if the report is lost,
-all reserved batches count towards `batches_max`. So a claim reserves only a small share of that limit.
+They decide how many batches a claim reserves (may run), and how those batches are reported. Committing a claim and its
+report takes about as long as one batch, so several batches share one claim. But if the report is lost, all reserved
+batches count as used, towards the cleanup's limit `batches_max`. So a claim reserves only a small share of that limit.
 """
 
 from itertools import chain, repeat

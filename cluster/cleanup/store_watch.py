@@ -62,8 +62,8 @@ class StoreWatch(ApplyListener):
     ) -> None:
         """Create the watch.
 
-        `on_spelled` is called after each comparison with this node's stores, so that access grants can refer to their
-        targets.
+        After each comparison, the callback `on_spelled` receives this node's stores. Access control needs them, so that
+        grants can refer to the targets in those stores.
         """
         self._on_spelled = on_spelled
         self._registry = registry
@@ -74,7 +74,10 @@ class StoreWatch(ApplyListener):
         self._compared: object = None
         """The recorded stores as of the last comparison, to detect when they change."""
         self._voter_stores: dict[str, Sights] = {}
-        """The stores that each voter last reported, by node id. It is cleared whenever the unrecorded stores change."""
+        """The stores that each voting node last reported, by node id.
+
+        The reports are discarded whenever the set of stores that the cluster has yet to record changes.
+        """
         self._unrecorded: dict[str, Comparison] = {}
         self._changed = asyncio.Event()
 

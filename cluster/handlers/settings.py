@@ -83,7 +83,7 @@ class HandlerSettings:
     read_again: Callable[[], Mapping[str, object]] | None = field(default=None, compare=False, repr=False)
     """A blocking function that returns `options` with all secrets reloaded. It raises `HandlerSettingsError`."""
     slots_max: int | None = None
-    """The maximum number of concurrent attempts. None means an equal share of the executor's slots."""
+    """The maximum number of concurrent attempts. None means an equal share of the limit for all handlers together."""
     attempt_timeout_ms: int | None = None
     """The timeout of one attempt. None means the executor's default."""
     attempts_max: int | None = None
@@ -93,7 +93,7 @@ class HandlerSettings:
     is open.
     """
     rate: Rate | None = None
-    """The limit on how often the leader starts attempts. None means whenever a slot is free."""
+    """The limit on how often the leader starts attempts. With None, only the number of concurrent ones is limited."""
     embargo_ms: int | None = None
     """How long a resource's name and target cannot be leased again after the deadline of a claim.
 
@@ -149,7 +149,10 @@ def refuse_empty_secret(handler: str, options: Mapping[str, object], *keys: str)
 
 
 def serialize_store_options(**values: object) -> str:
-    """Serialize values for `Store.options`. Empty values are omitted, so that a later version can add an option."""
+    """Serialize values for `Store.options`.
+
+    Empty values are omitted, so that a later version can add an option without changing the result where it is unset.
+    """
     return json.dumps({name: value for name, value in values.items() if value}, sort_keys=True)
 
 

@@ -52,7 +52,7 @@ class Unreadable(Exception):
 
 
 class FormatTooNew(Exception):
-    """Raised when data was written at a higher feature level than this node can read."""
+    """Raised when data was written in a newer format (a higher feature level) than this node can read."""
 
     def __init__(self, what: str, found: int, level: int) -> None:
         super().__init__(f"{what} of format {found}, this node reads up to {level}")
@@ -122,10 +122,10 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
 
 
 def _lowest_batch_format(used_forms: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
-    """Return the lowest batch format that can hold these operations.
+    """Return the lowest version of the log's format that can hold these operations.
 
-    This returns the same as `features.required_batch_format`, but is faster. For most operations, the wire format alone
-    determines the feature level, so their fields do not have to be inspected.
+    This returns the same as `features.required_batch_format`, but is faster. For most operations, the form in which
+    they are encoded already determines the version, so their fields do not have to be inspected.
     """
     batch_format = features.Features.time_of_day.level if unix_ms else features.LEVEL_OLDEST
     for form in used_forms:

@@ -36,7 +36,8 @@ KEEPS_MIB_DEFAULT = 64
 UNKEPT_PER_ACQUIRE_MAX = 16
 """The maximum number of keeps that an acquire with `unkeep` removes immediately.
 
-One batch may contain a thousand acquires, so any further keeps are removed by later sweeps.
+The limit is needed because one log entry may contain a thousand acquires. Any further keeps are removed later, in the
+background.
 """
 BLOCKS_EVICTED_PER_BATCH_MAX = 8
 
@@ -56,10 +57,10 @@ class KeepFacts:
     one.
     """
     complete_since_ms: int = 0
-    """The time since which every keep is remembered.
+    """The time since which no keep is missing from the cluster's records.
 
-    `since_ms` considers only keeps that were evicted to save memory. This value also considers keeps that a restore may
-    have lost.
+    A keep can be missing because it was evicted to save memory, or because a restore lost it. This value covers both
+    causes, whereas `since_ms` covers only eviction.
     """
 
 
@@ -114,9 +115,9 @@ def _target_fingerprints(state: State, target: str) -> Target:
 
 @lru_cache(maxsize=64)
 def _folder_fingerprints(cluster_id: str, folder: str) -> tuple[bytes, ...]:
-    """Return the fingerprints of a folder and its parents.
+    """Return the hashes under which keeps store a folder and its parents.
 
-    They are cached, as consecutive keeps often share a folder.
+    The result is cached, as consecutive keeps often share a folder.
     """
     return tuple(_digest(cluster_id, each)[FINGERPRINT_BYTES:] for each in parent_paths(f"{folder}/"))
 
@@ -147,7 +148,7 @@ def _are_keeps_remembered(state: State) -> bool:
 
 
 def _namespaces_with_fingerprint(state: State, fingerprint: bytes) -> Iterator[str]:
-    """Iterate over the namespaces that have a keep with this fingerprint. A namespace may appear more than once."""
+    """Iterate over the namespaces that keep a name or target with this hash. A namespace may appear more than once."""
     keep_blocks = state.keeps.blocks_containing(fingerprint) if _are_keeps_remembered(state) else ()
     return (each.namespace for each in keep_blocks)
 
@@ -258,8 +259,8 @@ def _namespace_if_unkeep_pending(state: State, resource: Resource) -> str:
 def blocks_cleanup(state: State, orphan: Resource) -> bool:
     """Return True if keeps prevent the orphan's cleanups from becoming due.
 
-    This is the case while a target contains something permanent, or is still being unkept. If the orphan has several
-    cleanups and only one target is affected, none of the cleanups starts.
+    This is the case while a target contains something permanent, or while a target is still being made temporary again.
+    If the orphan has several cleanups, one such target blocks all of them.
     """
     if not state.keeps.rows or is_clear_of_keeps(state, orphan.cleanups):
         return False
@@ -270,7 +271,10 @@ def blocks_cleanup(state: State, orphan: Resource) -> bool:
 
 
 def remember(state: State, resource: Resource) -> None:
-    """Record the resource's name, and the targets of its remaining cleanups, as permanent, if keeps are remembered."""
+    """Record the resource's name, and the targets of its remaining cleanups, as permanent.
+
+    Nothing is recorded if the cluster has no memory budget for keeps.
+    """
     state.unkeepings.discard(resource.key)
     if not _are_keeps_remembered(state):
         return
@@ -292,10 +296,10 @@ def remember_name(state: State, namespace: str, name: str) -> None:
 
 
 def remember_target(state: State, namespace: str, name: str, target: str) -> None:
-    """Record a single target as permanent under `name`.
+    """Record a single target as permanent under the resource name `name`.
 
-    If the namespace already keeps the target under another name, that record is refreshed instead. With a second name,
-    the target could no longer be made temporary through its first name.
+    If the namespace already keeps the target under another name, that record is refreshed, and `name` is not added.
+    Adding a second name would make it impossible to unkeep the target through its first name.
     """
     if _are_keeps_remembered(state):
         earlier = next(state.keeps.find_within(namespace, _target_fingerprints(state, target).itself, NOTHING), None)

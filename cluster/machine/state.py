@@ -275,9 +275,9 @@ class OverdueTable(Table[str, Overdue]):
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Overdue, _id)
         self.holders: dict[str, Counter[str]] = {}
-        """The number of overdue sessions by namespace and holder, not counting idle sessions.
+        """The number of sessions whose heartbeats are late, by namespace and holder.
 
-        Counts of 0 are removed.
+        Idle sessions are not counted. Counts of 0 are removed.
         """
 
     @override
@@ -368,7 +368,7 @@ class State:
         self.brake_missing: dict[str, dict[str, None]] = {}
         """For each namespace with an engaged brake, the holders that have stopped renewing and that it waits for."""
         self.fleet_missing: dict[HolderKey, None] = {}
-        """The missing holders that the cluster-wide brake is waiting for while it is engaged."""
+        """While the cluster-wide brake is engaged, the holders that have stopped renewing and that it waits for."""
         self.renewers: dict[str, dict[str, None]] = {}
         """For each namespace, the holders that have had a session, have renewed a lease, or have promised to renew
         one.
@@ -439,9 +439,9 @@ class State:
         self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
 
     def _declare_later_tables(self, digest: DigestSum) -> None:
-        """FORMAT: declare the tables of feature level 10 and later, like `_declare_tables`.
+        """FORMAT: declare the tables that were added in version 10 of the state's format (its feature level) or later.
 
-        Add new tables at the end.
+        The rules of `_declare_tables` apply here too. Add new tables at the end.
         """
         self.overdue = OverdueTable(digest, 93)
         self.admissions = Table(digest, 94, Admission, _id)
@@ -483,7 +483,7 @@ class State:
         return self.features.level
 
     def raise_feature_level(self, level: int) -> None:
-        """Raise the state's feature level to `level`. A lower level is ignored."""
+        """Raise the state's feature level (the version of its format) to `level`. A lower level is ignored."""
         before = self.features
         self.features = features.for_level(max(level, self.level_used))
         if self.features.fair_sweep and not before.fair_sweep:
@@ -651,12 +651,14 @@ class State:
         if is_renewed != was_renewed:
             change = 1 if is_renewed else -1
             self.update_renewed_count(lease.namespace, lease.holder, change)
-            # Drop the brakes' cached count of holders. It may have risen without a new event to invalidate the cache.
+            # The brakes cache how many holders have lost a lease but still have others. That number may just have
+            # risen, and this change emits no event that would invalidate the cache, so drop the cached number.
             self.lost_with_leases.pop(lease.namespace, None)
 
     def update_renewed_count(self, namespace: str, holder: str, change: int) -> None:
-        """Add `change` to the holder's count in `renewed_leases`, and keep `renewers_with_leases` consistent with
-        it.
+        """Add `change` to the number of leases that the holder renews (`renewed_leases`).
+
+        Also update `renewers_with_leases`, which is derived from those numbers.
         """
         counts = self.renewed_leases[namespace]
         before = counts.get(holder, 0)
@@ -743,7 +745,7 @@ class State:
             self.targets.take(each.target, resource.generation)
 
     def index_resource(self, resource: Resource) -> None:
-        """Add a stored resource to its namespace's total, to `generations`, and to its timer or queue."""
+        """Add a stored resource to its namespace's resource count, the index by generation, and its timer or queue."""
         namespace = resource.namespace
         state = resource.state
         self.resource_totals[namespace] += 1
@@ -860,8 +862,9 @@ class State:
             self.ready.add(resource)
 
     def _update_held_orphan_counts(self, resource: Resource, change: int) -> None:
-        """If a resource that is on hold has no leases, add `change` to each counter of held orphans that includes
-        it.
+        """Add `change` to each count of orphans on hold that applies to this resource, which is on hold.
+
+        Do nothing if the resource has leases, because it is then not an orphan.
         """
         if not resource.leases:
             self.held_orphans += change
@@ -885,7 +888,7 @@ class State:
             del awaiting[bisect_left(awaiting, resource.generation)]
 
     def _schedule_resource(self, resource: Resource) -> None:
-        """Add a resource to the timer or queue that its state requires, and count it if it is a held orphan."""
+        """Add a resource to the timer or queue that its state requires. If it is an orphan with a hold, count it."""
         if resource.holds:
             self._update_held_orphan_counts(resource, 1)
         key = (resource.namespace, resource.name)
@@ -961,8 +964,9 @@ class State:
     # -- timers -----------------------------------------------------------------------------------------------
 
     def _split_timers_by_namespace(self) -> None:
-        """Move all timers from one shared queue into a queue for each namespace, as the `fair_sweep` feature
-        requires.
+        """Move all timers from one shared queue into a queue for each namespace.
+
+        The feature `fair_sweep`, which processes the namespaces' due timers in turn, needs these separate queues.
         """
         entries = self.timers.entries()
         self.timers = Timers(self.deadline_of, fair=True)
@@ -1056,7 +1060,10 @@ weeks.
 
 
 def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
-    """Return True if a batch at cluster time `at_ms` must include the wall-clock time `unix_ms` to correct a drift."""
+    """Return True if a log entry at cluster time `at_ms` must record the wall-clock time `unix_ms`.
+
+    That is needed when the wall-clock time that is estimated from cluster time has drifted too far from `unix_ms`.
+    """
     if not state.features.time_of_day or unix_ms <= 0:
         return False
     known_ms = _extrapolate_unix_ms(state.time_notes[-1], at_ms) if state.time_notes else 0
@@ -1073,7 +1080,8 @@ def record_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
         is_new_cluster = not state.time_notes and not state.restores.rows
         if is_new_cluster and state.features.reused_roots:
             state.founding_times.put(state.incarnation, FoundingTime(state.incarnation, unix_ms))
-        # If the cluster's clock did not advance, the current millisecond keeps its earlier wall-clock time.
+        # If cluster time did not advance, the new wall-clock time applies only from the next millisecond. The current
+        # millisecond keeps the wall-clock time that it already had.
         offset_ms = 0 if moved else 1
         _add_time_note(state, TimeNote(state.clock_ms + offset_ms, unix_ms + offset_ms, state.event_index))
 

@@ -76,7 +76,10 @@ Cause = Literal[
 """The name of a transition in `TRANSITIONS`."""
 
 GONE = None
-"""The "next state" of a transition that removes the resource. A cleaned resource is replaced by a tombstone."""
+"""The "next state" of a transition that removes the resource.
+
+If the resource was cleaned, a record of its cleanup (a tombstone) replaces it.
+"""
 
 TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
     LIVE: {
@@ -286,9 +289,10 @@ def end_last_lease(
 
 
 def mark_expired(state: State, resource: Resource, holder: str) -> None:
-    """Record that one of the resource's leases expired before the cluster's version supported tracking expiries.
+    """Record after the fact that one of the resource's leases has expired.
 
-    The resource's revision is unchanged.
+    This is for an expiry that happened while the cluster's version did not track expiries yet. The resource's revision
+    is unchanged.
     """
     ends = replace(resource.ends or LeaseEnds(holder), expired=True)
     _apply_transition(state, "mark_expired", resource, replace(resource, ends=ends), revisions=0)
@@ -297,7 +301,7 @@ def mark_expired(state: State, resource: Resource, holder: str) -> None:
 def mark_renewed(state: State, resource: Resource, token: int) -> Resource:
     """Record that the holder will renew the lease with this token, so that the lease is not mistaken for a timer.
 
-    This is only needed in a cluster of an older feature level, whose leases do not record their kind. The resource's
+    This is only needed while the cluster uses an older format, in which leases do not record their kind. The resource's
     revision is unchanged.
     """
     return _apply_transition(state, "mark_renewed", resource, replace(resource, renewed_token=token), revisions=0)
@@ -367,7 +371,8 @@ def set_grace_end(state: State, resource: Resource, due_ms: int) -> None:
 def mark_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:
     """Mark an orphan as due for cleanup.
 
-    `is_unrelated` is True if none of the orphan's former holders is among those that the brakes count as missing.
+    `is_unrelated` is True if the orphan has nothing to do with the holders that the brakes count as having stopped
+    renewing: none of its former holders is among them.
     """
     _apply_transition(state, "mark_due", resource, replace(resource, is_unrelated=is_unrelated))
 

@@ -17,8 +17,8 @@ from garbagetruck.cluster.machine.state import State
 QUIET_MS_MAX = 10_000
 """How long a file must have been unmodified before it is deleted, if its holder has died.
 
-If the lease's TTL is shorter, the TTL is used instead, so that this check does not delay the cleanup after an ordinary
-crash.
+If the lease's TTL is shorter than this value, the file need only have been unmodified for the TTL. That way, the check
+does not delay the cleanup after an ordinary crash.
 """
 PAUSE_MS_PER_LOCK = 4
 """The delay between two checks of a locked file is this value times the number of locked files in the cluster.

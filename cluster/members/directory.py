@@ -125,10 +125,10 @@ class MemberDirectory(ApplyListener):
             self._refresh_addresses()
 
     def use_configured_addresses(self, missing: AbstractSet[str]) -> None:
-        """Dial the members in `missing` at their configured addresses, and all others at their known addresses.
+        """Dial the members in `missing` at the addresses in the configuration, and all others at their last known ones.
 
-        This lasts until the next call. If all addresses changed at the same time, for example because the machines were
-        moved, only the configuration has the new ones.
+        The choice lasts until the next call. It helps if all addresses have changed at the same time, for example
+        because the machines were moved: only the configuration then has the new ones.
         """
         known = {each.id: (each.raft, each.peer) for each in self.places}
         elsewhere = frozenset(
@@ -308,11 +308,12 @@ class MemberFinder:
                 await self.poll_peers()
 
     def choose_dial_addresses(self, *, elsewhere: bool) -> None:
-        """Choose which address to dial for each disconnected member: the configured one if `elsewhere`, else the known
-        one.
+        """Choose which address to dial for each disconnected member.
+
+        If `elsewhere` is True, use the address in the configuration. Otherwise use the last known address.
 
         A member that was reached at its configured address keeps that address while it is connected. Switching back
-        would close the connection, and the known address may not work.
+        would close the connection, and the last known address may not work.
         """
         connected = self.status().connected & {*self.connected()}
         found = self.directory.elsewhere & connected

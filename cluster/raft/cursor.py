@@ -3,9 +3,11 @@
 A `LogCursor` reads *runs* (batches of consecutive entries), delays compaction until the entries have been copied, and
 takes snapshots on demand.
 
-Invariants: every returned entry has been applied on this node, so it is committed. Placeholders for entries in a
-snapshot (`snapshots.format.COMMAND`) are reported as compacted. The log never waits for a reader: the size of a run is
-limited, and so is the size of the journal that is kept for the reader.
+Invariants:
+- Every returned entry has been applied on this node, so it is committed.
+- A snapshot holds placeholders (`snapshots.format.COMMAND`) instead of real entries. They are reported as compacted.
+- The log never waits for a reader. The size of a run is limited, and so is the amount of log that stays on disk for the
+  reader.
 
 The coroutines run on the main loop, and do their work on the Raft thread. After that thread has ended they never
 return, so a caller needs a timeout or has to be cancelled.

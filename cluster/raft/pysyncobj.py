@@ -114,11 +114,14 @@ _ROLES = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)  # indexed by pysyncobj's 
 
 
 class Compaction:
-    """Replaces pysyncobj's serializer and the name of its dump file (hazards 18 and 19).
+    """Replaces pysyncobj's snapshot serializer and the name of its snapshot file, to avoid unsafe behaviour in
+    pysyncobj.
 
-    `snapshots` takes, sends and receives snapshots, and makes them durable first. So this class never forks, blocks or
-    touches a file. It always reports that it is busy, which keeps pysyncobj from taking a snapshot itself. After
-    `compact_before` it reports success once, and pysyncobj drops the log's prefix.
+    That behaviour is listed as hazards 18 and 19. Our own `snapshots` code takes, sends and receives snapshots, and
+    makes them durable first. So this class never forks, blocks or touches a file.
+
+    It normally reports that it is busy, which keeps pysyncobj from taking a snapshot itself. After `compact_before` it
+    reports success once, which makes pysyncobj drop the oldest log entries.
     """
 
     def __init__(self, journal: Journal) -> None:
@@ -475,15 +478,17 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         self._between()
 
     def propose(self, payload: bytes) -> None:
-        """Append `payload` to the log and send it to the followers. Call this only on the leader, from within
-        `between`.
+        """Append `payload` to the log and send it to the followers.
+
+        Call this only on the leader, from within the `between` callback, which runs once in every tick.
         """
         self._append(_REGULAR + payload)
 
     def propose_change(self, change: VoterChange) -> None:
-        """Append a voter change to the log and send it. Call this only on the leader, from within `between`.
+        """Append a change of the voters to the log, and send it to the followers.
 
-        The caller must ensure that no other change is pending (hazard 17, `VoterChanger`).
+        Call this only on the leader, from within the `between` callback, which runs once in every tick. pysyncobj is
+        unsafe if another change is still pending (hazard 17), so the caller must rule that out: see `VoterChanger`.
         """
         self._append(_MEMBERSHIP + encode_change(change))
 
@@ -499,9 +504,12 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
     def start_election(self) -> None:
         """Start an election now: increment the term, and request votes.
 
-        Unless this node is the only voter, this does nothing while no peer is reachable, because pysyncobj would
-        remember the request and act on it when it is out of date. Committed voter changes are applied first. Nothing
-        more happens if this node is then not a voter, or while `voters_differ` is set.
+        Committed changes of the voters are applied first. After that, no election starts in these cases:
+
+        - This node is not a voter.
+        - pysyncobj's set of voters differs from the log's (`voters_differ`).
+        - No peer is reachable, and this node is not the only voter. pysyncobj would remember the request, and act on it
+          when it is out of date.
         """
         if self.commit_index > self.applied_index:
             self.doTick(0.0)
@@ -541,8 +549,8 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
     def voters_match(self) -> bool:
         """True if pysyncobj's set of voters equals the set in the last applied voter change.
 
-        They can differ on a node that joins. pysyncobj applies each change to the list that the node was started with,
-        while each entry holds the complete set.
+        The two can differ on a node that joins the cluster. pysyncobj computes its set by applying each change to the
+        list that the node was started with, whereas each log entry holds the complete set.
         """
         return {node.id for node in self.otherNodes} == self.voters.others
 

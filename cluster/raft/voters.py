@@ -25,9 +25,9 @@ NAME_CHARS_MAX = 100
 """The maximum length of a voter's node id, and of its disk id."""
 
 LEARNER_LAG_ENTRIES_MAX = 1_000
-"""The maximum number of entries by which a learner may lag and still be promoted to a voter.
+"""The most log entries by which a non-voting member (a learner) may lag and still be promoted to a voter.
 
-A learner that lags more would increase the quorum before it could help to reach it.
+Promoting one that lags more would raise the number of nodes needed for a majority, before it could help to form one.
 """
 
 VoterId = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]

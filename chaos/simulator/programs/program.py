@@ -71,7 +71,8 @@ class JobFailed(Exception):
 class Application:
     """The state and settings that all programs of a run share.
 
-    `bitten` counts the injected faults by kind. An episode counts only if it had an effect.
+    `bitten` counts the injected faults by kind. A fault that takes several actions of the operator counts only if it
+    had an effect.
     """
 
     world: World
@@ -131,8 +132,9 @@ class Program:
         self._alone_until_ns = -math.inf
         """The end of the latest period in which this program was cut off from the cluster."""
         self._away_until_ns = -math.inf
-        """The end of this program's latest disconnection that was so long that its files may be deleted despite
-        `resume`.
+        """The end of this program's latest disconnection that was too long for the option `resume` to cover.
+
+        After such a disconnection, the program's files may be deleted.
         """
         self._given_up_until_ns = -math.inf
         """When this program's latest disconnection ended that outlasted even the cluster's wait for silent programs.
@@ -378,11 +380,10 @@ class Program:
     def make_deletion_allowed_predicate(
         self, asked_ns: int, session: Session | None, lease: Lease, things: Sequence[str], *, reads: bool
     ) -> Callable[[], bool]:
-        """Return a function that tells whether faults currently make it acceptable to delete objects that a lease
-        protects.
+        """Return a function that tells whether the objects of this lease may now be deleted without that being a bug.
 
-        `session` is None for a lease in the client's implicit session, which always takes its leases again after an
-        expiry.
+        Injected faults can make such a deletion acceptable. `session` is None for a lease in the session that the
+        client opens by itself, which always takes its leases again after an expiry.
         """
         oracle = self.oracle
         token = lease.fencing_token

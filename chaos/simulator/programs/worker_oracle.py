@@ -22,8 +22,10 @@ DONE = (EventType.CLEANUP_DONE, EventType.CLEANUP_STEP_DONE)
 class WorkerOracle:
     """Checks the deletions that workers make. Claims are identified by their fencing tokens.
 
-    `objects` maps each key in the store to the token with which it was written. If a worker keeps a resource in the
-    first cleanup attempt, no delete request can be in flight, so the resource must stay like any other kept one.
+    `objects` maps each key in the store to the token with which it was written.
+
+    A worker may also decide to keep a resource. If it does so in the first cleanup attempt, no earlier delete request
+    can be in flight, so the resource must survive like any other kept one.
     """
 
     application: ApplicationOracle
@@ -75,8 +77,9 @@ class WorkerOracle:
     def _check_claim_end(self, event: Event, used_an_attempt: bool) -> None:
         """Check the event that ends a cleanup's claim.
 
-        The resource may be reported as cleaned only after a delete request has reached the store. The claim may use up
-        an attempt only if a worker asked to begin it, or if the leader could not report on it.
+        The resource may be reported as cleaned only after a delete request has reached the store. The claim may count
+        as one of the cleanup's attempts only in two cases: a worker asked to begin deleting, or the leader could not
+        report the claim's result.
         """
         if event.type in DONE and event.token not in self._arrived:
             self.fail(f"I13: {event.resource} was called cleaned, and no delete of claim {event.token} has arrived")

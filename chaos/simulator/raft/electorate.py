@@ -37,8 +37,9 @@ class Electorate:
             self.newest = seen
 
     def check_voters_at(self, name: str, index: int, voters: frozenset[str]) -> None:
-        """Check that the voter `name` has the same voters as the other nodes had after applying the entry at
-        `index`.
+        """Check that all nodes agree on the set of voters after the log entry at `index`.
+
+        `voters` is the set as the voting node `name` sees it.
         """
         former = self._at.setdefault(index, voters)
         if former != voters:

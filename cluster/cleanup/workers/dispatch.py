@@ -36,11 +36,14 @@ from garbagetruck.cluster.machine.model import Resource
 
 PATROL_EVERY_S = 1.0
 PATROL_HOSTS_MAX = 100
-"""The most hosts that one periodic check examines for overdue cleanups. The next check continues with the rest."""
+"""The most hosts that one periodic check examines for cleanups that have waited too long for a worker.
+
+The next check continues with the remaining hosts.
+"""
 PASSED_OVER_MAX = 100
 """The most cleanups that one periodic check reads for a host without a worker.
 
-The check looks for a cleanup that cannot be discarded automatically.
+The check reads the host's cleanups in search of one that cannot be discarded automatically, and gives up at this limit.
 """
 WITHOUT_WORKER_MAX = 16
 """The most concurrent attempts that have no worker, and so only postpone or fail their cleanup."""
@@ -226,8 +229,9 @@ class Dispatcher:
     # -- without a worker -------------------------------------------------------------------------------------
 
     def _iter_attempts_that_fail_overdue(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
-        """Yield attempts that turn a queue's overdue cleanups into dead letters, unless a worker has become
-        available.
+        """Yield attempts that fail the queue's cleanups that have waited too long for a worker.
+
+        Those cleanups become dead letters, unless a worker has become available.
         """
         absent_ms_max = self._absent_ms_max(line.handler, line.host) or 0
         waiting = self._ledger.waiting(line.handler, line.host).get(line.namespace, iter(()))

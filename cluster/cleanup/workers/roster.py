@@ -8,7 +8,8 @@ Invariants:
 - Begin is granted only while the attempt may proceed (I1, I8), and while the caller's grant covers the target.
 - A task that ends without a Begin has deleted nothing. A task that has begun ends only with its answer or with its
   attempt, because a worker that has lost its connection may still be deleting.
-- While two machines use the same host id, neither gets a task. One of them would report everything as "already gone".
+- While two machines use the same host id, neither gets a task, because the one without the files would report them all
+  as "already gone".
 - Every message may be lost or repeated. A Poll lists the tasks that the worker holds, and gets the missing ones.
 
 This module does not deal with claims, or with choosing the next cleanup.
@@ -39,10 +40,10 @@ SETTLE_MS_MAX = 30_000
 CONTESTED_S = 10.0
 """How long a host gets no tasks after a worker on another machine has tried to use the same host id."""
 OVERTAKEN_S = 2.0
-"""How long after a worker has answered a task its Poll requests may still list that task by mistake.
+"""The time for which the leader ignores a finished task that a worker still lists as running.
 
-Within this time, such a Poll is assumed to have been sent before the answer. After it, the task is taken to be really
-still running.
+A worker lists its tasks in each Poll request. Within this time after the task's result, such a Poll is assumed to have
+been sent before the result. After it, the task is taken to be really still running.
 """
 ENDED_MAX = 10_000
 
@@ -165,7 +166,7 @@ class Worker:
         self.strays = self.held.difference(self.tasks)
 
     def record_ended_tasks(self, task_ids: Sequence[str]) -> None:
-        """Record that these tasks have ended, so that a delayed Poll that still lists them is not believed."""
+        """Record that these tasks have ended, so that they are ignored if a delayed Poll request still lists them."""
         now_s = asyncio.get_running_loop().time()
         self.held.difference_update(task_ids)
         self.strays.difference_update(task_ids)
@@ -188,10 +189,11 @@ class Worker:
 
 
 class Roster:
-    """The workers that are connected to the leader, and the implementation of their RPCs. Runs on the executor's loop.
+    """Tracks the workers that are connected to the leader, and implements their RPCs.
 
-    The API has already validated the requests. Each RPC raises `NotLeader` while the roster is closed. `on_room` is
-    called when a worker may have capacity for more tasks.
+    It runs on the event loop of the executor, the component that runs cleanups. The API has already validated the
+    requests. Each RPC raises `NotLeader` while this object is closed. `on_room` is called when a worker may have
+    capacity for more tasks.
     """
 
     def __init__(self, registry: HandlerRegistry, on_room: Callable[[], None]) -> None:

@@ -22,10 +22,10 @@ OBSERVED_ROWS_MAX = 1_000
 
 
 async def observe_target(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> str:
-    """Run the statement's `keep_if`, `unless` and `observe` queries, and return the target's identity.
+    """Run the statement's `keep_if`, `unless` and `observe` queries, and return a value that identifies the rows.
 
-    Raise `Keep` if `keep_if` finds a row, and `NotYet` if `unless` finds a row. A `keep_if` row that is just false or 0
-    raises `AttemptError` instead.
+    Raise `Keep` if `keep_if` finds a row, and `NotYet` if `unless` finds a row. If the row from `keep_if` consists only
+    of false or 0, the query is taken to be wrong, and `AttemptError` is raised instead.
     """
     row = await _fetch_first_row(transaction, statement.keep_if, values)
     if row is not None:

@@ -2,10 +2,13 @@
 
 Each action first builds a `Plan`, which describes what will happen. The plan runs only after the operator confirms it.
 
-Invariant: on confirmation the plan is built again, and runs only if `Plan.seen` still matches what the operator saw.
-Decisions on selected cleanups, such as a retry, are checked against the cleanups' revisions instead. Pauses and holds
-only protect data, so they need no such check. Snapshots have none either, and the API itself checks that a session is
-still silent before closing it.
+Invariant: on confirmation the plan is built again, and runs only if the state that it describes (`Plan.seen`) still
+matches what the operator saw. These actions are exceptions:
+
+- Decisions on selected cleanups, such as a retry, are checked against the cleanups' revisions instead.
+- Pauses and holds need no check, because they only protect data.
+- Snapshots have no check.
+- For closing a silent session, the API itself checks that the session is still silent.
 """
 
 import re

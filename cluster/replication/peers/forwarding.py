@@ -105,8 +105,9 @@ ResponseT = TypeVar("ResponseT", bound=PeerResponse)
 class ForwardKind(enum.Enum):
     """The kinds of forwarded calls, in the order in which they are sent. Only calls of one kind can share a message.
 
-    The leader refuses a message as a whole if its queue is full, a disk is almost full, or a feature is not enabled. A
-    renewal must not fail just because another caller's acquire was in the same message (I1).
+    The kinds are kept apart because the leader refuses a message as a whole: if its queue is full, a disk is almost
+    full, or a feature is not enabled. A renewal must not fail just because another caller's acquire was in the same
+    message (I1).
     """
 
     READS = "reads"
@@ -361,7 +362,10 @@ class Forwarder:
 
 
 def _build_request(calls: list[_Call], request_id: int) -> PeerRequest:
-    """Build one request for the calls, which are all of one kind. A write's timeout follows the latest deadline."""
+    """Build one request for the calls, which are all of one kind.
+
+    For writes, the request's timeout is derived from the latest of the calls' deadlines.
+    """
     if calls[0].kind is ForwardKind.READS:
         return ReadIndexRequest(request_id)
     encoded = calls[0].encoded
@@ -433,8 +437,8 @@ class ForwardHandler:
     ) -> None:
         """Create the handler.
 
-        `on_report` is called with each forwarded digest report, before the report is in the log. `take_snapshot` takes
-        a snapshot of this node, given a request id and a timeout in seconds.
+        `on_report` is called with each forwarded report of a node's state hash, before the report is in the log.
+        `take_snapshot` takes a snapshot of this node, given a request id and a timeout in seconds.
         """
         self._on_report = on_report
         self._queue = queue
