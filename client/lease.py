@@ -42,7 +42,7 @@ class Deadline:
         self._ttl_changed_ns = 0
         """The time of the latest change of the TTL.
 
-        The cluster may have applied a renewal that was sent before this time either before or after the change.
+        If a renewal was sent before this time, it is unknown whether the cluster applied it before or after the change.
         """
         self.until_ns = until_ns
         """The expiry time, on the clock `boottime_ns`."""
@@ -105,7 +105,11 @@ class Lost:
 
     @override
     def __repr__(self) -> str:
-        """Describe the state without calling `is_set`, so that printing cannot turn a late renewal into a loss."""
+        """Describe the state without calling `is_set`.
+
+        That call would mark the lease as lost if its deadline has just passed, and printing must not have such an
+        effect.
+        """
         if self._reasons:
             return f"lost: {self.reason}"
         if self._given_back:
@@ -222,8 +226,9 @@ class Described:
 class HeldLease:
     """The base class of `Lease` and `SyncLease`, with the properties that they share.
 
-    If this client acquired the lease, its renewals update `remaining`. If the lease was only read, `remaining` counts
-    down from the cluster's response. Reading a lease never extends the deadline of one that was acquired.
+    If this client acquired the lease, each renewal updates `remaining`. If the client only looked the lease up,
+    `remaining` counts down from the value that the cluster reported. A lookup never extends the deadline of a lease
+    that this client acquired.
     """
 
     described: Described

@@ -4,15 +4,15 @@
 
     FOLDER/cluster-ID/
       lock
-      incarnations/00000000000000000002     one file for each reserved incarnation
+      incarnations/00000000000000000002     one file for each incarnation (a restore starts a new one)
       snapshots/ID.snap                     a complete snapshot; ID.part is still being written, and is never read
       archive/00000000000000000002/         segment files, and `head`, which lists their committed content
       history/                              see `directory_history`
 
 Invariants:
 
-- A change becomes visible only under the folder's lock, and a writer checks the fence after taking the lock. The wait
-  for the lock has a timeout.
+- A change becomes visible only under the folder's lock. After taking the lock, a writer checks that it has not been
+  superseded, for example by a restored cluster. The wait for the lock has a timeout.
 - A record or snapshot gets its final name only when it is durable, and the name is durable when the call returns.
 - Entries are durable before the head lists them, and the head is replaced atomically. Bytes beyond what the head lists
   were never acknowledged, and the next append overwrites them.
@@ -149,7 +149,10 @@ class ClusterFolder:
         return [found for path in paths if (found := read_record(path, Reservation))]
 
     def require_latest_incarnation(self, incarnation: Incarnation) -> None:
-        """Raise Fenced if `incarnation` may not write, because it is not the highest one reserved in the storage."""
+        """Raise Fenced unless `incarnation` is the latest one that the storage has on record, and so may write.
+
+        Each restore of the cluster starts a new incarnation.
+        """
         rules.require_current_incarnation(
             incarnation, *rules.look_up_reservation(incarnation, self.read_reservations())
         )
@@ -396,7 +399,10 @@ def _read_trailer(file: BinaryIO) -> tuple[int, int, bytes] | None:
 
 
 def _read_snapshot_metadata(path: Path) -> StoredSnapshot | None:
-    """Read a snapshot file's header and trailer. Return None if the file is missing, misnamed or damaged there."""
+    """Read a snapshot file's header and trailer.
+
+    Return None if the file is missing or misnamed, or if its header or trailer is damaged.
+    """
     try:
         with path.open("rb") as file:
             header = _read_header(file)
@@ -440,9 +446,10 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Head:
-    """The index file of one incarnation's archive, which lists the segment files and their committed content.
+    """The index file of an archive of log entries, which lists the segment files and their committed content.
 
-    It is written after the entries are durable, and only what it lists counts as archived.
+    Each restore of the cluster starts a new archive. The index is written after the entries are durable, and only what
+    it lists counts as archived.
     """
 
     term: int = 0

@@ -102,8 +102,8 @@ class Head:
 class DirectoryHistory(HistoryStorage):
     """The cleanup history of the directory backend.
 
-    `require` is a blocking callback that raises Fenced for a superseded incarnation. The reader and writer threads
-    start on first use, and exit after `close`.
+    `require` is a blocking callback that raises Fenced if a restored cluster has replaced the writing one. The reader
+    and writer threads start on first use, and exit after `close`.
     """
 
     def __init__(self, folder: Path, require: Callable[[Incarnation], None]) -> None:
@@ -207,7 +207,8 @@ class DirectoryHistory(HistoryStorage):
             path = self._path_for_day(day)
             committed = head.sizes.get(day)
             size = on_disk.get(day, 0)
-            # Extra bytes were left by a crash if a line ends at the committed size. Otherwise a user edited the file.
+            # If a line ends exactly at the committed size, any extra bytes are from a crash. If not, a user edited
+            # the file.
             is_intact = committed == size or (
                 committed is not None and committed < size and _find_last_line_end(path, committed) == committed
             )

@@ -1,4 +1,4 @@
-"""Mutants that break a guarantee that the client library gives to application programs."""
+"""Deliberately planted bugs (mutants), each of which breaks a guarantee that the client gives to programs."""
 
 import asyncio
 from dataclasses import replace

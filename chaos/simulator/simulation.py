@@ -1,4 +1,6 @@
-"""Runs one seed: starts a cluster and programs on the real client, injects faults, heals them, and checks the
+"""Runs the simulation for one random seed.
+
+It starts a cluster, and programs that use the real client library. It then injects faults, heals them, and checks the
 result.
 """
 
@@ -223,7 +225,7 @@ class Simulation:
             hand_off_ms=HAND_OFF_MS,
             settings=raft_settings(self._settings.for_node(names[0], names)),
         )
-        # The oracle is looked up for each message, because a restore replaces it.
+        # The oracle (the checker of invariants) is looked up for each message, because a restore replaces it.
         cluster.wires.tap = lambda *frame: cluster.oracle.check_message(*frame)  # noqa: PLW0108 - see above
         cluster.hosts.update({name: Host(cluster, name, founders=names) for name in names})
         return cluster

@@ -1,4 +1,4 @@
-"""A client that acquires leases continuously, so that a fault finds new leases, and often a call in flight.
+"""A client that acquires leases continuously, so that every fault hits new leases, and often a call in flight.
 
 However long the run is, the client releases all but its newest `HELD_MAX` leases. Its resources have no cleanup.
 """

@@ -58,8 +58,9 @@ class Store:
         return key
 
     def describe_mismatch(self, base: str) -> str:
-        """Return advice for the user if cleanup targets that begin with `base` lie outside this store, and otherwise
-        "".
+        """If cleanup targets that begin with `base` lie outside this store, return advice for the user.
+
+        Else return "".
         """
         return ""
 

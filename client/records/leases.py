@@ -169,7 +169,8 @@ class LeaseRequest:
     drawn: bool = field(default=False, repr=False)
     """True if the resource's name was just generated at random, so that a restore cannot have lost a lease on it.
 
-    It is also True when a program uses a file in a folder that one of its own open blocks has leased.
+    The flag is also set for a file inside a folder that the same program has leased in a `with` block that is still
+    running.
     """
 
 

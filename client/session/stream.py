@@ -3,11 +3,11 @@
 While the stream is open, the node renews the session even if the process cannot send heartbeats, for example because a
 native call holds the GIL.
 
-- The stream follows the successful calls: it uses their node, their credentials, and the session's current id.
-- Between back-to-back native calls, every call with a timeout fails. So the stream also reopens without a successful
-  call.
+- The stream uses the same node and credentials as the session's successful calls, and the session's current id.
+- While native calls hold the GIL one after another, every gRPC call with a timeout fails. So the stream is also
+  reopened when no call has succeeded.
 - An accepted stream stays open until a node has accepted its replacement, because the process may lose the GIL again
-  before that.
+  before the replacement is accepted.
 - A failure of the stream is not raised. The session relies on its heartbeats, and retries later. It warns once if the
   node has no room for the stream, or if a proxy seems to be ending the streams.
 """
@@ -25,7 +25,10 @@ from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionRespo
 STREAMS_LEVEL = 10
 """The lowest feature level (version of the cluster) at which an open gRPC stream can keep a session alive."""
 SILENCE_WAITS_LEVEL = 11
-"""The lowest feature level (version of the cluster) that delays the expiry of a session whose holder may be running."""
+"""The lowest feature level (version of the cluster) at which the cluster waits for a silent holder.
+
+It then delays the expiry of the holder's session, because the holder may still be running.
+"""
 HEARTBEAT_S_MAX = 7
 """The longest heartbeat interval of a session with a stream, whatever its TTL.
 

@@ -5,8 +5,8 @@ The worker runs on the event loop that calls `work`. A *slot* is the right to ru
 - A CLEAN task runs only after the Begin RPC has granted it. Its time limit counts from when that request was sent.
 - At most `concurrency` functions run concurrently. A task that does not get a slot soon is returned as not started.
 - A task is listed in each Poll's `held` field until its function has ended and its answer has been delivered.
-- One long Poll is always open. It uses the worker's own connection, because a failed long poll is weak evidence against
-  a node, and must not move the same client's heartbeats to another node.
+- One long Poll is always open. It uses the worker's own connection. A failed long poll does not prove that a node is
+  down, and so must not make the same client switch its heartbeats to another node.
 """
 
 import asyncio
@@ -180,7 +180,8 @@ class _Batcher(Generic[ItemT, ResultT]):
 class _Slots:
     """A first-in, first-out semaphore that limits how many functions run concurrently.
 
-    When the first waiter times out, the worker is slower than the leader assumed, so all waiters are rejected.
+    When the first waiter times out, all waiters are rejected, because the timeout shows that the worker is slower than
+    the leader assumed when it sent their tasks.
     """
 
     def __init__(self, count: int) -> None:
@@ -240,8 +241,9 @@ class _PollFailures:
     def record_failure(self, error: GarbageTruckError, *, was_accepted: bool) -> None:
         """Record a failed Poll, and raise `error` if the worker must stop.
 
-        The worker stops if `HostInUse` persists, or if it is refused before it was ever accepted. `FeatureNotEnabled`
-        is an exception, because a new or upgraded cluster enables the feature soon.
+        The worker stops if the error `HostInUse` persists, or if the cluster refuses the worker before ever accepting
+        it. A refusal with `FeatureNotEnabled` does not stop it, because a new or upgraded cluster enables the feature
+        soon.
         """
         now_s = self._now_s()
         if self._since_s is None:

@@ -1,8 +1,8 @@
 """CleanupService.ListHistory: searches the history of finished cleanups, which is kept in the storage.
 
-Invariant: the last page reports a period for which every matching cleanup was listed, and any gaps in that period. The
-history grows at its end and expires at its start, so the end is read before the first search, and the start after the
-last search.
+Invariant: the last page reports a period for which every matching cleanup was listed, and any gaps in that period. New
+rows arrive and old rows expire while the pages are read. So the end of the period is read before the first page is
+searched, and its start is read after the last page.
 
 A caller whose grant covers only part of the cluster gets a page token only if there are more rows that it may see, or
 if the search ran out of time.

@@ -158,7 +158,8 @@ class StreamCloses:
     async def _submit_with_retries(self, stream: Watched, closed_s: float) -> None:
         """Submit the report, and retry for as long as the cluster is unavailable."""
         while True:
-            with suppress(OperatingError):  # Retrying is in time, because no session expires without a leader.
+            # A retry cannot come too late, because no session expires while there is no leader.
+            with suppress(OperatingError):
                 return await self._submit_report(stream, closed_s)
             await asyncio.sleep(RETRY_S)
 

@@ -123,7 +123,7 @@ class Next(enum.Enum):
     CLEANED = "cleaned"
     """The target was deleted or was already gone, so this cleanup step is finished."""
     FREE = "free"
-    """The executor releases the resource. The state machine decides when its cleanup is due again."""
+    """The executor stops working on the resource. The state machine decides when its cleanup is due again."""
     REST = "rest"
     """The executor skips the resource for a while, because an immediate retry would fail too.
 
@@ -181,7 +181,7 @@ class Attempt:
         self.batch_key = (resource.namespace, id(registered.settings))
         """The batching key: only attempts with equal keys share a batch.
 
-        It includes the namespace, because the commit queue serves namespaces round-robin.
+        The key includes the namespace, because the queue of writes to the log serves one namespace at a time, in turn.
         """
         self.timeout_ms = registered.settings.attempt_timeout_ms or context.settings.attempt_timeout_ms
         self.report_until_ns = 0
@@ -201,7 +201,7 @@ class Attempt:
         self._is_cached = False
         """True if other hosts may still reach the deleted target through a cache. See `CachedIdentity`."""
         self._tally: Tally | None = None
-        """The counts of row batches that this attempt has been allowed to run, and that it has committed.
+        """Counts the batches of rows that this attempt has committed, and holds the number that its claim allows.
 
         None unless the cleanup deletes rows in batches.
         """
@@ -277,7 +277,7 @@ class Attempt:
         return True
 
     def _prepare_batched_claim(self, identity: BatchedIdentity) -> None:
-        """Prepare the claim for a cleanup that deletes database rows in batches, and reserve batches for it.
+        """Prepare the claim for a cleanup that deletes database rows in batches, with the number of batches it may run.
 
         Postpone the cleanup instead if the cluster's version does not support such batches yet.
         """
@@ -611,8 +611,8 @@ class Attempt:
     def end(self) -> None:
         """Finish the attempt.
 
-        If the attempt had a claim, count it in the metrics. Unless it was cancelled, also pass its report to the
-        `FailureWatch`.
+        If the attempt had a claim, count the attempt in the metrics. Unless the attempt was cancelled, also pass its
+        report to the `FailureWatch`.
         """
         self._may_delete = False
         if self._claim is None:

@@ -9,7 +9,7 @@ Invariants:
 - The values of the configured headers are redacted from quoted response bodies (see `find_words_to_redact`).
 - At most `ANSWER_BYTES_MAX` of a response body are read, for at most `ANSWER_TIMEOUT_S`.
 
-Only the service can fence, because a delayed request, or one from a paused leader, may arrive after a newer request.
+A delayed request, or one from a paused leader, may arrive after a newer request, and only the service can reject it.
 So each request carries the fencing token, the generation and the idempotency key. A service that ignores them is safe
 only if it never reuses a path that was cleaned.
 

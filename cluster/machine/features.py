@@ -100,7 +100,7 @@ class Features:
     embargoes = Since(5)
     """Handlers that do not support fencing tokens may run cleanups.
 
-    A name is then blocked for a while after deletion.
+    After such a handler has deleted something, the resource's name cannot be leased again for a while.
     """
     late_attempts = Since(5)
     """The state records until when a failed cleanup attempt might still delete its target."""
@@ -114,7 +114,7 @@ class Features:
     lease_history = Since(5)
     """The record of an ended lease includes its creation time, and whether its release made the resource permanent."""
     keep_before_sweep = Since(5)
-    """A holder can make a resource permanent even if it still has leases of ended sessions that await removal."""
+    """A holder can make a resource permanent even while leases of ended sessions have yet to be removed from it."""
     grace_at_last_lease = Since(5)
     """A resource's minimum grace period is taken from its namespace's settings at the time when its last lease ends."""
     earlier_pause_reasons = Since(5)
@@ -163,14 +163,16 @@ class Features:
     all_verdicts = Since(7)
     """The operation `SettleCleanup` can also discard a cleanup or end a grace period.
 
-    Below this level, a plain retry or discard must be written in the shorter wire format of level 1.
+    Without this feature, a plain retry or discard must be written to the log in the original, shorter format.
     """
     revivals = Since(7)
     """A cleanup that ran out of attempts is retried once more when its handler starts working again."""
     long_retries = Since(7)
     """By default, new namespaces retry a failing cleanup for hours instead of minutes."""
     steady_trials = Since(7)
-    """A circuit breaker does not lengthen its pause when it tests a handler with a cleanup that merely fails again."""
+    """When a circuit breaker tests a handler with a cleanup that had already failed, another failure of that cleanup
+    does not lengthen the breaker's pause.
+    """
     renewers = Since(7)
     """Brakes count only holders that are known to renew their leases."""
     brake_time_limits = Since(7)
@@ -193,16 +195,18 @@ class Features:
     untouched_claims = Since(8)
     """A resource can be leased again after cleanup attempts, if none has deleted anything and none can still do so."""
     first_identities = Since(8)
-    """A resource records its target's identity at the first cleanup attempt, so that retries can skip a re-created
-    target.
+    """A resource records which version of its target the first cleanup attempt saw.
+
+    Retries can then skip a target that has been re-created since.
     """
     lasting_erasures = Since(8)
     """Once an operator has ended a resource's grace period, a brief lease by a reader does not bring the grace back."""
     wide_lockouts = Since(8)
     """When access control rejects a holder's call, more resources can be protected with a hold: see `lockouts`.
 
-    These are the resources that the call names, those of all holders of one grant, or those of all holders. A rejected
-    call also counts as evidence that the holder is alive if it arrives long after the lease expired.
+    The hold can cover the resources that the call names, the resources of all holders with one grant, or the resources
+    of all holders. Also, a rejected call counts as evidence that the holder is alive even if it arrives long after the
+    lease expired.
     """
     trash_reports = Since(8)
     """A cleanup report may state until when the target stays in a trash.
@@ -218,7 +222,7 @@ class Features:
     comebacks = Since(9)
     """A holder may reacquire a resource once for each expired lease, regardless of alarms, quotas and rate limits.
 
-    After a restore, such an acquire also removes older generations of the resource that the backup brought back.
+    If a restore from a backup has brought back older generations of the resource, such an acquire also removes them.
     """
     several_keepers = Since(9)
     """A target that was kept under several resource names cannot be unkept accidentally through only one of them."""
@@ -233,8 +237,9 @@ class Features:
     lifted_embargoes = Since(9)
     """A cleanup attempt that is known to have deleted nothing does not block new leases on the resource's name."""
     restored_steps = Since(9)
-    """After a restore, a resource's first cleanup is checked again before later ones run, since it may keep the
-    resource.
+    """After a restore, a resource's first cleanup is checked again before its later cleanups run.
+
+    The reason is that the first cleanup's handler may decide to keep the resource.
     """
     long_claims = Since(9)
     """A cleanup attempt may last up to `LONG_CLAIM_MS_MAX`, and a later leader may report its result."""
@@ -252,11 +257,14 @@ class Features:
     sizes = Since(9)
     """Cleanup claims and reports may include sizes in bytes, and the state keeps totals of them."""
     holder_maps = Since(9)
-    """The state digest encodes the brakes' sets of holders as maps. Copying 100,000 holders into a list takes 0.1 s."""
-    fair_sweep = Since(9)
-    """The sweep processes expiries for each namespace in turn, so that one backlog does not delay other namespaces.
+    """When the state is hashed, the brakes' sets of holders are encoded as maps instead of lists.
 
-    A cleanup waits for the sweep only if the unprocessed expiries could engage a brake that applies to it.
+    This saves time, because copying 100,000 holders into a list takes 0.1 s.
+    """
+    fair_sweep = Since(9)
+    """Expiries are processed for each namespace in turn, so that one namespace's backlog does not delay the others.
+
+    A cleanup waits for unprocessed expiries only if they could engage a brake that applies to that cleanup.
     """
 
     session_streams = Since(10)
@@ -300,8 +308,8 @@ class Features:
     silence_waits = Since(11)
     """A session that has had a stream survives beyond its TTL, unless the client closed the stream: see `overdue`.
 
-    Also, the close of a stream can be recorded more than once. And a brake does not count holders that went silent at a
-    different time than the others.
+    The feature makes two further changes. The close of a stream can be recorded more than once, and a brake does not
+    count holders that went silent at a different time than the others.
     """
     witnesses = Since(11)
     """The state records which cleanups wait for a file lock, and which must check their target for recent writes.
@@ -323,9 +331,9 @@ class Features:
     file_spellings = Since(11)
     """Two cleanups with the same handler do not conflict if they refer to the same file in different ways."""
     kept_renames = Since(11)
-    """A release can state that `keep_as` renamed the file, so that its old name is not listed as a deletion.
+    """A release can state that `keep_as` renamed the file, so that the file's old name is not listed as a deletion.
 
-    The operation that keeps the new name can carry labels for the history.
+    With this feature, the operation that makes the new name permanent can also carry labels for the history.
     """
 
     reused_roots = Since(12)

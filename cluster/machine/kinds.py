@@ -42,7 +42,7 @@ def kind_of(state: State, lease: Lease) -> LeaseKind:
 
 
 def kind_of_ended_lease(state: State, ended: EndedLease) -> LeaseKind | None:
-    """Return the kind of an ended lease, or None if an older feature level did not record whether it was renewed."""
+    """Return the kind of an ended lease, or None if an older version did not record whether the lease was renewed."""
     kind = ended.kind or _infer_legacy_kind(state, ended, is_promised=bool(ended.session_id))
     return None if kind is TIMER and ended.kind is None else kind
 

@@ -49,9 +49,10 @@ from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import OFF_MS_MAX, State, to_wall_clock_ms
 
 LATE_REFUSAL_MS_MAX = 60_000
-"""How long after a lease has ended its resource can still get a hold because access control refused the holder.
+"""If access control refuses a holder within this time after its lease ended, the resource can still get a hold.
 
-The refused call may have been in transit when the lease ended. See `_find_expired_leases` for the exceptions.
+The reason is that the refused call may have been in transit when the lease ended. See `_find_expired_leases` for the
+exceptions.
 """
 LATE_LEASES_MAX = 5_000
 """How many recently ended leases are searched to find those of a caller that access control has refused."""
@@ -93,10 +94,10 @@ def _prefix_key(namespace: str, prefix: str) -> str:
 
 
 def _latest_prefix_refusal_key(namespace: str) -> str:
-    """Return the key in `State.lockouts` of a copy of the namespace's latest refusal record for any holder prefix.
+    """Return the key in `State.lockouts` that holds a copy of the namespace's latest refusal of a holder name prefix.
 
-    This is a shortcut: if the copy shows no recent refusal, an expiry does not have to look up every prefix of its
-    holder's name.
+    The copy saves time when a lease expires. If it shows no recent refusal, the prefixes of the holder's name do not
+    each have to be looked up.
     """
     return _prefix_key(namespace, "\n")
 
@@ -165,10 +166,10 @@ def would_change_state(state: State, refusal: NoteRefusal) -> bool:
 
 
 def _find_holds_for_lost_resources(state: State, refusal: NoteRefusal) -> Iterator[AwaitedHold]:
-    """Yield the pending holds to record when access control refuses a call that repeats what a restore has lost.
+    """Yield the pending holds to record when access control refuses a call to redo leases or keeps that a restore lost.
 
-    The call tried to lease or keep resources again. Each hold is placed once its resource is registered again. A
-    resource name can have only one pending hold, and the hold for a refused keep takes precedence.
+    Each hold is placed once its resource is registered again. A resource name can have only one pending hold, and the
+    hold for a refused keep takes precedence.
     """
     if not quarantine.is_restore_recent(state):
         return
@@ -237,7 +238,10 @@ def _find_requested_resources(state: State, refusal: NoteRefusal) -> Iterator[tu
 
 
 def _find_orphans_needing_hold(state: State, refusal: NoteRefusal) -> Iterator[tuple[Resource, str]]:
-    """Yield (orphan, last holder) for each orphan that needs a hold because its last holder tried to reacquire it."""
+    """Yield (orphan, last holder) for each orphan that needs a hold.
+
+    An orphan needs one because its last holder tried to lease it again, and access control refused the call.
+    """
     for resource, holder_suffix in _find_requested_resources(state, refusal):
         last_holder = resource.ends.last_holder if resource.ends is not None else holder_suffix
         is_callers_orphan = not resource.leases and last_holder.endswith(holder_suffix)
@@ -331,7 +335,7 @@ def remove_lease_lockout_records(state: State, lease: Lease) -> None:
 
 
 def note_session_end(state: State, session: Session, heard_ms: int) -> None:
-    """If the holder of an ending session was refused since its last renewal (`heard_ms`), record that for the session.
+    """When a session ends, record whether access control has refused its holder since the last renewal (`heard_ms`).
 
     This cannot wait until the session's leases expire, because an ended session does not store its last renewal.
     """

@@ -106,7 +106,7 @@ def register_member(state: State, operation: RegisterMember) -> Acknowledged | R
 
 
 def add_member(state: State, operation: AddMember) -> MemberChanged | Refused:
-    """Add a new member as a learner, or cancel the removal of a member that is still leaving."""
+    """Add a new member, which cannot vote at first, or cancel the removal of a member that is still leaving."""
     wanted = operation.member
     existing = state.members.get(wanted.id)
     if existing is not None and existing.role is MemberRole.LEAVING:
@@ -328,9 +328,9 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
 
 
 def latest_digest_mismatch(state: State) -> DigestNote | None:
-    """Return the latest of the leader's published state digests for which another node has reported a different value.
+    """Return the latest record in which a node's hash of the state differs from the leader's.
 
-    Return None if there is no such digest, or if an operator has resumed cleanups since.
+    Return None if there is no such record, or if an operator has resumed cleanups since.
     """
     newest_first = reversed(tuple(state.digest_notes.values()))
     return next((each for each in newest_first if each.has_mismatch), None)

@@ -273,7 +273,7 @@ class Renewal(IntEnum):
     UNRECORDED = 0
     NONE = 1
     SEEN = 2
-    """The holder did not promise to renew the lease, but has renewed it or has renewed similar leases before."""
+    """The holder made no promise to renew the lease, but has been seen to renew this lease or similar earlier ones."""
     PROMISED = 3
     """The lease belongs to a session, or its holder announced that it would renew the lease."""
 
@@ -357,9 +357,9 @@ class Overdue(Record, frozen=True):
     It is 0 unless the session was being kept alive despite missed heartbeats at that moment.
     """
     is_idle: bool = False
-    """True if the session had no leases when it became overdue. The brakes then do not count its holder as missing.
+    """True if the session had no leases when its heartbeats became overdue.
 
-    Added in feature level 12.
+    The brakes then do not count its holder as missing. Added in feature level 12.
     """
 
 
@@ -384,7 +384,9 @@ class CutVerdict(Record, frozen=True):
     """
 
     def known_holders(self, scope: str) -> int | None:
-        """Return `in_namespace` if `scope` is the name of a namespace, or `in_fleet` if `scope` is empty."""
+        """Return the decision for one namespace (`in_namespace`), or for the whole cluster (`in_fleet`) if `scope` is
+        "".
+        """
         return self.in_namespace if scope else self.in_fleet
 
 
@@ -474,7 +476,7 @@ class IdleLoss(Record, frozen=True):
     heard_ms: int
     lost_ms: int
     is_silent: bool
-    """True if the holder had a stream that would have closed on an exit, and no such close was recorded."""
+    """True if the holder seems not to have exited: an exit would have closed its stream, but no close was recorded."""
     has_exited: bool
     verdict: CutVerdict = CutVerdict()
 
@@ -527,11 +529,10 @@ class EndedSession(Record, frozen=True):
     actor: str = ""
     """Who closed the session, if its holder did not. Added in feature level 9."""
     was_silent: bool = False
-    """True if the request that closed the session required that its holder had stopped renewing.
+    """True if the session was closed by a request that applies only if the holder has stopped renewing.
 
-    Added in feature level 12.
-
-    After such a close, handlers still check for locks and recent writes before they delete: see `witnesses`.
+    After such a close, handlers still check for locks and recent writes before they delete: see `witnesses`. Added in
+    feature level 12.
     """
 
 
@@ -575,7 +576,7 @@ class Lockout(Record, frozen=True):
 
 
 class Retiming(Record, frozen=True):
-    """The progress of the sweep in applying a namespace's new minimum grace to its orphans.
+    """Records how far the cluster has got in applying a namespace's new minimum grace to its existing orphans.
 
     Added in feature level 7.
     """
@@ -612,8 +613,8 @@ def was_target_found(identity: str) -> bool:
 class Interrupted(Record, frozen=True):
     """The saved progress of a resource with several cleanups, while its first cleanup is repeated after a restore.
 
-    The first cleanup may decide to keep the resource, so it is repeated before the later ones continue. Added in
-    feature level 9.
+    The first cleanup is repeated before the later ones continue, because its handler may decide to keep the resource.
+    Added in feature level 9.
     """
 
     step: int
@@ -710,9 +711,10 @@ class Resource(Record, frozen=True):
     This is `ALREADY_GONE`, unless an earlier attempt may have deleted the target without reporting it.
     """
     restored: bool = False
-    """True if the resource's cleanups had begun before a restore. Added in feature level 9.
+    """True if the resource's cleanups had begun before the cluster was restored from a backup.
 
-    Its targets may then belong to a later generation, which the restore has lost.
+    Its targets may then belong to a later generation of the resource, which the backup did not contain. Added in
+    feature level 9.
     """
     interrupted: Interrupted | None = None
     why: Why | None = None
@@ -766,7 +768,8 @@ class Resource(Record, frozen=True):
     erased_in: int = 0
     """The cluster's incarnation number (raised by each restore) when an operator ran `cleanup now` on this resource.
 
-    That command replaces the approval that a cleanup needs after a restore: see `doubts`. Added in feature level 11.
+    After a restore, a cleanup needs an operator's approval, and that command counts as the approval: see `doubts`.
+    Added in feature level 11.
     """
     is_scratch: bool = False
     """True for a temporary resource that only the program which created it has leased. Added in feature level 11."""
@@ -936,7 +939,7 @@ class Embargo(Record, frozen=True):
     token: int = 0
     """The token of the claim that set `until_ms`, or 0 if no claim did. Added in feature level 9."""
     before_ms: int = 0
-    """The value that `until_ms` had before the claim `token` extended it, so that the extension can be undone."""
+    """The value of `until_ms` before the claim in `token` extended the embargo, saved so that this can be undone."""
 
     @property
     def targets(self) -> tuple[str, ...]:
@@ -1106,7 +1109,9 @@ class Tombstone(Record, frozen=True):
     outcome: CleanupOutcome = CleanupOutcome.UNREPORTED
     last_holder: str = ""
     number: int = 0
-    """The tombstone's key in `State.deletions`, which is the index of the cleanup's event. 0 before feature level 7."""
+    """This record's key in `State.deletions`, which is the index of the event for the cleanup. 0 before feature level
+    7.
+    """
     steps: Steps | None = None
     """The resource's cleanups, if it had several. `cleanup` and `outcome` then describe the last one that finished."""
     outcomes: Outcomes = ()
@@ -1151,7 +1156,10 @@ class Namespace(Record, frozen=True):
     brake_known_holders: int = 0
     """How many holders there were when the brake engaged."""
     cleanups_not_before_ms: int = 0
-    """When the wait after a release of the brake ends. Until then, returning holders can lease their orphans again."""
+    """When cleanups may start again after the namespace's brake was released.
+
+    Until then, returning holders can lease their orphans again.
+    """
     brake_wait_ms_max: int = 86_400_000
     """The longest time that an engaged brake waits for missing holders. Added in feature level 7."""
     silence_wait_ms: int = 3_600_000
@@ -1445,7 +1453,10 @@ class Breaker(Record, frozen=True):
     trial_ms: int
     """The earliest cluster time at which one cleanup may be claimed as a trial of whether the handler works again."""
     pause_ms: int
-    """The length of the pause before the next trial. A failed trial usually doubles it, up to `pause_ms_max`."""
+    """How long the breaker pauses before it next allows one cleanup as a test of the handler.
+
+    A failed test usually doubles the pause, up to `pause_ms_max`.
+    """
     pause_ms_max: int
     trial_token: int = 0
     """The token of the one claim that the breaker allows in order to test the handler, or 0 if no test is running."""
@@ -1453,7 +1464,7 @@ class Breaker(Record, frozen=True):
 
 
 class DigestNote(Record, frozen=True):
-    """The leader's digest of the state right after one log entry, with the digests that other nodes reported for it."""
+    """The leader's hash (digest) of the state right after one log entry, with the hashes that other nodes reported."""
 
     index: int
     digest: int
@@ -1482,7 +1493,7 @@ class Quarantine(Record, frozen=True):
 
 
 class NamespaceWait(Record, frozen=True):
-    """One namespace's own wait after a restore, which overrides the cluster's `Quarantine`.
+    """How long one namespace's cleanups wait after a restore. It overrides the cluster-wide wait (`Quarantine`).
 
     Added in feature level 10.
     """
@@ -1521,7 +1532,7 @@ class Conflict(StrEnum):
     """
 
     AHEAD = "ahead"
-    """The root's progress file refers to log entries that this cluster once wrote, but that its log no longer has."""
+    """The cluster has lost log entries: the position that its leader once recorded in the root is ahead of the log."""
     SUPERSEDED = "superseded"
     """A newer copy of this cluster, created by a restore, has taken over the root."""
     CONTESTED = "contested"
@@ -1529,7 +1540,10 @@ class Conflict(StrEnum):
 
 
 class RootConflict(Record, frozen=True):
-    """A conflict that stops all cleanups in one root: see `cleanup/root_watch.py`. Added in feature level 11."""
+    """A record that a root's progress file contradicts the cluster's log, which stops all cleanups in that root.
+
+    The leader writes its position in the log to that file: see `cleanup/root_watch.py`. Added in feature level 11.
+    """
 
     id: str
     """The root's id, or its path if the root has no id."""
@@ -1545,7 +1559,10 @@ class ReusedRoot(Record, frozen=True):
     """
 
     progress_file: str
-    """The path of the root's progress file. An operator removes this file to let all cleanups continue."""
+    """The path of the file in the root in which a cluster's leader records its position in the log.
+
+    An operator removes this file to let all cleanups continue.
+    """
 
 
 HostKey = tuple[str, str]

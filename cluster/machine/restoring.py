@@ -108,8 +108,8 @@ def _list_claimed_resources(state: State) -> list[Resource]:
 def _restart_all_ttls(state: State) -> None:
     """Give every session, and every lease without a session, its full TTL again.
 
-    The existing expiry timers are left in place: they fire early, and are then rescheduled for the new deadlines. Only
-    sessions whose heartbeats were overdue need new timers.
+    The expiry checks that are already scheduled are left in place: they run early, and are then rescheduled for the new
+    deadlines. Only sessions that had missed their heartbeats need a new check.
     """
     overdue.cap_deadlines_at_ttl(state, state.overdue)
     _restart_ttls(state.sessions, list(state.sessions), state.clock_ms)
@@ -242,7 +242,8 @@ def _replay_entry(machine: Machine, entry: LaterEntry) -> None:
 def _finish_restore(state: State, succession: Succession) -> None:
     """Finish a restore by applying `succession`, the settings of the restored cluster, to the recovered state.
 
-    Raise `Unreadable` if the state has no cluster id, or if `succession` does not raise the state's incarnation number.
+    Raise `Unreadable` if the state has no cluster id, or if the incarnation number (which each restore must increase)
+    is not higher in `succession` than in the state.
     """
     if not state.cluster_id or succession.incarnation <= state.incarnation:
         raise Unreadable(

@@ -116,7 +116,10 @@ def describe_holder_refused(grant: str) -> Sentence:
 
 
 def describe_holder_displaced() -> Sentence:
-    """Describe a hold that protects a resource's target for another holder, whose lease on it was lost in a restore."""
+    """Describe a hold that protects a resource's target because another holder still needs it.
+
+    That holder's lease on the target was lost in a restore.
+    """
     return Sentence("its cleanup would delete the thing of a holder whose lease the restore lost")
 
 

@@ -1,8 +1,8 @@
 """The initial settings of a new cluster, which the first leader proposes in its first batch, after `CreateCluster`.
 
 Invariant: these operations never change a cluster that is already in use. A leader that has not replayed its log yet
-proposes them again, so the state machine must refuse the repetition. It does so because the operation applies only to
-the first revision of its namespace, and is dated at cluster time 0.
+proposes them again, so the state machine must refuse the repetition. To ensure that, each operation is dated at cluster
+time 0, and is valid only for a namespace that has never been changed.
 """
 
 from garbagetruck.cluster.config.settings import ClusterSection
@@ -12,8 +12,9 @@ from garbagetruck.cluster.machine.operations import SetNamespace
 
 
 def build_initial_settings(cluster: ClusterSection) -> tuple[SetNamespace, ...]:
-    """Return the operations that apply `cluster.initial_grace_min` to the default namespace, if it is not the
-    default.
+    """Return the operations that apply the setting `cluster.initial_grace_min` to the default namespace.
+
+    There are none if the setting has its default value.
     """
     if cluster.initial_grace_ms_min == DEFAULT_CLEANUP.grace_ms_min:
         return ()

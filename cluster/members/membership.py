@@ -239,9 +239,9 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
 
 
 class SettingsMemberCheck(MemberCheck):
-    """Validates a new member's addresses. Without TLS, nodes connect to each other only on loopback by default.
+    """Validates a new member's addresses. By default, only loopback addresses are allowed unless TLS is used.
 
-    All nodes have the same settings for this, so any node can do the check.
+    All nodes have the same settings for this rule, so any node can do the check.
     """
 
     def __init__(self, settings: NodeSettings) -> None:
@@ -320,10 +320,10 @@ class Enrolment(ApplyListener):
         return self._machine.cluster_id == self._identity.cluster_id and self._is_record_up_to_date()
 
     def build_first_operations(self) -> Sequence[Operation]:
-        """Return the operations for this node's first batch as leader: create the cluster and register this node, if
-        needed.
+        """Return the operations that this node proposes first when it becomes the leader.
 
-        If the log already contains these operations, the state machine refuses the repetitions.
+        They create the cluster and register this node, if needed. If the log already contains these operations, the
+        state machine refuses the repetitions.
         """
         operations: list[Operation] = []
         if not self._machine.cluster_id and not self._identity.joined:
@@ -408,9 +408,10 @@ class Enrolment(ApplyListener):
             _log.info("waiting_for_the_cluster", reason=reason)
 
     def _check_identity(self) -> None:
-        """Raise `IdentityError` if the applied state belongs to another cluster, or has another disk id for this node.
+        """Raise `IdentityError` if the replicated state is another cluster's, or records another data folder for this
+        node.
 
-        The disk id is not checked for a node that joined.
+        The data folder is not checked if this node joined an existing cluster.
         """
         machine = self._machine
         identity = self._identity
@@ -464,8 +465,8 @@ class Enrolment(ApplyListener):
     def _count_foreign_changes(self, stored: MemberRecord, *, current: bool) -> None:
         """Count changes that others make to this node's record, which suggest that a copy of its data folder is in use.
 
-        The count is reset while the node is not a voter, because an operator who adds a leaving member again may spell
-        its addresses differently.
+        The count is reset while the node is not a voter, because a change can be legitimate then. An operator who
+        cancels the node's removal may spell its addresses differently.
         """
         if stored.role is not MemberRole.VOTER:
             self._foreign_changes = 0

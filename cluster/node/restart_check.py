@@ -187,8 +187,8 @@ def _find_api_tls_problems(settings: NodeSettings) -> Iterator[Problem | str]:
 def _read_peer_certificates(settings: NodeSettings) -> RestartFacts:
     """Return the certificates and CAs that this node would use with its peers after a restart.
 
-    This is the result for a node whose own files are valid. Comparing it with the peers' results may still reveal a
-    problem.
+    The restart check returns them if it finds no problem in this node's own files. Comparing them with those of the
+    peers may still reveal a problem.
     """
     files = raft_settings(settings).tls
     if files is None:

@@ -123,8 +123,8 @@ class World:
     has_lasting_roots: bool
     """True if the folders that the `file` handlers clean can outlive the cluster's state.
 
-    The leader then keeps a progress file in each of these roots. If the file is ahead of the cluster's state, the
-    cluster has lost writes (`cleanup/root_watch.py`).
+    The leader then records its position in the log in a file in each of these folders. If that file is ever ahead of
+    the cluster's state, the cluster has lost writes (`cleanup/root_watch.py`).
     """
 
 

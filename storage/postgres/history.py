@@ -1,9 +1,13 @@
-"""Stores the cleanup history in PostgreSQL: one table that users can query, and two for its extent and gaps.
+"""Stores the cleanup history in PostgreSQL, in three tables.
+
+One table holds the rows that users can query. The others hold the period that the history covers (its extent), and the
+gaps in that period.
 
 Invariants:
 
-- Writers are serialized by a lock on the cluster's extent row, and check the fence after taking it. The first
-  append has no row to lock (see `_store_extent`). Rows, gaps and extent change in one transaction.
+- Writers are serialized by a lock on the cluster's extent row. After taking the lock, a writer checks that no restored
+  cluster has replaced its own. The first append has no row to lock (see `_store_extent`). Rows, gaps and extent change
+  in one transaction.
 - Snapshots and the archive share no lock with the history, and need none of its tables. The history never uses more
   than half of the connections.
 - One page of a search reads a limited number of rows. Searches run one at a time, so that they cannot starve the
@@ -137,7 +141,7 @@ class PostgresHistory(HistoryStorage):
             else:
                 last = await session.fetch_row("history_slice_end", *next_slice)
         next_after = None if last is None else _cursor_from_record(last)
-        # Rows inserted between the two queries make the slice end sooner. Leave the rows beyond it to the next page.
+        # If rows were inserted between the two queries, the page ends sooner. Leave later results to the next page.
         page_end = next_after or (0, 0)
         return Page(
             [(_cursor_from_record(row), _row_from_record(row)) for row in rows if _cursor_from_record(row) >= page_end],
@@ -298,7 +302,8 @@ class HistorySchema:
             # Check again, because another node may have migrated while we waited for the lock.
             for version, name, text in await self._find_pending_migrations(session):
                 await session.run_script(text)
-                # Older nodes would refuse a version above their own, so record one that they may ignore as negative.
+                # Record a backward-compatible migration under a negative version, so that older nodes do not refuse
+                # the tables as too new.
                 recorded_version = -version if version in IGNORABLE else version
                 await session.execute("history_migrated", recorded_version, name)
 

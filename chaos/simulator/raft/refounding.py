@@ -19,7 +19,10 @@ BACK_AFTER_MS = (500, 5_000)
 
 
 class Refounding:
-    """Bootstraps a founder a second time on a new disk. `is_founded` returns True once an entry was acknowledged."""
+    """Bootstraps one of the cluster's founding nodes a second time, on a new disk.
+
+    The callback `is_founded` returns True once a log entry has been acknowledged.
+    """
 
     def __init__(self, world: World, hosts: Sequence[Host], operator: Operator, is_founded: Callable[[], bool]) -> None:
         self._world = world

@@ -257,7 +257,7 @@ class Fence:
             self._mutex.release()
 
     def prepare(self) -> None:
-        """Create the lock file, allocate all its blocks (a copied file may be sparse), and close this fence.
+        """Create the lock file, allocate all its blocks (a copied file may be sparse), and close this `Fence` object.
 
         Raises `FenceBusyError`, `FenceUnusableError` or `OSError`.
         """

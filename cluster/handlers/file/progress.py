@@ -42,7 +42,8 @@ class Progress(msgspec.Struct, frozen=True):
     time_of_day_ms: int
     """The wall-clock time that corresponds to the cluster time `clock_ms`, according to the node that wrote the file.
 
-    A cluster state with a different history would give a different wall-clock time for the same cluster time.
+    It helps to recognise a cluster state with a different history, because such a state would give a different
+    wall-clock time for the same cluster time.
     """
     writer: str
     """An id of the process that wrote the file."""
@@ -114,7 +115,7 @@ class ProgressFile:
                 with closing(open_regular_file(path, os.O_WRONLY, owners)) as file:
                     os.write(file, line)
             except (FileNotFoundError, PermissionError) as error:
-                # If the file came from an earlier cluster, an operator removes it on purpose. Do not re-create it.
+                # Do not re-create a file that came from an earlier cluster, as an operator removed it on purpose.
                 was_removed = progress.is_reused and isinstance(error, FileNotFoundError)
                 if self.root_id and not was_removed:
                     write_marker_file(path, line.decode(), replace=True)

@@ -1,9 +1,10 @@
 """Manages a worker's root: a folder on one host, which belongs to one handler and which nobody else cleans.
 
-The root's host id file has the same purpose as the marker file in a node's root: a folder without that id is refused.
+A file in the root holds a random host id, and a folder without that id is refused. The marker file in a node's root has
+the same purpose.
 
-The worker may run as the superuser while ordinary users can write to the root. It then trusts only files that belong to
-itself or to the folder's owner, who may have run the worker before.
+The worker may run as the superuser while ordinary users can write to the root. The worker then trusts only files that
+belong to its own user or to the folder's owner, who may have run the worker before.
 """
 
 import os
@@ -165,7 +166,8 @@ class HostRoot(Markers):
     def reserve_for_cluster(self, cluster_id: str) -> None:
         """Start using the root for a cluster.
 
-        If another cluster has used the root recently, wait up to `TOUCHED_S_MAX` for its reservation to expire.
+        If another cluster has used the root recently, the root is still reserved for that cluster. In that case, wait
+        up to `TOUCHED_S_MAX` for it to become free.
         """
         until_s = time.monotonic() + TOUCHED_S_MAX
         while problem := self._check_for_other_cluster(cluster_id):
@@ -190,7 +192,7 @@ class HostRoot(Markers):
                 touch_cluster_file(folder, cluster_id, self.owners)
 
     def release_reservation(self) -> None:
-        """Let this cluster's reservation of the root expire after `LEAVE_S`."""
+        """Let other clusters use the root once `LEAVE_S` has passed."""
         with suppress(OSError), pin_folder(self.real) as folder:
             release_root_reservation(folder, self.cluster_id, self.owners, after_s=LEAVE_S)
 

@@ -67,8 +67,9 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
 def _count_batch_rows(step: Step, touched: Touched) -> int:
     """Return the number of rows that one run of a batched step cleaned up. Zero means that the step is finished.
 
-    If the step removed no rows, a part of its SQL counts only if it changed a full batch of rows. A part that changed
-    fewer may just be updating a counter, which it would do even when nothing is left to clean up.
+    If the step removed no rows, changed rows are counted instead, but only for the parts of its SQL that changed a full
+    batch. A part that changed fewer rows may just be updating a counter, which it would do even when nothing is left to
+    clean up.
     """
     return touched.removed_rows or sum(rows for _, rows in touched.parts if rows >= step.full_batch_rows)
 
