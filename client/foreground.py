@@ -103,6 +103,6 @@ def _delayed_sigterm() -> Iterator[None]:
         yield
     except _Terminated:
         signal.raise_signal(signal.SIGTERM)
-        raise SystemExit(128 + signal.SIGTERM) from None  # reached as a container's PID 1, which survives
+        raise SystemExit(128 + signal.SIGTERM) from None  # for a container's PID 1, which survives SIGTERM
     finally:
         restore_default_action()

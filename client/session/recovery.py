@@ -101,7 +101,7 @@ class Recovery:
         for batch in batched(wanted, BATCH_ITEMS_MAX):
             requests = await self._find_missing_leases(batch)
             if self.leaked and any(each.generation for each in requests.values()):
-                # First release any leases that were granted but whose responses were lost. A holder may exceed its quota
+                # First release any granted leases whose responses were lost. A holder may exceed its quota
                 # only once to replace an expired lease, and such a lease may have used up that exception.
                 await self.leaked.release(self.call_timeout_s())
             await self._drop_cleaned_resources(requests)
