@@ -1,7 +1,7 @@
-"""The `Stage`, through which a scenario injects faults into a loaded cluster and records its checks.
+"""The `Stage`, through which a scenario injects faults into a cluster under load, and records its checks.
 
-Every injected fault is healed again, and is recorded with the proof of its effect. If the cluster does not recover
-within `RECOVERY_S_MAX`, that is recorded as a failed check. Everything runs on one event loop.
+Every injected fault is healed again, and is recorded together with evidence that it had an effect. If the cluster does
+not recover within `RECOVERY_S_MAX`, that is recorded as a failed check. Everything runs on one event loop.
 """
 
 import asyncio
@@ -196,7 +196,10 @@ class Stage:
         self._say(f"  {why}")
 
     def abort_as_undecided(self, why: str) -> Never:
-        """End the run as undecided, because the run could not show the fault's effect. Raises `FaultUnavailable`."""
+        """End the run as neither passed nor failed, because it could not show that a fault had an effect.
+
+        Raises `FaultUnavailable`.
+        """
         self.mark_undecided(why)
         raise FaultUnavailable(why)
 

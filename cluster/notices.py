@@ -149,7 +149,10 @@ class Overdue(NamedTuple):
     reason: Wait
     age_ms: int
     stuck_ms: int
-    """Like `age_ms`, but ignoring waits that are intended or end by themselves. This value decides the severity."""
+    """How long the oldest due cleanup has waited, ignoring waits that are intended or that end by themselves.
+
+    This value, and not `age_ms`, decides the severity of the warning.
+    """
 
     @property
     def severity(self) -> Severity:
@@ -485,8 +488,8 @@ def _format_keep_all_command(name: str) -> str:
 def _build_silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     """Yield notices about silent holders, which have stopped renewing but are not known to have exited.
 
-    Silent holders need an operator only if they suggest a network failure. These notices report such a failure early,
-    because the brake engages only when the holders' leases expire.
+    An operator has to act only if the silence suggests a network failure. The brake would reveal such a failure only
+    once the holders' leases expire, so these notices report it earlier.
     """
     silences = _group_by_namespace(machine.silent_sessions())
     idle = _group_by_namespace(machine.silent_idle_holders())

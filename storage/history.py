@@ -72,10 +72,10 @@ class Gap:
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """The period that the history covers, and the gaps in it in ascending order.
+    """The period that the history of cleanups covers, and the gaps in that period in ascending order.
 
-    Outside the gaps, the history is complete after `begins_at_ms` and before `position.at_ms`. Rows with exactly one of
-    those two times may be missing, because several log entries can have the same time.
+    Outside the gaps, the history has every row whose time is strictly between `begins_at_ms` and `position.at_ms`. Rows
+    at exactly those two times may be missing, because several log entries can have the same time.
     """
 
     begins_at_ms: int

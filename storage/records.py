@@ -154,7 +154,7 @@ class Retention:
     count_max: int
     """The most snapshots to keep, not counting those that are kept from before the last restore.
 
-    If there are more, some are deleted, so that the remaining ones are spaced more widely the older they are.
+    If there are more, some are deleted. They are chosen so that the gaps between the remaining snapshots grow with age.
     """
     age_ms_max: int
     """The age beyond which a snapshot is deleted, unless `count_min` protects it."""

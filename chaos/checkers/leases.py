@@ -1,7 +1,7 @@
 """Checks that compare each response about a lease with earlier responses.
 
-No acknowledged lease is lost (I2) or ends early (I7), fencing tokens increase (I5), and a retried request takes effect
-only once (I6).
+They verify that no acknowledged lease is lost (I2) or expires too soon (I7), that fencing tokens increase (I5), and
+that a retried request takes effect only once (I6).
 """
 
 from collections import Counter
@@ -20,7 +20,7 @@ LIVENESS_VERBS = frozenset({Verb.READ, Verb.RENEW, Verb.RENEW_SESSION})
 
 
 def check_no_lease_is_lost(history: History) -> Iterator[str]:
-    """Report each lease that the cluster refused, for example as unknown, while its holder could rely on it (I2)."""
+    """Report each read or renewal that was refused, for example as unknown, although its lease was still valid (I2)."""
     for attempt, promise in _find_refusals_of_valid_leases(history):
         if attempt.reason not in ENDED_REASONS | TRY_AGAIN_REASONS:
             what = f"lease {promise.lease_id} on {promise.key} was acknowledged"

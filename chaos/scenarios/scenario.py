@@ -43,7 +43,10 @@ class Outline:
     enforce: bool = False
     """Whether the nodes use TLS and enforce grants."""
     heavy: bool = False
-    """Whether the scenario generates its own load. If so, one client is enough, and memory and disk usage may grow."""
+    """Whether the scenario generates its own load.
+
+    If so, the run needs only one of its usual clients, and the nodes' memory and disk usage is allowed to grow.
+    """
     ends_serving: bool = True
     """Whether the cluster still works at the end, so that the run can verify its leases and wait for its cleanups."""
 

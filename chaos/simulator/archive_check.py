@@ -1,9 +1,10 @@
 """Checks the backup storage by periodically restoring from it with the product's code, as if every disk had been lost.
 
-A restore must yield exactly the state after the last archived entry or the latest snapshot, so that only unarchived
-entries are lost. The restored cluster must delete nothing without an operator (I9; see `restore_check`). Each archived
-entry must match the committed log (I3), even if a deposed leader wrote it. Long after the last fault, every entry must
-be archived.
+- A restore must yield exactly the state after the last archived entry or the latest snapshot, so that only unarchived
+  entries are lost.
+- The restored cluster must delete nothing until an operator allows it (I9; see `restore_check`).
+- Each archived entry must match the committed log (I3), even if the node that wrote it was no longer the leader.
+- Once the last fault is long past, every entry must be in the archive.
 """
 
 from collections.abc import AsyncIterator, Callable

@@ -1,6 +1,7 @@
-"""The network between simulated processes, with delays, packet loss, and cuts in one direction or both.
+"""The network between simulated processes, with delays, packet loss, and links that are cut in one direction or both.
 
-Messages from one process to another keep their order, except those that `send_with_retry` repeats during a cut.
+Messages from one process to another keep their order. The exception is a message that `send_with_retry` sends again
+because its link was cut.
 """
 
 from collections.abc import Callable
@@ -53,7 +54,10 @@ class Network:
         return arrives_ns - self._world.now_ns
 
     def send(self, source: str, target: Process, deliver: Callable[[], object]) -> bool:
-        """Send a message, and return False if a cut drops it. Random packet loss only delays the message, as in TCP."""
+        """Send a message, and return False if it is dropped because the link is cut.
+
+        Random packet loss only delays the message, as in TCP.
+        """
         if not self.can_reach(source, target.name):
             self.lost += 1
             return False

@@ -1,7 +1,7 @@
 """The benchmark scenario `temp-file`: compares a `temp_file` block with the equivalent `session.lease` block.
 
-One client alternates between the kinds of block in every order, so that a load spike on the machine affects all kinds
-equally.
+One client runs the different kinds of `with` block in turn, and cycles through all their possible orders. A load spike
+on the machine therefore affects all kinds equally.
 """
 
 import asyncio

@@ -340,11 +340,12 @@ class Registration:
             self._changes_ended += 1
 
     async def _find_ended_leases(self, lease_count: int, *, exact: bool) -> None:
-        """Check which leases have ended, unless the cluster's `lease_count` shows that none has.
+        """Check which of the session's leases have ended, unless the cluster's `lease_count` shows that none has.
 
-        An operator can end a lease of an active session, by releasing it or by forgetting its resource. `exact` is
-        False if an acquire or release overlapped the heartbeat. The count is then unreliable, because that change could
-        offset a lease that has ended.
+        A lease can end while its session is active, if an operator releases it or forgets its resource.
+
+        `exact` is False if an acquire or release overlapped the heartbeat. `lease_count` is then unreliable, because
+        that change could hide the drop in the count from a lease that has ended.
         """
         active = [
             each
@@ -453,8 +454,8 @@ class Registration:
     async def release(self, tracked: TrackedLease, timeout: float | None, *, keep_resource: bool) -> None:
         """Release a lease. Raises the same errors as `Truck.release`.
 
-        If the lease was lost in a restore or an expiry, it is recovered first, so that its cleanup or keep takes
-        effect.
+        If the lease was lost in a restore or has expired, it is first acquired again, so that the release can still
+        trigger the cleanup or make the resource permanent.
         """
         is_first = not tracked.leaving
         tracked.leaving = True

@@ -70,9 +70,9 @@ T = TypeVar("T")
 OWNER_LOOKUPS_MAX = 3
 """How many times `use` looks up a path's resource, if the resource changes between the lookup and the acquire."""
 DESCRIPTORS_PER_YIELD = 50
-"""How many file descriptors the search for open files checks before it yields to the event loop.
+"""How many file descriptors the search for this process's open files checks before it yields to the event loop.
 
-The search does not run on a thread, because it would then wait for the GIL after each descriptor.
+The search runs on the event loop, because on a separate thread it would have to wait for the GIL after each descriptor.
 """
 MODE_MAX = 0o7777
 END_UNDELIVERED_TICKET_S = 1.0
@@ -741,7 +741,7 @@ class Temporary(ShortTracebacks, ABC):
     async def _end_ticket(self) -> None:
         """End the ticket, or arrange to end it later if the cluster does not respond.
 
-        The block's work is done by now, so the only error from the cluster that this raises is `LeaseLost`.
+        Errors from the cluster are not raised, except for `LeaseLost`, because the block's work is already done.
         """
         outage = self._leasing.caller.connection.outage
         if outage.is_down:
@@ -1003,10 +1003,14 @@ class Temporary(ShortTracebacks, ABC):
             await connection.run(leave(error))
 
     def _plan_final_steps(self, error: BaseException | None) -> Callable[[], Awaitable[None]]:
-        """Return a coroutine function that does what remains to be done before the block's leases are released.
+        """Return a coroutine function for the steps that must run before the block's leases are released.
 
-        That function completes a pending `keep`, and raises if the program forgot to await a method. It ends the
-        block's ticket if that is due. It also tries to end any ticket that a failed `hand_over` has created.
+        The returned function:
+
+        - completes a pending `keep`,
+        - raises if the program forgot to await a method,
+        - ends the ticket with which the block was opened, if that is due, and
+        - tries to end any ticket that a failed `hand_over` has created.
         """
         find = self._calls.find
         problem = self._describe_missing_await()

@@ -69,8 +69,8 @@ class Calls(list[Call]):
     async def wait_for(self, method: str) -> None:
         """Wait until the calls of `method` in other tasks and threads have finished.
 
-        A call that has not started after one turn of the event loop is assumed to lack its `await`, and is not waited
-        for.
+        If a call has not started after one iteration of the event loop, assume that the program forgot to await it, and
+        do not wait for it.
         """
         if self.find(Stage.CALLED, method):
             await asyncio.sleep(0)

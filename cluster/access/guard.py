@@ -263,7 +263,8 @@ class Access:
         return self._own_expiries | dict(self._caller_expiries.credentials_in_use(self.wall_ms())[:ROWS_MAX])
 
     def log_urgent_expiries(self) -> None:
-        """Log each credential whose expiry has become more urgent, and drop the records of unused credentials.
+        """Log each token or certificate whose expiry has become more urgent, and stop tracking those that are not in
+        use.
 
         This does nothing if it already ran within the last minute.
         """
@@ -354,7 +355,7 @@ class Access:
         return ""
 
     def _install_certificates(self, found: Certificates) -> None:
-        """Make these certificates the current ones. Raise `OSError` if they drop all previous client CAs."""
+        """Make these certificates the current ones. Raise `OSError` if they include none of the previous client CAs."""
         if found.client_authority and self._last_authority:
             update_saved_authorities(found.client_authority, self._last_authority)
         if found != self.certificates:

@@ -35,7 +35,7 @@ UNMATCHED = "matches no store of the grant's handlers; compare it with their nam
 
 @dataclass(frozen=True)
 class Spellings:
-    """The stores and resolved symlinks that a node needs to turn `cleanups` entries into canonical targets."""
+    """The stores and resolved symlinks that a node needs to turn a grant's `cleanups` list into canonical targets."""
 
     stores: Mapping[str, Sequence[StoreRecord]] = field(default_factory=dict)
     """The records of each handler's stores, by handler name.
@@ -87,16 +87,16 @@ class Spellings:
         return replace(grant, spelled=tuple(spelled), explained=tuple(explained))
 
     def warnings(self, grants: Grants) -> Iterator[str]:
-        """Yield a warning for each `cleanups` entry that allows nothing."""
+        """Yield a warning for each entry in a grant's `cleanups` list that allows no cleanup at all."""
         for grant in grants.by_name.values():
             for entry in grant.cleanups:
                 if problem := self._resolve_entry(grant, entry)[1]:
                     yield f'{grant.name}.cleanups: "{entry}" allows nothing: it {problem}'
 
     def _resolve_entry(self, grant: Grant, entry: str) -> tuple[Sequence[str], str]:
-        """Resolve one `cleanups` entry, and return (additional targets that it allows, problem).
+        """Resolve one entry of a grant's `cleanups` list, and return (additional targets that it allows, problem).
 
-        The problem is "" unless the entry allows nothing, in which case it gives the reason.
+        If the entry allows nothing, `problem` says why. Otherwise it is "".
         """
         handler_stores = [each for handler in grant.handlers or self.stores for each in self.stores.get(handler, ())]
         if entry == ALL or any(_overlaps_prefix(entry, each.spelling) for each in handler_stores if each.prefix):

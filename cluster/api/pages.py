@@ -73,7 +73,10 @@ def parse_name_page_token(request: Message, token: str) -> str:
 
 
 def next_page_token(request: Message, after: int | str) -> str:
-    """Return the token for the page after a creation number or name. Return "", for no more pages, if it is 0 or ""."""
+    """Return the token for the page that begins after `after`, which is a row's creation number or name.
+
+    If `after` is 0 or "", there are no more pages, and the token is "".
+    """
     if not after:
         return ""
     raw = _encoder.encode(PageToken(TOKEN_VERSION, _hash_filters(request), after))
@@ -104,7 +107,7 @@ def _decode_token(token: str) -> PageToken:
 def _hash_filters(request: Message) -> int:
     """Return a hash of the request's type and filters.
 
-    The page size and the consistency are left out, because they may change from page to page.
+    The request's page size and read consistency are left out, because a caller may change them from page to page.
     """
     filters = type(request)()
     filters.CopyFrom(request)

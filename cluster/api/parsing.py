@@ -1,8 +1,11 @@
 """Parses requests, and validates the lengths of their lists and the contents of their strings.
 
 The lists of a request are checked first, and then its strings. Both checks are generated from the protobuf descriptor,
-so no method can forget them. They also cover reads and filters, which never become operations. They cover a request's
-top-level fields, and the methods check nested messages. An error names the path of the invalid field.
+so no API method can forget them. They also apply to reads and filters, which never reach the state machine as
+operations.
+
+The checks cover only a request's top-level fields. Each API method checks its own nested messages. An error names the
+path of the invalid field.
 """
 
 import re
@@ -22,7 +25,7 @@ from garbagetruck.cluster.machine import validation
 REQUEST_ID_BYTES_MAX = 128
 """The longest `request_id` that a caller may send.
 
-The state machine allows longer ids, for the items of a batch.
+The state machine has a higher limit, because the items of a batch request have longer ids.
 """
 BYTES_MAX: Mapping[str, int] = MappingProxyType(
     {

@@ -164,8 +164,8 @@ def roots_of_other_clusters(call: Call) -> dict[str, str]:
 def explain_root_conflict(call: Call, cleanups: Sequence[CleanupSpec]) -> str:
     """Return an error message if any of these cleanups is in a root that another cluster cleans, or else "".
 
-    `cleanups` can be empty when a client repeats a keep after a restore. The root is then unknown, so a conflict over
-    any root is reported.
+    When a client repeats a keep after a restore, `cleanups` can be empty, so that the file's root is unknown. In that
+    case, the error is returned if another cluster cleans any of the roots.
     """
     for start, why in roots_of_other_clusters(call).items():
         if not cleanups or any(call.node.cleanups.to_current_target(each).startswith(start) for each in cleanups):
@@ -177,7 +177,8 @@ def root_conflict_refusal(call: Call, cleanups: Sequence[CleanupSpec]) -> Refuse
     """Return the refusal for keeping a file in a root that another cluster cleans, or None if there is no such
     conflict.
 
-    The keep is recorded despite the refusal, because this cluster may clean that root again later (I12).
+    Although the caller gets this refusal, the keep is still recorded. It protects the file in case this cluster cleans
+    that root again later (I12).
     """
     return Refused(Reason.INVALID_ARGUMENT, why) if (why := explain_root_conflict(call, cleanups)) else None
 

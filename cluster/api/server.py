@@ -269,10 +269,11 @@ class ApiServer:
         self._signal_if_idle()
 
     async def leave(self, grace_s: float) -> None:
-        """Drain the server, and wait up to `grace_s` seconds for the running calls to finish.
+        """Stop accepting calls, and wait up to `grace_s` seconds for the running calls to finish.
 
-        The server stays open, and refuses new calls until the process exits. Closing it would give arriving calls the
-        status CANCELLED, which clients must not retry. When the process exits, they get UNAVAILABLE instead.
+        The server stays open, and refuses new calls until the process exits. If it were closed, arriving calls would
+        get the status CANCELLED, which clients must not retry. When the process exits, such calls get UNAVAILABLE
+        instead.
         """
         await self.drain()
         try:
@@ -414,9 +415,11 @@ class ApiServer:
     def _admit_call(self, call: Call, right: Right, *, streams: bool, peek: Callable[[], object] = object) -> set[Call]:
         """Add the call to the set of running calls of its kind, and return that set.
 
-        Raise `Draining` if the server is draining, and `Overloaded` if the set is full. Renewals have their own sets,
-        so that other calls cannot crowd them out. An acquire that is exempt from limits, such as one that regains an
-        expired lease, may also use the renewals' set. `peek` parses the request if that is needed to decide.
+        Raise `Draining` if the server has stopped accepting calls, and `Overloaded` if the set is full.
+
+        Renewals have their own sets, so that other calls cannot crowd them out. An acquire that is exempt from limits,
+        such as one that regains an expired lease, may also use the renewals' set. `peek` returns the parsed request,
+        and is called only if the decision depends on it.
         """
         if self._draining:
             raise Draining(DRAINED)

@@ -578,8 +578,8 @@ def _summarize_kept_resource(story: Story, last: Event | None, view: ReadView) -
 def _keep_time_ms(story: Story, view: ReadView) -> int:
     """Return the cluster time at which the resource's target was made permanent.
 
-    The state stores this time only in whole seconds. If the resource has an event in that second, the event's time is
-    used.
+    The state stores this time only in whole seconds. If the resource has an event in that second, return the event's
+    more precise time.
     """
     last_ms = min((story.kept_ms or 0) + 999, view.clock_ms)
     return max((each.at_ms for each in story.events if each.at_ms // 1_000 == last_ms // 1_000), default=last_ms)

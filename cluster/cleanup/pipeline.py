@@ -38,9 +38,10 @@ Step = Callable[[Batch], Coroutine[None, None, None]]
 
 
 class Pipeline:
-    """Runs attempts through their steps during one term of this node as leader. Use it on the executor's loop.
+    """Runs cleanup attempts through their steps, for as long as this node stays the leader in one Raft term.
 
-    `spawn` starts a task that is cancelled when the leadership ends. `on_end` is called whenever an attempt ends.
+    Use it on the executor's event loop. `spawn` starts a task that is cancelled when the leadership ends. `on_end` is
+    called whenever an attempt ends.
     """
 
     def __init__(
@@ -69,7 +70,7 @@ class Pipeline:
     # -- the steps --------------------------------------------------------------------------------------------
 
     async def _observe(self, batch: Batch) -> None:
-        """Let the handler observe each attempt's target, and move the attempts on to the claim step."""
+        """Let the handler inspect each attempt's target in the store, and move the attempts on to the claim step."""
 
         def on_observed(attempt: Attempt, result: object, error: BaseException | None) -> None:
             if attempt.handle_observation(result, error):
@@ -143,9 +144,9 @@ class Pipeline:
         )
 
     async def _report(self, batch: Batch) -> None:
-        """Propose the attempts' reports, and retry until their outcomes are known.
+        """Propose the result of each cleanup attempt to the Raft log, and retry until each proposal's outcome is known.
 
-        An attempt gives up when its claim expires or the leadership ends.
+        An attempt stops retrying when its claim expires or this node stops being the leader.
         """
         settings = self._context.settings
         backoff = Backoff(

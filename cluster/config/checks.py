@@ -107,8 +107,8 @@ def find_settings_warnings(settings: NodeSettings) -> Iterator[str]:
 def allows_remote_members(settings: NodeSettings) -> bool:
     """Return True if nodes may connect to each other at addresses other than loopback.
 
-    That needs TLS, or `raft.insecure_plaintext` while access control is not enforced. The reason is that traffic
-    between nodes carries the whole state, and is not subject to access checks.
+    This is allowed with TLS. Without TLS, it is allowed only if `raft.insecure_plaintext` is set and access control is
+    not enforced. The reason is that traffic between nodes carries the whole state, and is not subject to access checks.
     """
     raft = settings.raft
     return raft.tls_certificate is not None or (raft.insecure_plaintext and settings.access.mode != "enforce")

@@ -32,8 +32,8 @@ from garbagetruck.cluster.machine.state import State
 ABSENT_MS_MAX = 7 * DAY_MS
 """The minimum time for which a lost lease is remembered, in addition to the resource's grace period.
 
-Other holders may keep a resource alive for years, so its records of lost leases could pile up. Whenever a record is
-added, the resource's oldest record is therefore removed if it is older than this.
+Other holders may keep a resource alive for years, so its records of lost leases could pile up. So whenever a record is
+added, the resource's oldest record is removed if it has been remembered for that long.
 """
 SESSIONS_PER_TICKET_MAX = 16
 """The most sessions that the receivers of one ticket may have open despite quotas and other limits.
@@ -41,7 +41,7 @@ SESSIONS_PER_TICKET_MAX = 16
 One is not enough, because a receiver that fails keeps its session, and the ticket may pass to another receiver.
 """
 COPIES_PER_TICKET_MAX = 4
-"""The most copies of a ticket's file that its receiver may lease at the same time despite quotas and other limits."""
+"""How many copies of a ticket's file the ticket's receiver may lease at once while exempt from quotas and limits."""
 NO_ROOM = Refused(
     Reason.OVERLOADED,
     "the cluster is short of capacity, and admits only holders that come back for leases they lost; try again later",

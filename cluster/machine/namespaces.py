@@ -261,7 +261,8 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
 def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
     """Lift the pause of a namespace, or of the whole cluster if the operation names no namespace.
 
-    With `release_brake`, also release the brake. With `end_wait`, only end the namespace's wait after a restore.
+    With `release_brake`, also release the brake. With `end_wait`, do neither, and instead end the waiting period that
+    delays the namespace's cleanups after a restore.
     """
     if not operation.namespace:
         return _resume_cluster(state, operation)

@@ -322,9 +322,9 @@ class Capture:
         return (part.encoded() for part in iter(self.part, None))
 
     def end(self) -> None:
-        """Stop the capture, so that the tables no longer save old rows for it.
+        """Stop capturing the snapshot, so that the tables no longer save the old versions of changed rows for it.
 
-        This must be called if the capture is abandoned, and is harmless after the last part.
+        This must be called if the snapshot is abandoned, and is harmless after the last part.
         """
         while self._tables:
             self._tables.pop().close_view()
@@ -420,10 +420,10 @@ class _Outline(msgspec.Struct, array_like=True, gc=False):
 
 
 _SHORTEST_WITH_STEPS = b"\xdc" + (Resource.__struct_fields__.index("steps") + 1).to_bytes(2)
-"""The first bytes (the MessagePack array header) of an encoded resource whose last field is `steps`.
+"""The first bytes (the MessagePack array header) of the shortest encoded resource that has the field `steps`.
 
-An encoded resource that sorts before these bytes is too short to have the field `steps`. This tests for the field
-without decoding the resource.
+An encoded resource that sorts before these bytes has too few fields to include `steps`. Comparing with these bytes thus
+tests for the field without decoding the resource.
 """
 _decode_outline = msgspec.msgpack.Decoder(_Outline).decode
 _decode_resource = msgspec.msgpack.Decoder(Resource).decode

@@ -59,7 +59,7 @@ class EchoRound:
 
     @property
     def pending_voters(self) -> frozenset[str]:
-        """The voters that have not responded yet, to which the probe is resent."""
+        """The voters that have not yet confirmed this node's leadership. The request is sent to them again."""
         return self._voters.others - self._echoed
 
     @property
@@ -265,9 +265,9 @@ class Exchange:
         self._replies.append(SnapshotDue())
 
     def process_requests(self, consensus: Consensus, transport: GuardedTransport) -> None:
-        """Check the watchdog, process the queued requests, and send new results to the main loop.
+        """Check for a hung disk or main loop, process the queued requests, and send new results to the main loop.
 
-        This runs once in every tick, after pysyncobj has applied entries and before it sends messages.
+        This runs once in every tick of pysyncobj, after it has applied entries and before it sends messages.
         """
         self.watchdog.update_timers(consensus.journal.durable_index, consensus.journal.last_index)
         if consensus.role is Role.LEADER:

@@ -69,9 +69,11 @@ class Entry:
 class Confirmation:
     """Proof that this node was still the leader after `confirm` was called, for use as Raft's read index.
 
-    A majority, including this node, responded in `term` to a message that was sent after the call. `commit_index` is at
-    least the leader's commit index when that message was sent. Provided that an entry of `term` had been applied, it
-    covers every write that a leader of this or an earlier term acknowledged before the call.
+    After the call, this node sent a message to which a majority, including itself, responded in `term`. `commit_index`
+    is at least the leader's commit index when that message was sent.
+
+    If an entry of `term` had already been applied, `commit_index` covers every write that was acknowledged before the
+    call, by a leader of this or an earlier term.
     """
 
     term: int
@@ -80,7 +82,7 @@ class Confirmation:
 
 @dataclass(frozen=True, slots=True)
 class AddVoter:
-    """A request to promote the learner `node_id`, whose data folder has the id `disk_id`, to a voter."""
+    """A request to give a vote to the non-voting member `node_id`, whose data folder has the id `disk_id`."""
 
     node_id: str
     disk_id: str

@@ -251,9 +251,9 @@ class CommitQueue:
         return self._stamped_ms if self._in_flight else None
 
     def open(self, epoch: int) -> None:
-        """Start accepting operations as the leader of `epoch` (a Raft term).
+        """Start accepting operations as the leader of the Raft term `epoch`.
 
-        The epoch's first log entry must have been applied, and the cluster clock must be running.
+        Before this call, the term's first log entry must have been applied, and the cluster clock must be running.
         """
         assert self._epoch == 0 < epoch, "a queue serves one epoch at a time"
         self._epoch = epoch
@@ -330,11 +330,12 @@ class CommitQueue:
         self._schedule_next_batch()
 
     async def probe(self) -> None:
-        """Wait in the queue as a renewal would, and return when that renewal would have been applied.
+        """Test whether renewals get through: wait in the queue like a renewal, and return when it would have been
+        applied.
 
-        Nothing is written to the log. The probe completes together with the batch that the renewal would have joined,
-        or with the last batch in flight. Raise `Overloaded` if a renewal would be refused, and `NotLeader` if
-        leadership is lost meanwhile.
+        Nothing is written to the log. The call returns together with the batch that the renewal would have joined, or
+        with the last batch in flight. Raise `Overloaded` if a renewal would be refused, and `NotLeader` if leadership
+        is lost meanwhile.
         """
         self._require_leadership()
         probe: Probe = asyncio.get_running_loop().create_future()
@@ -532,9 +533,9 @@ class CommitQueue:
         _fail_probes(batch.probes, error)
 
     def _fail_submission(self, submission: Submission, error: Callable[[], OperatingError]) -> None:
-        """Fail a submission with `error`, because one of its parts will not be applied.
+        """Fail a call to `submit` with `error`, because some of its operations will not be applied.
 
-        If another part has already been proposed, fail the submission with `OutcomeUnknown` instead.
+        If others of its operations have already been proposed, fail the call with `OutcomeUnknown` instead.
         """
         self._room.withdraw(submission)
         if submission.future.done():

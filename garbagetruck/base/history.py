@@ -1,6 +1,6 @@
 """Formats the history of past cleanups, for both the command line and the web console.
 
-Times are rounded conservatively, so that the text never claims more coverage than the history has.
+Times are rounded so that the text never claims that the history covers a longer period than it does.
 """
 
 from collections.abc import Callable, Iterator

@@ -91,7 +91,10 @@ class ProgramFaults:
     # -- Each method injects one kind of fault, and returns the callback that ends it ---------------------------------
 
     def cut_off(self, program: Program) -> Callable[[], None]:
-        """Pause or disconnect the program, or drop only the responses to it. Its streams stay open."""
+        """Pause or disconnect the program, or drop only the responses that are sent to it.
+
+        The program's gRPC streams stay open.
+        """
         if self._chance.happens(SILENT):
             return self._pause_or_disconnect(program)
         answers = {(host.name, program.name) for host in self._transport.hosts}

@@ -132,7 +132,7 @@ class Host:
         return self.founders is not None and self.generation > 1
 
     def start(self) -> None:
-        """Restore power and start the node, unless it is already running or the host is retired."""
+        """Restore power and start the node, unless it is already running or this machine is out of service for good."""
         if self.node is not None or self.is_retired:
             return
         if self.station.is_powered_off:
@@ -224,7 +224,8 @@ class Host:
     def on_node_exited(self, error: BaseException) -> None:
         """Handle a node that exits by itself, for example after a disk error.
 
-        If all faults have been healed, the node is restarted as a supervisor would, unless it has refused to run.
+        If all faults have been healed, restart the node, as a supervisor would. A node that has refused to run is not
+        restarted.
         """
         node = self.node
         self.refuses = self.refuses or isinstance(error, FoundedTwice)
@@ -249,7 +250,10 @@ class Host:
         self.on_node_exited(error)
 
     def on_node_started(self) -> None:
-        """Handle a node that has started from its disk. Fail the run if it should have rejected injected damage."""
+        """Handle a node that has started from its disk.
+
+        Fail the run if the disk was deliberately corrupted in a way that should have made the node refuse to start.
+        """
         done = self.damage
         self.damage = None
         if done is not None and done.must_refuse:

@@ -8,7 +8,10 @@ from garbagetruck import __version__
 from garbagetruck.cli.exits import UsageError
 
 RELEASE_CHARACTERS_MAX = 52
-"""The longest release name. Kubernetes appends 11 characters to a StatefulSet's name, in a label limited to 63."""
+"""The maximum length of a Helm release's name.
+
+Kubernetes creates a label from the StatefulSet's name plus 11 characters, and a label may have only 63 characters.
+"""
 NAMESPACE_CHARACTERS_MAX = 63
 CLAIM_CHARACTERS_MAX = 253
 USER_ID_MAX = 2**31 - 1

@@ -224,7 +224,10 @@ class StorageService:
 
     @property
     def holds_cleanups(self) -> bool:
-        """True if cleanups must not start, because the cluster may have been restored elsewhere. Thread-safe."""
+        """True if no cleanup may start, because a copy of this cluster may have been restored elsewhere.
+
+        Thread-safe.
+        """
         return self._archiver.keeper.holds_cleanups
 
     def facts(self) -> ArchiveFacts:
@@ -317,7 +320,10 @@ class SnapshotFiles:
     _reading: int = field(default=0, init=False)
 
     async def take_and_stream_snapshot(self) -> AsyncGenerator[bytes, None]:
-        """Take a new snapshot, and yield its file in chunks. Once the file is open, deleting it does no harm."""
+        """Take a new snapshot, and yield its file in chunks.
+
+        Once the file has been opened, streaming continues even if the file is deleted.
+        """
         if self._reading >= SAVED_AT_ONCE_MAX:
             raise Overloaded(
                 f"this node is already sending {SAVED_AT_ONCE_MAX} snapshots; try another node, or try later"

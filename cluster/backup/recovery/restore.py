@@ -368,10 +368,10 @@ def to_blocking_iterator(pieces: AsyncIterator[bytes]) -> Iterator[bytes]:
 
 WATCH_MS_MIN = 5_000
 WATCH_INTERVALS = 3
-"""For how many archive intervals a restore watches the storage to check that the old cluster has stopped writing.
+"""How long a restore watches the storage for writes by the old cluster, as a multiple of `storage.archive_interval`.
 
-Even an idle cluster archives an entry once a second, or once per `storage.archive_interval` if that is longer. The
-watch lasts at least `WATCH_MS_MIN`.
+A cluster that is still running shows up in that time: even when idle, it archives an entry once a second, or once per
+`storage.archive_interval` if that is longer. The watch lasts at least `WATCH_MS_MIN`.
 """
 
 
@@ -503,8 +503,10 @@ async def _run_storage_restore(
 async def find_snapshot_and_watch_for_writes(storage: Storage, found: Plan, level: int, watch_ms: int) -> BaseSnapshot:
     """Find the snapshot to restore from, while concurrently checking that the old cluster has stopped writing.
 
-    Both steps take seconds and change nothing. The first error of either is raised. Reading a large snapshot can take
-    longer than `watch_ms`, so writes are checked for once more when both steps are done.
+    Both steps take seconds and change nothing. If either fails, the first error is raised.
+
+    The storage is watched for `watch_ms`, but reading a large snapshot can take longer. So when both steps are done,
+    the storage is checked for writes once more.
     """
     try:
         async with asyncio.TaskGroup() as group:

@@ -97,7 +97,8 @@ class AbsenceWatch:
                 await self._handlers_changed.wait()
 
     async def scan_resources(self, *, pause_s: float) -> None:
-        """Scan all resources once, to record absent hosts and discard their expired cleanups.
+        """Scan all resources once, record the hosts that have no worker, and discard the cleanups of hosts absent too
+        long.
 
         The scan pauses for `pause_s` between pages. Afterwards, it drops the records of hosts that no resource refers
         to.
@@ -122,7 +123,8 @@ class AbsenceWatch:
     def _iter_resource_pages(self) -> Iterator[Sequence[Resource]]:
         """Yield the resources in pages, oldest first.
 
-        The scan stops at resources that were created after it began, because new ones may never stop arriving.
+        Resources that were created after the scan began are left out. Otherwise a steady flow of new resources could
+        keep the scan from ever ending.
         """
         began_ms = self._ledger.clock_ms()
         after = 0

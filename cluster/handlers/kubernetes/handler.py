@@ -41,7 +41,8 @@ CHECK_TIMEOUT_S = 20.0
 DELETIONS_PER_ATTEMPT_MAX = 5
 """The maximum number of times that one attempt reads an object and tries to delete it.
 
-Retries are needed because any change to the object, even to its status, fails the deletion's precondition.
+Retries are needed because the delete request is conditional, and fails if the object has changed in any way since it
+was read, even if only in its status.
 """
 AGE_MARGIN_S = 2.0
 """The margin of error for an object's age.
@@ -109,9 +110,10 @@ class KubernetesHandler(Handler):
 
     @override
     async def probe(self) -> None:
-        """Raise `ApiError` if the server belongs to the wrong cluster, or no configured kind can be deleted.
+        """Raise `ApiError` if the server belongs to the wrong cluster, or none of the configured object kinds can be
+        deleted.
 
-        One missing kind or permission does not disable the others.
+        If only some kinds are missing or not permitted, the handler stays usable for the other kinds.
         """
         await self._api.verify_cluster()
         problems = []

@@ -211,9 +211,10 @@ KEY_BYTES_MAX = 1_024
 UPLOAD_ID_BYTES_MAX = 512
 
 _UPLOADS = "%2Fupload"
-"""The target segment that separates an upload's id from its key.
+"""The path segment in a target that separates an unfinished upload's id from its key.
 
-No key can produce this segment, because it is an encoded slash followed by text, and keys are split at slashes.
+No key can produce this segment: it starts with an encoded slash, but keys are split at their slashes before they are
+encoded.
 """
 
 

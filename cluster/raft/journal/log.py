@@ -207,8 +207,8 @@ class Journal:
     def metadata_durable(self) -> bool:
         """True if the last stored term, vote and commit index have all been synced to disk.
 
-        Responses to the leader do not wait for this. The commit index is stored often, so a follower with a slow disk
-        would never respond.
+        A follower responds to the leader without waiting for this to be true. The commit index is stored so often that
+        a follower with a slow disk would otherwise never respond.
         """
         return self._metadata_number <= self._seen_durable
 
