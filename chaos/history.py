@@ -184,8 +184,9 @@ class Standstill:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """The result of a check that a scenario made during the run. Other checks are made afterwards, on the run's
-    history.
+    """The result of a check that was made during the run.
+
+    The checkers make their own checks afterwards, on the run's history.
     """
 
     what: str

@@ -143,8 +143,9 @@ class NodeStatus:
     clock_speed: float = 1.0
     """The recent speed of cluster time relative to real time. It is 1 until the leader has measured it."""
     failures: tuple[tuple[str, str], ...] = ()
-    """The failures that the node's latest health check found, as (action that failed, id of the peer involved or
-    "").
+    """The failures that the node's latest health check found, as (action that failed, peer id).
+
+    The peer id is "" if no peer was involved.
     """
     disabled_reasons: tuple[tuple[str, str], ...] = ()
     """(handler, `WarningReason`) for each of `disabled_handlers`. Nodes older than version 0.7 leave it empty."""

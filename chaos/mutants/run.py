@@ -51,10 +51,10 @@ class ProcessPool:
         return next((each.result().said for each in tasks if each.result().fate is not TrialOutcome.SURVIVED), None)
 
     async def run_trials(self, mutants: Sequence[Mutant], on_judged: Callable[[Judged], None]) -> list[Judged]:
-        """Test whether the simulator catches each deliberate bug (mutant), and return the results in the order of
-        `mutants`.
+        """Test whether the simulator catches each deliberate bug (mutant).
 
-        `on_judged` is called with each result as soon as its test has finished.
+        Return the results in the order of `mutants`. `on_judged` is called with each result as soon as its test has
+        finished.
         """
 
         async def run_trial(mutant: Mutant) -> Judged:

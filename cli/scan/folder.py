@@ -181,11 +181,10 @@ class Folder(Store):
         return base.split("/")[2:] == [self.host, *Path(self.real).relative_to(root).parts, ""]
 
     def _matches_node_marker(self, base: str) -> bool:
-        """Return True if the target prefix `base` names this folder, judging by a marker file that a node wrote into
-        its root.
+        """Return True if a node's marker file shows that the target prefix `base` names this folder.
 
-        The paths cannot be compared directly, because this machine may mount the root at another path. But the marker's
-        name contains a hash of the root's path on the node.
+        A node writes such a file into its root, with a hash of the root's path on the node in the file's name. The
+        paths cannot be compared directly, because this machine may mount the root at another path.
         """
         here = Path(self.real)
         there = Path(base.removeprefix("file:"))

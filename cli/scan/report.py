@@ -1,6 +1,4 @@
-"""Prints a scan's report: the count, size and sample names for each category of scanned item, in total and by
-prefix.
-"""
+"""Prints a scan's report: the count, size and sample names for each category of item, in total and by prefix."""
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping
@@ -50,9 +48,7 @@ def build_report_fields(inventory: Inventory) -> dict[str, object]:
 
 
 def _group_by_prefix(things: Collection[Thing]) -> list[Fields]:
-    """Group the scanned items by the first folder level at which their names differ, and count each group by
-    category.
-    """
+    """Group the items by the first folder level at which their names differ, and count each group by category."""
     first_name = min((each.name for each in things), default="")
     last_name = max((each.name for each in things), default="")
     shared = common_prefix([first_name, last_name]).rfind("/") + 1

@@ -117,10 +117,10 @@ class TrackedLease:
 
     @property
     def needs_heartbeats_even_if_lost(self) -> bool:
-        """True if the lease is active, and either its `with` block is open or its resource is about to be made
-        permanent.
+        """True if heartbeats must continue even after the lease was reported to the program as lost (I15).
 
-        Heartbeats must continue for such a lease, even after it was reported to the program as lost (I15).
+        That is the case if the lease is active, and either its `with` block is open or its resource is about to be made
+        permanent.
         """
         return (self.in_block or self.wish is Wish.KEEP) and self.lease.state is LeaseState.ACTIVE
 

@@ -369,8 +369,9 @@ class Leasing:
 
     @property
     def is_busy(self) -> bool:
-        """True if a `with` block is open, or a request to make a file permanent is still pending. Any thread may read
-        this.
+        """True if a `with` block is open, or a request to make a file permanent is still pending.
+
+        Any thread may read this property.
         """
         return bool(self.blocks) or any(each.is_keeping for each in self._sessions.copy().values())
 

@@ -194,10 +194,9 @@ class KeepTable(Table[int, KeepBlock]):
         return found - {NOTHING}
 
     def find_within(self, namespace: str, target: bytes, folder: bytes) -> Iterator[Keep]:
-        """Yield the namespace's keeps whose target is `target` or lies anywhere under `folder`. Duplicates are
-        possible.
+        """Yield the namespace's records of permanent targets that equal `target` or lie anywhere under `folder`.
 
-        Blocks that contain `target` are searched first.
+        Duplicates are possible. Blocks that contain `target` are searched first.
         """
         for fingerprint in target, folder:
             for block in (each for each in self.blocks_containing(fingerprint) if each.namespace == namespace):
@@ -367,8 +366,9 @@ def _keep_positions_at_or_under(block: KeepBlock, target: bytes, folder: bytes) 
 
 
 class ReadingTable(Table[ResourceKey, Reading]):
-    """The resources whose holders are reading permanent (kept) targets, with a count of readers for each target's
-    hash.
+    """The resources whose holders are reading permanent (kept) targets.
+
+    `readers` counts these resources for each hash of such a target, or of a folder that contains one.
     """
 
     def __init__(self, digest: DigestSum, number: int) -> None:

@@ -414,9 +414,7 @@ class Queries:
 
     @property
     def level_used(self) -> int:
-        """The version of the state machine's behaviour (feature level) that is currently in effect: see
-        `AdoptLevel`.
-        """
+        """The version of the operations' behaviour (feature level) that is in effect: see `AdoptLevel`."""
         return self._state.level_used
 
     def time_of_day(self, at_ms: int) -> int:
@@ -504,9 +502,7 @@ class Queries:
 
     @property
     def fleet_missing_holders(self) -> int:
-        """How many holders the cluster-wide brake is waiting for, because they have stopped renewing or lost a
-        lease.
-        """
+        """How many holders the cluster-wide brake waits for, because they stopped renewing or lost a lease."""
         return len(self._state.fleet_missing)
 
     def count_missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
@@ -529,10 +525,9 @@ class Queries:
         return 0 if review is None else review.began_ms
 
     def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:
-        """Return the namespaces in which the holders that this brake waits for were shut down on purpose: see
-        `scale_ins`.
+        """Return the namespaces in which the holders that this brake waits for were shut down on purpose.
 
-        In those namespaces, the brake delays only the cleanups of those holders' resources.
+        In those namespaces, the brake delays only the cleanups of those holders' resources. See `scale_ins`.
         """
         review = self._state.brake_reviews.get(scope)
         return () if review is None else review.scaled_in
@@ -553,9 +548,7 @@ class Queries:
         return list(idle_holders.awaited_silent_holders(self._state))
 
     def awaited_until_ms(self, loss: IdleLoss) -> int:
-        """Return the cluster time until which the cluster reports this holder, which went silent while it had no
-        leases.
-        """
+        """Return the cluster time until which this holder is reported. It went silent while it had no leases."""
         return idle_holders.awaited_until_ms(self._state, loss)
 
     def count_silent_together(self) -> dict[str, int]:
@@ -620,11 +613,10 @@ class Queries:
         return quarantine.is_restore_recent(self._state)
 
     def next_deadline_ms(self) -> int | None:
-        """Return the cluster time at which expiries and other timers should next be processed, or None if there are
-        none.
+        """Return the cluster time at which expiries and other timers should next be processed.
 
-        The result may be too early, but is never too late. While such work is unfinished, the result is the current
-        time.
+        Return None if nothing is scheduled. The result may be too early, but is never too late. While due work is
+        unfinished, the result is the current time.
         """
         if self._state.draining.rows or self._state.retimings.rows or keeps.has_sweep_work(self._state):
             return self._state.clock_ms
@@ -695,8 +687,9 @@ class Queries:
         holder: str = "",
         matches: Callable[[str], bool] = bool,
     ) -> tuple[tuple[HolderView, ...], str]:
-        """Return a page of the namespace's holders sorted by name, and the `after` for the next page, or "" at the
-        end.
+        """Return a page of the namespace's holders sorted by name, and the value of `after` for the next page.
+
+        On the last page, that value is "".
         """
         state = self._state
 
@@ -745,9 +738,7 @@ class Queries:
         return [each.holder if each is not None and each.namespace == namespace else None for each in found]
 
     def refusal_changes_state(self, refusal: NoteRefusal) -> bool:
-        """Return True if recording this refused call would change the state. Otherwise it need not be written to the
-        log.
-        """
+        """Return True if recording this refused call would change the state. Otherwise it needs no log entry."""
         return lockouts.would_change_state(self._state, refusal)
 
     def session(self, session_id: str, clock_ms: int) -> SessionView | None:
@@ -810,9 +801,7 @@ class Queries:
         return self._state.will_be_cleaned(resource)
 
     def grace_ms(self, resource: Resource) -> int:
-        """Return the resource's effective grace: what clients requested, but at least the minimum that applies to
-        it.
-        """
+        """Return the resource's effective grace: what clients requested, but at least the applicable minimum."""
         return self._state.grace_ms(resource)
 
     def kept_by(self, resource: Resource | Tombstone) -> str:
@@ -839,9 +828,7 @@ class Queries:
         return keeps.namespaces_keeping(self._state, target)
 
     def keep_statistics(self) -> KeepFacts:
-        """Return statistics about the records of permanent targets: their number, memory use, and how far back they
-        go.
-        """
+        """Return how many records of permanent targets there are, their memory use, and how far back they go."""
         return keeps.get_statistics(self._state)
 
     def classify_targets(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
@@ -979,8 +966,9 @@ class Queries:
         )
 
     def first_lasting_obstacle(self, resource: Resource, until_ms: int) -> Obstacle | None:
-        """Return the first reason, such as a hold, that would still block the resource's cleanup after `until_ms`, or
-        None.
+        """Return the first reason, such as a hold, that would still block the resource's cleanup after `until_ms`.
+
+        Return None if there is no such reason.
         """
         return obstacles.first_lasting_obstacle(self._state, resource, until_ms)
 
@@ -993,9 +981,7 @@ class Queries:
         return expectations.expected_end(self._state, resource, of_node)
 
     def expected_end_from_leases(self, resource: Resource) -> Obstacle:
-        """Return a reason for waiting (`Obstacle`) that lasts until a live resource's last lease and its grace have
-        ended.
-        """
+        """Return a reason for waiting (`Obstacle`) that lasts until a live resource's last lease and grace end."""
         return expectations.expected_end_from_leases(self._state, resource)
 
     def postponed_until_ms(self, resource: Resource, until_ms: int) -> int:
@@ -1103,16 +1089,12 @@ class Queries:
         return heapq.merge(*(index.after(key, after) for key in keys))
 
     def deletions(self, matches: Callable[[Tombstone], bool], after: int, limit: int) -> Page[Tombstone]:
-        """Return a page of the records of finished cleanups that satisfy `matches`, from all namespaces, oldest
-        first.
-        """
+        """Return a page of all namespaces' records of finished cleanups that satisfy `matches`, oldest first."""
         record = self._state.deletions
         return build_page(record.after(after), lambda key: record[key] if matches(record[key]) else None, after, limit)
 
     def cleanup_target_of_event(self, event: Event) -> str:
-        """Return the target of the cleanup whose end this event reports, or "" if no record of that cleanup is
-        stored.
-        """
+        """Return the target of the cleanup whose end this event reports, or "" if that cleanup is not on record."""
         cleaned = self._state.deletions.get(event.index)
         return "" if cleaned is None else cleaned.cleanup.target
 

@@ -266,9 +266,7 @@ class GuardedTransport(StockTransport):
 
     @property
     def connected(self) -> frozenset[str]:
-        """The ids of the connected peers whose responses count, because their node id and data folder id are as
-        expected.
-        """
+        """The ids of the connected peers whose responses count: those with the expected node id and data folder."""
         return self.connections.connected
 
     def tick(self) -> None:

@@ -152,8 +152,9 @@ class PreVoteAnswer(msgspec.Struct, frozen=True, array_like=True, tag="pre_vote"
 
 
 class TermNotice(msgspec.Struct, frozen=True, array_like=True, tag="term"):
-    """A message that tells an outdated leader the sender's newer term. pysyncobj itself would not respond to that
-    leader.
+    """A message that tells an outdated leader the sender's newer term.
+
+    It is needed because pysyncobj itself would not respond to that leader.
     """
 
     term: Natural
@@ -278,8 +279,9 @@ class WireFormat:
     name: str
     """The name of this kind of connection, which is used in log events and task names."""
     protocol: int
-    """The protocol number that a `Hello` must carry. It differs for each kind of connection, so they cannot be
-    confused.
+    """The protocol number that a `Hello` must carry.
+
+    Each kind of connection has its own number, so that one kind cannot be mistaken for another.
     """
     encode: Callable[[Frame], bytes]
     decode: Callable[[bytes], Frame]

@@ -347,8 +347,9 @@ class Leadership(ApplyListener):
         self._wake_waiters_if_leadership_changed()
 
     def _restart_epoch(self) -> None:
-        """Give up on the batches in flight. If this node is still Raft's leader, restart its leadership with
-        `EnterEpoch`.
+        """Give up on the batches in flight, and restart this node's leadership if it is still Raft's leader.
+
+        To restart, the node proposes a new `EnterEpoch` entry.
         """
         self._stop_leading()
         self._entering = None
@@ -441,8 +442,7 @@ class Ticker:
         self._cancel_timer()
 
     def schedule_next_tick(self) -> None:
-        """If the state machine's clock must advance now, trigger a log entry (a tick). Otherwise schedule the next
-        tick.
+        """Trigger a log entry (a tick) if the state machine's clock must advance now, or else schedule one.
 
         Call this after entries were applied, and after each successful test that renewals get through (a clock probe).
         """

@@ -182,8 +182,9 @@ class Worker:
                 self._workers.oracle.asked_to_begin.add(task.fencing_token)
 
     async def _allow_fault_at_step(self, step: Step) -> None:
-        """Let a pending fault hit the worker at this cleanup step. If one does, sleep briefly so that it hits exactly
-        here.
+        """Let a pending fault hit the worker at this cleanup step.
+
+        If a fault is pending, sleep briefly, so that the fault hits before the worker leaves this step.
         """
         if self._workers.schedule_fault_if_due(self.process.name, step):
             await asyncio.sleep(MOMENT_S)

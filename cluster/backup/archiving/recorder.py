@@ -139,8 +139,7 @@ class Recorder(ApplyListener):
                 await asyncio.sleep(self.interval_s if self._is_current_writer() else FOLLOW_S)
 
     async def flush(self) -> None:
-        """At shutdown, write this node's buffered cleanup results to the history, without waiting for the leader to do
-        it.
+        """At shutdown, write this node's buffered cleanup results to the history, without waiting for the leader.
 
         The caller must set a timeout. If a write fails, the remaining results are not written.
         """
@@ -256,9 +255,7 @@ class Recorder(ApplyListener):
         return None if self._extent is None else self._extent.position
 
     def _can_continue_without_gap(self, seen: Position) -> bool:
-        """Return True if this node's buffered entries start exactly where the history ends, so that there would be no
-        gap.
-        """
+        """Return True if this node's buffered entries start exactly where the history ends, leaving no gap."""
         return (seen.incarnation, seen.index) == (self.machine.incarnation, self._backlog.base.entry)
 
     def _is_current_writer(self) -> bool:
@@ -266,8 +263,9 @@ class Recorder(ApplyListener):
         return self.is_leading() or (self._written is not None and self._written == self._position)
 
     def _has_stalled_for(self, more_s: float) -> bool:
-        """Return True if the history has not advanced for a follower's usual wait before writing, plus `more_s`
-        seconds.
+        """Return True if the history has not advanced for a follower's usual wait, plus `more_s` seconds.
+
+        The usual wait is the time after which a follower starts writing the history itself.
         """
         wait_s = STALL_S + 2 * self.interval_s + more_s
         return self._stalled_ns is not None and self.monotonic_ns() - self._stalled_ns >= wait_s * NS_PER_S
