@@ -132,7 +132,9 @@ class Host:
         return self.founders is not None and self.generation > 1
 
     def start(self) -> None:
-        """Restore power and start the node, unless it is already running or this machine is out of service for good."""
+        """Restore power and start the node, unless it is already running or this machine has been taken out of
+        service.
+        """
         if self.node is not None or self.is_retired:
             return
         if self.station.is_powered_off:
