@@ -17,7 +17,7 @@ from garbagetruck.chaos.simulator.raft.host import Host
 WAIT_S_MAX = 40
 """The timeout of each wait at the end of a run.
 
-It exceeds the longest job, and also a TTL plus the time for cleanups.
+It is longer than the longest simulated job, and longer than a TTL plus the time that cleanups take.
 """
 LAG_S = 1
 """How many seconds a node may lag in applying entries when a run ends.

@@ -287,7 +287,9 @@ class Oracle:
         return None if found is None else found[0]
 
     def check_restored_digest(self, node: str, index: int, digest: int) -> None:
-        """Check that a node which loaded a snapshot at `index` has the digest that other nodes had there (I3)."""
+        """Check that a node which loaded a snapshot at `index` has the same state hash as other nodes at that index
+        (I3).
+        """
         known = max((each for each in self._digests if each <= index), default=0)
         if known and self._digests[known][0] != digest:
             self.fail(f"I3: {node} loaded a snapshot at index {index}, and its digest differs from that at {known}")
@@ -308,7 +310,7 @@ class Oracle:
     def check_time_without_majority(self, from_ns: int, to_ns: int, allowance_ms: int) -> None:
         """Check that cluster time stood still during a period in which no node could reach a majority (I7).
 
-        Call this only after all batches from around that period have been recorded.
+        Call this only after the timestamps of all log entries from around that period have been recorded.
         """
         before = [stamp for stamp in self._stamps if stamp[0] <= from_ns]
         after = [stamp for stamp in self._stamps if stamp[0] >= to_ns]

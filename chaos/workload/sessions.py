@@ -34,7 +34,10 @@ class Heartbeats:
     """Statistics of the sessions' renewals since the last reset. The p99 includes failed and pending renewals."""
 
     sessions_lost: int
-    """The number of sessions that were lost or lost a lease since the process started. A reset does not clear it."""
+    """How many sessions have been lost, or have lost a lease, since the process started.
+
+    Resetting the statistics does not clear this count.
+    """
     renewals: int
     renewals_failed: int
     renewal_ms_p99: int

@@ -296,8 +296,8 @@ def _generate_scan_result_notes(comparison: Comparison, used: list[References]) 
 def _generate_lost_keep_warnings(invocation: Invocation, trials: list[Trial], keeps: list[str]) -> Iterator[str]:
     """Yield a warning about resources that the application still uses, but that a restore has put at risk.
 
-    These resources may have been kept after the backup was taken, so the cluster may have lost that record. The
-    commands that keep them again are yielded too.
+    These resources may have been made permanent after the backup was taken, so the restored cluster may not know that.
+    Also yield the commands that make them permanent again.
     """
     if number := sum(each.in_doubt for each in trials):
         yield (

@@ -143,8 +143,8 @@ class Holding:
     async def _reacquire_and_release(self, end: LeaseEnded | LeaseNotFound) -> int | None:
         """Handle a release that found the lease already ended: acquire the resource again, and release the new lease.
 
-        A successful acquire is the only proof that nothing was deleted while the command ran. If it fails, or `resume`
-        is off, return an exit code.
+        Acquiring the resource again is the only way to prove that nothing was deleted while the command ran. Return an
+        exit code if the acquire fails, or if `resume` is off.
         """
         with suppress(GarbageTruckError):
             await self._reacquire(end)

@@ -80,7 +80,7 @@ class Warnings:
     def check_after_failure(self, uid: int) -> None:
         """Print warnings that may explain why the command failed.
 
-        `uid` is the user that the command had when it exited.
+        `uid` is the user as which the command was running when it exited.
         """
         self._check_user_can_write(uid)
         with suppress(OSError):
@@ -117,8 +117,8 @@ class Warnings:
     def _process_lacks_tmpdir(self, pid: int) -> bool:
         """Return True if the process did not inherit TMPDIR, as happens under sudo.
 
-        A server that sets its process title overwrites the environment that /proc shows. That case is recognized by a
-        missing PATH, and returns False.
+        The environment is read from /proc, where it is overwritten if a server sets its process title. So if PATH is
+        missing too, the environment is assumed to be overwritten, and the result is False.
         """
         with suppress(PermissionError):  # in a container, even root may be unable to read this file
             variables = Path(f"/proc/{pid}/environ").read_bytes()

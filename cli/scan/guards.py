@@ -1,6 +1,7 @@
 """Detects signs that a scan's references are incomplete or misread, so that files in use could look unused.
 
-Each sign prevents the import file from being written, unless --allow names it. This module does no I/O.
+The references are the application's lists of the names that it still uses. Each sign keeps `scan` from writing its file
+for `resource import`, unless --allow names that sign. This module does no I/O.
 """
 
 from enum import StrEnum

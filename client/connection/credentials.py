@@ -1,8 +1,10 @@
 """Loads the client's token and TLS files, and reloads them so that they can be rotated while a session is open.
 
 While a file is missing or half written, its last valid content stays in use. If there has never been a valid token,
-calls are sent without one, because the cluster treats even a refused call as a sign of life (I12). No error or log
-message contains a token.
+calls are still sent, without a token. Even a refused call is useful, because it shows the cluster that the holder is
+alive (I12).
+
+No error or log message contains a token.
 """
 
 import os

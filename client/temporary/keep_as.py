@@ -1,10 +1,11 @@
 """The steps of `Temporary.keep_as`, which gives a temporary file or folder a permanent name.
 
 1. The destination is checked, and the cluster records it as kept, so that no cleanup will delete it. If the source is
-   on another mount, the keep is recorded only after the copy, which may fail for lack of space or of a usable folder.
+   on another mount, it is copied before the keep is recorded, because the copy may fail for lack of space or of a
+   usable folder.
 2. The source is renamed if this block created it on the destination's mount, and nobody else uses it. Any other file is
-   copied into a `temp_file`, which is then renamed. A file from `use` is always copied, because a grace or a `keep_if`
-   may have promised it to somebody who has no lease.
+   copied into a `temp_file`, which is then renamed. A file that the program opened with `use` is always copied, because
+   somebody without a lease may still rely on it, through a grace or a `keep_if` check.
 
 If the program is killed at any point, the destination has either its old or its new content. Every intermediate file
 has a lease, so nothing is left behind.

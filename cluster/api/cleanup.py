@@ -242,7 +242,8 @@ async def resume(call: Call, request: cleanup_pb2.ResumeRequest) -> cleanup_pb2.
 async def _end_all_restore_waits(call: Call, operation: ResumeCleanups) -> None:
     """Let cleanups start again in every namespace that is still waiting after a restore from a backup.
 
-    Each namespace gets its own operation, because an operation without a namespace would lift the cluster-wide pause.
+    One operation is sent for each namespace. A single operation without a namespace would do something else: it would
+    lift the cluster-wide pause.
     """
     call.check(replace(operation, namespace=DEFAULT_NAMESPACE))
     names = [each.name for each in (await call.read()).machine.namespaces()]

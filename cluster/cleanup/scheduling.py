@@ -227,8 +227,8 @@ class Pace:
 SMALL_STEP = 64
 """How many cleanups of a backlog start together as one group while clients are writing.
 
-A client's call has to wait for about half a group. Each group costs two log entries, so smaller groups would lower the
-deletion rate a lot.
+The size is a trade-off. A client's call has to wait until about half a group has been processed. But each group costs
+two log entries, so smaller groups would lower the deletion rate a lot.
 """
 STEP_S_MAX = 0.1
 """How long a throttled backlog waits for its running attempts before it starts the next group of cleanups.

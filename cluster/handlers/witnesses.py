@@ -18,10 +18,11 @@ CACHED_MS_MAX = 60_000
 
 
 class Doubted(dict[str, str]):
-    """Parameters for `observe` that also ask the handler to check whether the target is still in use.
+    """Parameters for a handler's `observe` method that also ask it to check whether the target is still in use.
 
-    The cleanup must wait if the target is locked, or has changed within the last `quiet_ms`. It must also wait for a
-    folder that is still being written after its last lease ended, which was `orphaned_for_ms` ago.
+    The cleanup must wait if the target is locked, or has changed within the last `quiet_ms`. If the target is a folder,
+    the cleanup must also wait while the folder is still being written after its last lease ended. That lease ended
+    `orphaned_for_ms` ago.
     """
 
     def __init__(self, parameters: Mapping[str, str], quiet_ms: int, orphaned_for_ms: int = 0) -> None:

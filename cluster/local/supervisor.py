@@ -357,10 +357,11 @@ class Supervisor:
                 layout.write_cluster_json(self.cluster, self._get_node_pids())
 
     def _needs_bootstrap(self, node: LocalNode) -> bool:
-        """Return True if a restart must bootstrap the node: it has no identity yet, and the cluster was never ready.
+        """Return True if restarting this node must bootstrap it, because it has no identity and the cluster was never
+        ready.
 
-        Once the cluster has been ready, an empty data folder means a lost disk. If a majority of such nodes
-        bootstrapped, they would found a second, empty cluster under the same id.
+        Once the cluster has been ready, an empty data folder means a lost disk. If a majority of the nodes lost their
+        disks and were bootstrapped, they would found a second, empty cluster under the same id.
         """
         return node.bootstrap and not self._announced and not (node.data_dir / "node.json").exists()
 

@@ -78,8 +78,10 @@ def record_stream_opened(state: State, session: Session, opening: RenewSessions)
 def record_if_heartbeat_late(state: State, session: Session) -> None:
     """If this heartbeat is late, stop treating a close of the session's stream as the holder's exit for a while.
 
-    Call this before renewing the session. When a broken network recovers for a moment, it can deliver old heartbeats
-    followed by a close that was caused by a timeout, while the client is still running.
+    Such a close can be misleading. When a broken network recovers for a moment, it can deliver old heartbeats followed
+    by a close that a timeout caused, although the client is still running.
+
+    Call this before renewing the session.
     """
     stream = state.streams.rows[session.id]
     if 0 < stream.on_time_ms <= state.clock_ms - state.last_heartbeat_ms(session):
@@ -228,7 +230,8 @@ def record_exit_by_operator(state: State, session: Session) -> None:
 def _heartbeat_gap_ms_max(stream: SessionStream | None, ttl_ms: int) -> int:
     """Return the longest time that can lie between a holder's last heartbeat and the moment when it went silent.
 
-    This is the heartbeat timeout that the client announced for its stream, if that is short, and otherwise the TTL.
+    If the client announced a short heartbeat timeout for its stream, the result is that timeout. Otherwise it is the
+    TTL.
     """
     return stream.on_time_ms if stream is not None and 0 < stream.on_time_ms < ON_TIME_MS_MAX else ttl_ms
 
@@ -307,8 +310,8 @@ def find_unrelated_silent_holders(state: State, recent: Mapping[str, Collection[
 def record_silence(state: State, key: HolderKey, heard_ms: int, *, has_stream: bool) -> None:
     """Record that a holder went silent, and update the time after which a new holder counts as a possible replacement.
 
-    If the holder had no stream, a rolling deployment that kills its processes looks the same as a silence. In that case
-    only holders that appeared after its last heartbeat count as replacements.
+    For a holder without a keep-alive stream, being killed by a rolling deployment looks the same as going silent. In
+    that case, only holders that appeared after its last heartbeat count as replacements.
     """
     state.exits.discard(key)
     name = key[0]
@@ -358,7 +361,9 @@ def forget_exit(state: State, key: HolderKey) -> None:
 
 
 def forget_namespace(state: State, name: str) -> None:
-    """Remove the records of losses, exits and arrivals for a namespace that is being deleted."""
+    """Remove the brakes' records of lost leases, exited holders and new holders for a namespace that is being
+    deleted.
+    """
     state.losses.discard(name)
     for key in [key for key in state.exits if key[0] == name]:
         state.exits.pop(key)
@@ -405,9 +410,9 @@ def are_missing_holders_replaced(state: State, scope: str, since_ms: int) -> boo
 def _count_replaced_holders(state: State, missing: Iterable[HolderKey], since_ms: int) -> int:
     """Count the missing holders that can each be matched with a different replacement.
 
-    A replacement is a holder that is renewing, and that first appeared both recently and later than the missing holder.
-    An older holder does not count. If a proxy has crashed, such a holder may simply have kept its connection while the
-    missing holders lost theirs.
+    A replacement is a holder that is renewing, that first appeared recently, and that is newer than the missing holder.
+    An older holder does not count, because it may simply have kept its connection when a proxy crashed and cut off the
+    missing holders.
     """
     arrivals_ms: dict[str, list[int]] = defaultdict(list)
     for key in missing:

@@ -83,7 +83,10 @@ def _earliest_time_by_wait_reason(
 def _wait_ends_without_operator(
     state: State, resource: Resource, stop: Wait, needs_operator: Callable[[str], bool]
 ) -> bool:
-    """Return True if `stop`, a reason that pauses a namespace's cleanups, will end without an operator's action."""
+    """Return True if a namespace-wide delay of cleanups, such as a brake, will end without an operator's action.
+
+    `stop` is the reason for the delay.
+    """
     match stop:
         case Wait.BRAKE:
             return not needs_operator(resource.namespace)
@@ -148,7 +151,8 @@ def oldest_claimable_ms(state: State) -> int | None:
 def _oldest_waiting_cleanup_per_group(state: State) -> Iterator[tuple[Resource, Wait, int]]:
     """Yield (resource, reason for waiting, due time) for the oldest resource in each group of similar waiting cleanups.
 
-    The reason is derived from the resource alone, and ignores pauses, brakes and unavailable handlers.
+    The reason comes from the resource's own state. It does not take pauses, brakes or unavailable handlers into
+    account.
     """
     get_by_generation = state.resources.get_by_generation
     for host in state.ready.hosts():

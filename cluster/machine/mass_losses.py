@@ -159,7 +159,10 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
 
 
 def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
-    """Count the missing holders and all holders exactly, considering only those that have leases or just lost one."""
+    """Return exact counts of the missing holders and of all holders.
+
+    Only holders that have leases, or have just lost one, are counted.
+    """
     names = list(evidence.lost)
     unrelated_silent = departures.find_unrelated_silent_holders(state, evidence.lost)
     lost = [(name, holder) for name in names for holder in evidence.lost[name]]
@@ -179,8 +182,9 @@ def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
 def _add_idle_holders(state: State, scope: str, evidence: _Evidence, busy: MassLoss) -> MassLoss:
     """Return the counts in `busy` with the idle holders added, which are those that have a session but no lease.
 
-    Idle holders that still renew show that the network works, so they are added to the total. They are not added if
-    enough holders have exited to engage the brake anyway, because a working network says nothing about exits.
+    Idle holders that still renew show that the network works, so they are added to the total number of holders. The
+    exception is when the holders that have exited are enough by themselves to engage the brake. The idle holders are
+    then left out of the total, because a working network says nothing about exits.
     """
     idle = idle_holders.count_idle_holders(state, evidence.lost, (each.from_ms for each in evidence.spans))
     idle_exits = sorted(set(evidence.idle_exits).difference(idle.silent))
@@ -282,7 +286,10 @@ def _find_unheard_holders(state: State, name: str) -> Collection[str]:
 
 
 def estimate_silent_holders(state: State) -> int:
-    """Estimate from a sample how many of the cluster's holders miss heartbeats, besides those known to be missing."""
+    """Estimate from a sample how many of the cluster's holders are missing their heartbeats.
+
+    Holders that are already known to be missing are not included.
+    """
     sample = [state.sessions[each] for each in _sample_session_ids(state)]
     if not sample:
         return 0

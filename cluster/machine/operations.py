@@ -120,8 +120,9 @@ class SettleMember(Entry, frozen=True):
 
 
 class NoteDigest(Entry, frozen=True):
-    """Publish the leader's digest of the state right after the entry at `index`, for the other nodes to compare
-    with.
+    """Publish a hash (digest) of the leader's state right after the log entry at `index`.
+
+    The other nodes compare it with the hash of their own state.
     """
 
     index: int
@@ -142,7 +143,8 @@ class ReportDigest(Entry, frozen=True):
 class NameIncarnation(Entry, frozen=True):
     """Set the random id of the cluster's current incarnation (its life since the founding or the last restore).
 
-    The id can be set only once. The storage uses it to distinguish incarnations with the same number.
+    The id can be set only once. Incarnations are also numbered, and the backup storage uses the id to distinguish two
+    that have the same number.
     """
 
     id: str
@@ -194,13 +196,18 @@ class AcquireLease(Entry, frozen=True):
     """Further cleanups to run after `cleanup`, in order."""
     caller: Caller | None = None
     unkeep: bool = False
-    """If True, cancel the namespace's keeps of the cleanups' targets, and of everything inside those targets."""
+    """If True, make the cleanups' targets temporary again, along with everything inside those targets.
+
+    This cancels the keeps that were made in this namespace.
+    """
     generation: int = 0
     """The generation that the resource must be in, or else the acquire is refused. 0 accepts any generation."""
     unkeep_all: bool = False
     """If True, `unkeep` also cancels the keeps that were made under other resource names."""
     lost_generation: int = 0
-    """The generation in which the holder had a lease that a restore has lost, or 0 for an ordinary acquire."""
+    """If this acquire replaces a lease that a restore has lost, the resource's generation under that lease. Otherwise
+    0.
+    """
     only_comeback: bool = False
     """If True, grant the lease only if it replaces a lost lease, or if the holder presents a ticket: see `comebacks`.
 
@@ -244,13 +251,13 @@ class ReleaseLeases(Entry, frozen=True):
     unanswered: bool = False
     """True if the holder never received the response that granted these leases. Set only with `on_behalf`.
 
-    If one of the leases had replaced an expired lease, the holder then keeps its right to reacquire that resource
-    despite quotas.
+    A holder whose lease has expired may reacquire the resource despite quotas. If one of these leases was such a
+    replacement, this flag lets the holder keep that right.
     """
     moved_away: bool = False
     """True if the holder has seen that the target of each lease's resource has been renamed or removed."""
     kept_as: bool = False
-    """True if the holder has renamed each target to a name that is kept. Set only with `moved_away`."""
+    """True if the holder has renamed each lease's target to a permanent (kept) name. Set only with `moved_away`."""
 
 
 class KeepTarget(Entry, frozen=True):
@@ -273,7 +280,10 @@ class KeepTarget(Entry, frozen=True):
     If a different resource owns the target, the operation is refused.
     """
     is_destination: bool = False
-    """True if the caller is about to put a file or folder at the target, so no resource may own anything inside it."""
+    """True if the caller is about to put a file or folder at the target.
+
+    In that case, nothing inside the target may be the target of a resource's cleanup.
+    """
     is_repeat: bool = False
     """True if this repeats a keep that a restore has lost.
 
@@ -328,7 +338,10 @@ class RenewSessions(Entry, frozen=True):
     stream_id: str = ""
     """The id of the stream that this heartbeat opens, if any. That stream becomes the session's latest stream."""
     on_time_ms: int = 0
-    """The gap after which a heartbeat on the new stream counts as late. It is capped at half of the session's TTL."""
+    """The longest interval between heartbeats on the newly opened stream, after which a heartbeat counts as late.
+
+    It is capped at half of the session's TTL.
+    """
 
 
 class NoteStreamClosed(Entry, frozen=True):
@@ -371,20 +384,25 @@ class NoteRefusal(Entry, frozen=True):
     holder: str = ""
     """The holder's name, if the refused call concerned all leases of one holder."""
     keep: bool = False
-    """True if the refused call tried to keep resources, as a release of `lease_ids` with `keep_resource` does."""
+    """True if the refused call tried to make resources permanent, for example by releasing leases with
+    `keep_resource`.
+    """
     resources: tuple[tuple[str, str], ...] = ()
     """(resource name, suffix of the holder's name) for each resource that the refused call tried to acquire again."""
     prefixes: tuple[str, ...] = ()
     """The prefixes of the holder names that the refused caller's credentials used to be valid for."""
     proven: bool = False
-    """True if the caller named `holder`, and its credentials used to be valid for that holder."""
+    """True if the refused call named `holder`, and the caller's credentials used to be valid for that holder."""
     cause: LockoutCause | None = None
     """The reason why holders, in whichever namespace, could not connect to the cluster.
 
     It is set only if this operation reports such a connection problem instead of a refused call.
     """
     lost: tuple[str, ...] = ()
-    """The resources that the refused call tried to acquire again after a restore, or to keep again if `keep` is set."""
+    """The resources that the refused call tried to acquire again after a restore.
+
+    If `keep` is set, the call tried to make them permanent again instead.
+    """
 
 
 # -- Resources and cleanups --------------------------------------------------------------------------------------------
@@ -425,7 +443,7 @@ class ClaimCleanup(Entry, frozen=True):
     revision: int
     executor: str
     duration_ms: int
-    """How long the claim lasts, counted from the timestamp of its batch."""
+    """How long the claim lasts, counted from the timestamp of the log entry that contains this operation."""
     identity: str
     embargo_ms: int | None = None
     """How long after the claim's deadline the resource's name and target cannot be leased again.
@@ -448,7 +466,7 @@ class ReportCleanup(Entry, frozen=True):
     result: ReportResult
     error: str = ""
     again_in_ms: int = 0
-    """The retry delay that the backend requested, or 0 for none. It is capped at `AGAIN_MS_MAX`."""
+    """The retry delay that the store requested, or 0 for none. It is capped at `AGAIN_MS_MAX`."""
     of_target: bool = False
     """True if the failure concerns only this target, and does not suggest that the handler itself is failing."""
     last: bool = False
@@ -493,7 +511,7 @@ class PostponeCleanup(Entry, frozen=True):
     revision: int
     because: str
     again_in_ms: int = 0
-    """The retry delay that the backend requested, or 0 for none. It is capped at `AGAIN_MS_MAX`."""
+    """The retry delay that the store requested, or 0 for none. It is capped at `AGAIN_MS_MAX`."""
     is_locked: bool = False
     is_timed: bool = False
 
@@ -543,7 +561,9 @@ class SettleCleanup(OnResource, frozen=True):
     revision: int = 0
     """The revision that the resource must be at. 0 accepts any revision."""
     target: str | None = None
-    """The new target for a RETRY, if the cleanup's parameters resolve to a different target than they first did."""
+    """The new target for a RETRY, if the cleanup's parameters now resolve to a different target than they originally
+    did.
+    """
     short: bool = False
     """True if this is a plain retry or discard that is written in the log's oldest, shorter format (feature level 1).
 
@@ -590,7 +610,7 @@ class ResumeCleanups(Entry, frozen=True):
 class OpenBreaker(Entry, frozen=True):
     """Open the circuit breaker of a handler that keeps failing.
 
-    None of the handler's cleanups is claimed for `pause_ms`. After that, one cleanup is attempted as a trial.
+    None of the handler's cleanups starts for `pause_ms`. After that, one cleanup is attempted, to test the handler.
     """
 
     handler: str
@@ -827,4 +847,7 @@ class Batch(Entry, frozen=True):
     sequence: int
     operations: tuple[Operation, ...]
     unix_ms: int = 0
-    """The Unix time in ms that corresponds to `at_ms`. It is 0, and is not encoded, if the state can derive it."""
+    """The Unix time in ms that corresponds to the cluster time `at_ms`.
+
+    If the state machine can derive that Unix time itself, this field is 0, and is left out of the encoding.
+    """

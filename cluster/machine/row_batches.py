@@ -79,7 +79,8 @@ def has_committed_batch(state: State, resource: Resource) -> bool:
 def append_deleted_row_count(state: State, resource: Resource, ending: Ending) -> Ending:
     """Return the history record `ending` with the number of deleted rows appended to its reason.
 
-    The record is returned unchanged unless it describes the cleanup step that deleted rows in batches.
+    This applies only to the record of a cleanup step that deleted rows in batches. Any other record is returned
+    unchanged.
     """
     progress = state.batch_progress.get(resource.key)
     step = resource.step if resource.interrupted is None else resource.interrupted.step

@@ -4,12 +4,12 @@ The alarm turns on when the process's resident memory reaches about half of its 
 snapshot that the node receives while it still holds its own state, for a restart, and for the records that released
 leases leave behind.
 
-Python reuses freed memory, but returns little of it to the system, so resident memory does not show when there is room
-again. Instead, the alarm records the number of leases, sessions and resources when it turns on, and turns off when a
-tenth of them are gone.
+Resident memory cannot show when to turn the alarm off, because Python reuses freed memory but returns little of it to
+the system. Instead, the alarm records the number of leases, sessions and resources when it turns on, and turns off when
+a tenth of them are gone.
 
-A temporary spike, such as a received snapshot, also leaves free memory resident. So the alarm stays off while a
-generous estimate of the state's size fits into the state's share of the memory.
+Resident memory also stays high after a temporary spike, such as a received snapshot. To avoid a false alarm, the alarm
+stays off while even a generous estimate of the state's size fits into the memory allowed for the state.
 
 Close to the limit (`CEILING_SHARE`), the alarm is always on.
 """
@@ -43,8 +43,8 @@ RESUME_SHARE = 0.9
 RECORD_BYTES_MAX = 16 * 1024
 """An upper bound on the memory that one lease, session or resource uses.
 
-It gives an upper bound for the size of the whole state. If even that fits within `STATE_SHARE`, the state is not the
-cause of a high memory use.
+Multiplied by the number of these records, it bounds the size of the whole state. If even that bound fits within the
+state's share of the memory (`STATE_SHARE`), the state is not the cause of a high memory use.
 """
 LOG_SHARE = 1 / 64
 """The cap on `raft.snapshot_log_bytes`, as a fraction of the memory limit."""
@@ -156,7 +156,7 @@ class MemoryAlarm(ApplyListener):
 
     @override
     def on_restored(self) -> None:
-        """Free the state that a snapshot has replaced.
+        """Free the old state, after the node has replaced it by loading a snapshot.
 
         That needs a full garbage collection, because the state has reference cycles, and objects that existed at
         startup are excluded from ordinary collections.

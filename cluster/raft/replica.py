@@ -1,12 +1,15 @@
 """One node's replica of the Raft log, which spans the node's main loop and a dedicated Raft thread.
 
-`Replica` implements `ReplicatedLog` and `LogCursor` on the loop that called `start`. `Engine` runs on the Raft thread.
-It builds the log's components, and runs one *turn* (a tick of pysyncobj and the work around it) after every event and
-at least every `tick_ms`.
+`Replica` implements `ReplicatedLog` and `LogCursor` on the loop that called `start`. `Engine` runs on the Raft thread,
+and builds the log's components. It runs one *turn* (a tick of the Raft library pysyncobj, and the work around it) after
+every event, and at least every `tick_ms`.
 
-Invariants: the listener is not called before the log is open, after `stop`, or after `on_fatal`. An exception from the
-Raft thread or from the listener is reported once, and stops the replica. After the process was suspended, pending
-messages are read before any timeout is evaluated. A cluster's only voter blocks the Raft thread while it syncs.
+Invariants:
+
+- The listener is not called before the log is open, after `stop`, or after `on_fatal`.
+- An exception from the Raft thread or from the listener is reported once, and stops the replica.
+- After the process was suspended, pending messages are read before any timeout is evaluated.
+- If this node is the cluster's only voter, the Raft thread blocks while the log is synced to disk.
 """
 
 import asyncio
@@ -158,8 +161,8 @@ class Replica:
     async def start(self, listener: LogListener) -> None:
         """Open the log, and connect to the peers.
 
-        Raises StorageRefused when the data folder is unsafe to use, DiskFailed when it cannot be read, FoundedTwice
-        when a peer has reported a second bootstrap, and OSError when the port cannot be used.
+        Raises StorageRefused if the data folder is unsafe to use, DiskFailed if it cannot be read, and OSError if the
+        port cannot be used. Raises FoundedTwice if a peer has reported that this node was bootstrapped a second time.
         """
         assert self._thread is None, "a replica is started once"
         self._listener = listener
@@ -232,7 +235,10 @@ class Replica:
 
     @property
     def journal_bytes(self) -> int:
-        """The size of the log on disk. About as much is held in memory, until a snapshot allows it to be compacted."""
+        """The size of the log on disk.
+
+        The log takes about as much memory, until a snapshot allows it to be compacted.
+        """
         return 0 if self._engine is None else self._engine.journal.size_bytes
 
     @property

@@ -79,7 +79,8 @@ def ended_by(*causes: EndedBy) -> frozenset[Wait]:
 PASSING = frozenset({Wait.LEASE, Wait.SILENT, Wait.CLAIM, Wait.STRAGGLER, Wait.SWEEP})
 """The wait reasons that are ignored when estimating when a resource will be deleted.
 
-Each of them is covered by another wait reason, takes no time, or does not delay the actual deletion.
+A reason is listed here if another reason already accounts for its delay, if it takes no time, or if it does not delay
+the actual deletion.
 """
 PERMANENT = frozenset({Wait.KEPT, Wait.NO_CLEANUP})
 """The wait reasons which mean that the resource is never meant to be deleted."""

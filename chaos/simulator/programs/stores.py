@@ -1,7 +1,7 @@
 """The application's store, the wrong stores that a misconfigured node may find instead, and each node's handlers.
 
-A *place* is the store location in a handler's configuration. Nothing may ever be deleted in a wrong store (I16). That
-store has the same keys as the application's store, as a copy would.
+A *place* is the store location in a handler's configuration. A wrong store has the same keys as the application's
+store, as a copy would, but nothing may ever be deleted in it (I16).
 """
 
 import asyncio
@@ -36,7 +36,7 @@ RELOAD_S = 0.5
 SCHEME = "s3"
 BUCKET = BUCKET_SCHEME + STORE
 ROOTS = (TemporaryRoot(location=BUCKET, parameters={}),)
-"""The locations in which `temp_file` and `use` work. To them, the simulated store looks like an S3 bucket."""
+"""The locations in which `temp_file` and `use` work. These functions see the simulated store as an S3 bucket."""
 
 
 def key_of_target(target: str) -> str:

@@ -42,9 +42,9 @@ CLOCK_EVERY_S = 10.0
 A restart sets that clock back by at most this many seconds.
 """
 PASS_EVERY_S = 600.0
-"""The longest interval between two scans for due entries, unless `LISTING_SHARE_MAX` requires a longer one.
+"""The longest interval between two scans for due trash entries, unless `LISTING_SHARE_MAX` requires a longer one.
 
-Scans repeat because other nodes also add entries.
+The trash has to be scanned regularly because other nodes also add entries to it.
 """
 LISTING_SHARE_MAX = 0.01
 """The largest fraction of the time to spend on listing the trash.
@@ -79,9 +79,9 @@ def monotonic_ms() -> int:
 class RunningClock:
     """A persistent clock for the trash's retention, which advances only while a process is managing the trash.
 
-    Each process reads the highest value from the trash's `clock` file, and counts on from there with its monotonic
-    clock. If that file is missing, the clock starts at the wall-clock time, so the wall clock alone decides when
-    entries are due. Usable from any thread.
+    The trash's `clock` file stores the highest value reached so far. Each process reads that value, and counts on from
+    there with its monotonic clock. If the file is missing, this clock starts at the wall-clock time, so the wall clock
+    alone decides when entries are due. Usable from any thread.
     """
 
     def __init__(self) -> None:
@@ -182,7 +182,8 @@ class Purger:
         return PAUSE_S_MIN if self.floor is None else FLOOR_EVERY_S
 
     def take_early_deletions(self) -> list[tuple[str, str]]:
-        """Return the files that were deleted early since the last call, and add their number to `space`.
+        """Return the files that were deleted ahead of schedule since the last call, and count them in the `space`
+        report.
 
         Do not call this while `run_time_slice` is running.
         """

@@ -94,7 +94,9 @@ class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     until_ms: int
     """The time until which the entry is promised to stay in the trash, in milliseconds since 1970."""
     due_ms: int
-    """The time at which the entry may be purged, on the trash's `RunningClock`."""
+    """The time at which the entry may be purged, on the trash's own clock (`RunningClock`), which is not the wall
+    clock.
+    """
     fingerprint: bytes
     parents: tuple[tuple[int, int, int], ...]
     """The mode, owner and group of each original parent folder below the root, outermost first."""
@@ -103,8 +105,8 @@ class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 def has_note(root: int, key: str, owner: int | None) -> bool:
     """Return True if the trash may contain a note (an entry's metadata) for this idempotency key.
 
-    No lock is needed. A restore renames the note from `KEY` to `KEY.restored`, and the two names are checked in that
-    order, so a concurrent rename cannot hide the note.
+    No lock is needed, although restoring an entry renames its note from `KEY` to `KEY.restored`. The two names are
+    checked in that same order, so a concurrent rename cannot hide the note.
     """
     try:
         with (
@@ -243,9 +245,9 @@ class Shard:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """Hold the shard's lock during the block.
+        """Hold the lock of this subfolder of the trash during the block.
 
-        Raises `FenceBusyError` if the lock stays busy, or if the shard has just been removed.
+        Raises `FenceBusyError` if the lock stays busy, or if the subfolder has just been removed.
         """
         with closing(open_regular_file("lock", os.O_RDWR | os.O_CREAT, dir_fd=self.descriptor)) as lock:
             if os.geteuid() == 0 and self._owner != 0:
@@ -266,7 +268,10 @@ class Shard:
             return [each.name for each in islice(entries, 2)] == ["lock"]
 
     def is_partly_purged(self, key: str) -> bool:
-        """Return True if the purge of this key's folder has begun in place, without renaming the folder first."""
+        """Return True if the trashed folder with this key is being purged under its unchanged name.
+
+        Normally a folder is renamed before it is purged.
+        """
         found = self.lstat(key) or self.lstat(f"{key}.{RESTORED}")
         return found is not None and found.st_mtime == PARTLY_PURGED_MTIME_S
 
@@ -322,7 +327,9 @@ class Shard:
         self.remove_unused_metadata(key, restored_too=True)
 
     def remove_unused_metadata(self, key: str, *, restored_too: bool = False) -> None:
-        """Remove the metadata for `key`, unless the trashed file still exists. Call this under the shard's lock."""
+        """Remove the metadata for `key`, unless the trashed file still exists. Call this with the subfolder's lock
+        held.
+        """
         note = self.read_note(key)
         if note is not None and (self.lstat(trash_entry_name(key, note)) or self.lstat(f"{key}.{PURGING}")):
             return

@@ -75,8 +75,10 @@ def rename_no_replace(
     """Rename `old` to `new` without overwriting. Raises `FileExistsError` or `FileNotFoundError`.
 
     Both names are single segments in the open folder `directory`. If the descriptor `into` is given, `new` is in that
-    folder instead. Set `by_link` only if nobody else can replace `old`. The fallback for systems without
-    `RENAME_NOREPLACE` may then use link and unlink, which cannot overwrite anything.
+    folder instead.
+
+    On systems without `RENAME_NOREPLACE`, `by_link` allows a fallback to link and unlink, which cannot overwrite
+    anything. Set it only if nobody else can replace `old`.
     """
     into = directory if into is None else into
     call = _renameat2()
@@ -156,7 +158,8 @@ def identity(status: os.stat_result, ctime_ns: int | None = None) -> str:
     """Return a string that identifies this version of a file: `device:inode:size:mtime_ns:ctime_ns:type`.
 
     A claim records this string, so that the cleanup spares a file that was replaced later. The inode, size and mtime
-    would not be enough, because inodes are reused and a copy can keep the size and mtime. Nobody can set the ctime.
+    would not be enough, because inodes are reused and a copy can keep the size and mtime. The ctime closes that gap,
+    because nobody can set it.
     """
     ctime_ns = status.st_ctime_ns if ctime_ns is None else ctime_ns
     return (

@@ -38,8 +38,8 @@ Stores accept 1,000, but may delete them sequentially, so several small batches 
 EXTRA_BATCHES_MAX = 8
 """The maximum number of additional concurrent `DeleteObjects` requests, shared by all attempts.
 
-Each attempt may always have one request in flight, which does not count here. More requests would only queue up in the
-store and time out.
+Each attempt may always have one request in flight, which does not count towards this limit. A higher limit would only
+make requests queue up in the store and time out.
 """
 PAUSE_S = 60.0
 """How long to avoid batch deletions in a bucket after a batch, or the test of its support for batches, has failed."""
@@ -90,7 +90,7 @@ class _Bucket:
     """Each attempt's objects for the next batch request. Other attempts can add theirs until it is sent."""
 
     def pause(self, duration_s: float) -> None:
-        """Stop sending batches to this bucket, and probe it again after `duration_s`."""
+        """Stop sending batch deletions to this bucket, and test its support for them again after `duration_s`."""
         self.is_fenced = False
         self.probe_at_s = time.monotonic() + duration_s
 

@@ -1,14 +1,16 @@
 """Makes cleanups wait for S3 objects that are under a retention period or a hold. Both are called locks here.
 
 A lock is discovered only when the store refuses a deletion, so ordinary deletions cost no extra request. The refusal is
-cached. Later observations of the target then raise `NotYet`, without a claim, for as long as the store confirms the
-locks.
+cached. When the handler later inspects the target, it raises `NotYet` for as long as the store confirms the locks. That
+postpones the cleanup without a claim.
 
 Invariants:
 
-- A cleanup waits only on evidence (I17): the error response reports a lock, or the store shows one on the version.
-- The cache can only delay a deletion. If it is lost, the store refuses the next attempt again.
-- A lock that cannot be read delays only one observation. After that, another deletion tests whether it still exists.
+- A cleanup waits only if there is evidence of a lock (I17): the error response reports one, or the store shows one on
+  the object's version.
+- The cache can only delay a deletion. If the cache is lost, the store simply refuses the next attempt again.
+- A lock that cannot be read postpones the cleanup only once. After that, the deletion is tried again, to test whether
+  the lock still exists.
 
 This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
 one event loop.
@@ -69,7 +71,7 @@ class LockedContents:
     def describe(self) -> str:
         """Return a message for the operator about the lock that lasts longest.
 
-        The object's key comes last, because long messages are truncated.
+        The object's key is put at the end of the message, because long messages are truncated.
         """
         found = max(self.locks, key=lambda each: self.locks[each].until_s)
         lock = self.locks[found]
@@ -148,7 +150,10 @@ class Locks:
             self._lock_count -= len(wait.contents.locks)
 
     async def raise_if_locked(self, place: Place, identity: str) -> None:
-        """Raise `NotYet` if locks blocked the last deletion of this unchanged target, and would block it again."""
+        """Raise `NotYet` if locks blocked the last attempt to delete this target, and would block another attempt.
+
+        This applies only if the target has not changed since that attempt.
+        """
         wait = self._waits.get(place)
         if wait is None or wait.contents.identity != identity:
             return

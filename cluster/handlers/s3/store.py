@@ -237,8 +237,8 @@ class Store:
     ) -> tuple[list[ObjectVersion], bool]:
         """Return up to `limit` objects or versions under a prefix, and whether there may be more.
 
-        Raise `StoreError` if the listing is empty but the store may be hiding objects. MinIO is checked for hidden
-        objects only with `confirm`.
+        Raise `StoreError` if the listing is empty but the store may be leaving objects out of it. For MinIO, that is
+        checked only if `confirm` is True.
         """
         listing = self.list_versions if self._fence == "version" else self._list_current_objects
         listed, more = await listing(bucket, prefix, limit)
@@ -294,7 +294,8 @@ class Store:
     async def _head_object(self, bucket: str, key: str) -> ObjectVersion | None:
         """Send a `HEAD` request for a key, and return the object, or None if it does not exist.
 
-        Except in MinIO, an empty object also gives None, because it may be a folder.
+        Stores other than MinIO may report a folder as an empty object. For those stores, an empty object also gives
+        None.
         """
         await self.yield_to_event_loop()
         answer = await self._connection.request("head_object", bucket, key)
@@ -318,7 +319,8 @@ class Store:
     def can_detect_change_with_head(self, listed: ObjectVersion, listed_s: float) -> bool:
         """Return True if a `HEAD` request would detect any overwrite of this object since it was listed.
 
-        `Last-Modified` has a resolution of one second, so the object must have a unique version id, or be old enough.
+        `Last-Modified` has a resolution of one second, so it can miss a quick overwrite. The object must therefore have
+        a unique version id, or have been old enough when it was listed.
         """
         is_settled = _parse_whole_seconds(listed.modified) + SETTLED_S <= listed_s + self._clock_ahead_s
         return is_settled or listed.version_id not in ("", NULL_VERSION)
@@ -424,8 +426,8 @@ class Store:
     async def _get_versioning_status(self, bucket: str) -> str:
         """Return the bucket's versioning status, which is empty if versioning was never enabled.
 
-        Concurrent callers share one request. They then resume in the same iteration of the event loop, so their
-        deletions can share a batch, too.
+        Concurrent callers share one request. That makes them resume in the same iteration of the event loop, which lets
+        their deletions be combined into one batch request.
         """
         if (shared := self._versioning_requests.get(bucket)) is not None:
             with suppress(TimeoutError):
@@ -587,8 +589,8 @@ class Store:
     async def delete_batch(self, bucket: str, batch: Sequence[ObjectVersion]) -> dict[ObjectVersion, bool | StoreError]:
         """Delete several objects in one request. Map each to True (deleted), False (already gone) or an error.
 
-        Call this only after a probe has shown that the store enforces deletion conditions in batches. Raise
-        `StoreError` if the whole request fails.
+        Call this only after a test has shown that the store enforces deletion conditions (such as an ETag) in batch
+        requests. Raise `StoreError` if the whole request fails.
         """
         assert self._fence != "gcs", "the gcs fence must not use batches, which cannot specify generations"
         answer = await self.send_batch_delete_request(
@@ -649,7 +651,8 @@ def _require_bucket_name_in_listing(operation: str, answer: Answer) -> None:
     """Raise `StoreError` unless the response names its bucket, as every real listing does.
 
     Three other responses also have no entries, and must not be mistaken for an empty listing: an empty body, a web
-    page, and the list of all buckets. A store sends the last if it does not support bucket names in the host name.
+    page, and the list of all buckets. A store sends the list of buckets if it does not support bucket names in the host
+    name.
     """
     if not answer.fields.get("Name") and not answer.fields.get("Bucket"):
         raise StoreError(f"{operation}: the answer is not a bucket listing; correct endpoint_url or path_style")

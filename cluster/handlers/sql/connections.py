@@ -102,11 +102,11 @@ class Touched:
 
     @property
     def removed_rows(self) -> int:
-        """The number of rows that the step cleaned up.
+        """The number of rows that the SQL step cleaned up.
 
-        This is the total of the step's DELETEs. Without a DELETE, it is the row count of the first UPDATE or MERGE, and
-        without those, of the first INSERT. Other parts of the step are ignored, because they usually only update a
-        counter or archive the same rows.
+        This is the total of the step's DELETEs. If it has no DELETE, the first UPDATE or MERGE counts instead. If it
+        has none of those either, the first INSERT counts. Other parts of the step are ignored, because they usually
+        only update a counter or archive the same rows.
         """
         if deleted := [rows for verb, rows in self.parts if verb == "DELETE"]:
             return sum(deleted)
@@ -128,7 +128,10 @@ class Transaction:
 
     @contextmanager
     def measure_step_time(self, *, is_changing: bool) -> Iterator[None]:
-        """Time the enclosed step, and add the time to `changing_s` if `is_changing`, even if the step fails."""
+        """Time the SQL step in this `with` block, even if it fails.
+
+        If it changes rows, add the time to `changing_s`.
+        """
         now_s = asyncio.get_running_loop().time
         began_s = now_s()
         try:
@@ -319,8 +322,8 @@ class Connections:
     async def identify(self) -> str:
         """Return the database's id, or "" if the account may not read it. May raise `AttemptError` or `WrongStore`.
 
-        While other transactions are running, the cached id is returned, because each of them verifies it. That way,
-        this call does not queue behind them for a connection.
+        While other transactions are running, return the cached id, so that this call need not queue behind them for a
+        connection. The cached id can be trusted then, because each of those transactions verifies it.
         """
         is_cached_id_verified = self._is_identified and self._transactions > 0
         if not is_cached_id_verified:
@@ -403,7 +406,8 @@ class Connections:
     def _translate_timeout(self, error: Any) -> AttemptError:
         """Convert a statement timeout into an `AttemptError` that names its likely cause.
 
-        A timeout in a foreign key check is blamed on this target only, because it does not affect other statements.
+        A timeout in a foreign key check is reported as a problem of this cleanup's target, and not of the whole
+        handler, because it does not affect other statements.
         """
         query = _FOREIGN_KEY_QUERY.search(error.context or "")
         if query is None:

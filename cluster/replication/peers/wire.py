@@ -34,7 +34,10 @@ class SubmitRequest(msgspec.Struct, frozen=True, array_like=True, tag="submit"):
     id: int
     operations: bytes
     timeout_ms: int
-    """The timeout, counted from the request's arrival. Operations that are not in a batch by then are not applied."""
+    """The timeout, counted from the request's arrival.
+
+    Operations that the leader has not put into a log entry by then are never applied.
+    """
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag="read_index"):
@@ -164,7 +167,10 @@ It is far from the Raft protocol's numbers, so that connecting to the wrong port
 """
 
 FRAME_BYTES_MAX = 16 * 1024 * 1024
-"""The maximum size of a frame. It leaves room for responses, since outcomes are larger than their operations."""
+"""The maximum size of one message between nodes.
+
+It is large enough for responses too, in which the outcomes are larger than the operations that were submitted.
+"""
 
 
 WireAddresses = tuple[str, str, str, str, str]
