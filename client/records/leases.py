@@ -153,7 +153,7 @@ class LeaseRequest:
     request_id: str = ""
     """An idempotency key, which makes it safe to send this request again, either alone or in another batch.
 
-    Needs feature level 7.
+    Needs feature level 7 (a version of the cluster's data format).
     """
     unkeep: bool | Literal["all"] = False
     generation: int = 0

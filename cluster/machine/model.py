@@ -112,7 +112,10 @@ class EndReason(StrEnum):
     EXPIRED = "expired"
     RELEASED = "released"
     KEPT = "kept"
-    """The lease was released with `keep_resource`. Before feature level 5, this is recorded as RELEASED."""
+    """The lease was released with `keep_resource`.
+
+    Before feature level 5 (a version of the cluster's data format), this is recorded as RELEASED.
+    """
     SESSION_EXPIRED = "session_expired"
     SESSION_CLOSED = "session_closed"
     RESOURCE_FORGOTTEN = "resource_forgotten"
@@ -158,7 +161,10 @@ class ReportResult(IntEnum):
     ACCEPTED = 7
     """The backend accepted the delete request, but has not carried it out yet. No failure is counted."""
     KEEP = 8
-    """The handler deleted nothing, and reports that the resource is permanent. Added in feature level 8."""
+    """The handler deleted nothing, and reports that the resource is permanent.
+
+    Added in feature level 8 (a version of the cluster's data format).
+    """
 
 
 class CleanupOutcome(StrEnum):
@@ -167,7 +173,7 @@ class CleanupOutcome(StrEnum):
     UNREPORTED = ""
     """The target is gone, but it is unknown whether the cleanup deleted it: see `Resource.if_gone`.
 
-    Before feature level 7, every successful cleanup has this outcome.
+    Before feature level 7 (a version of the cluster's data format), every successful cleanup has this outcome.
     """
     DELETED = "deleted"
     ALREADY_GONE = "already_gone"
@@ -185,12 +191,15 @@ KEPT = CleanupOutcome.KEPT
 ALREADY_GONE = CleanupOutcome.ALREADY_GONE
 
 Outcomes = tuple[CleanupOutcome, ...]
-"""The outcome of each of a resource's cleanups, in the order of the cleanups. Added in feature level 8."""
+"""The outcome of each of a resource's cleanups, in the order of the cleanups.
+
+Added in feature level 8 (a version of the cluster's data format).
+"""
 
 TrashTimes = tuple[int, ...]
 """For each finished cleanup, the Unix time in ms until which its target stays in the handler's trash, or 0.
 
-The tuple is empty if no target is in a trash. Added in feature level 8.
+The tuple is empty if no target is in a trash. Added in feature level 8 (a version of the cluster's data format).
 """
 BYTES_MAX = (1 << 63) - 1
 """The cap on sums of sizes in bytes, so that they fit the API's 64-bit integers."""
@@ -215,7 +224,7 @@ _PRECEDENCE = (
 class Revival(IntEnum):
     """The status of the single automatic retry that a dead letter gets when its handler starts working again.
 
-    Added in feature level 7.
+    Added in feature level 7 (a version of the cluster's data format).
     """
 
     NONE = 0
@@ -253,7 +262,10 @@ def worker_prefix(handler: str, host: str = "") -> str:
 
 
 class Steps(Record, frozen=True):
-    """The cleanups of a resource that has more than one, in the order in which they run. Added in feature level 7."""
+    """The cleanups of a resource that has more than one, in the order in which they run.
+
+    Added in feature level 7 (a version of the cluster's data format).
+    """
 
     cleanups: tuple[CleanupSpec, ...]
     done: int = 0
@@ -268,7 +280,10 @@ class Steps(Record, frozen=True):
 
 
 class Renewal(IntEnum):
-    """Whether a lease has been renewed, or is expected to be. Added in feature level 10."""
+    """Whether a lease has been renewed, or is expected to be.
+
+    Added in feature level 10 (a version of the cluster's data format).
+    """
 
     UNRECORDED = 0
     NONE = 1
@@ -299,7 +314,8 @@ class Lease(Record, frozen=True):
     kind: LeaseKind | None = None
     """Whether the lease is a heartbeat, a timer or a ticket.
 
-    `kind` and `renewal` are set only from feature level 10 on. Read both through `kinds`, which handles older leases.
+    `kind` and `renewal` are set only from feature level 10 (a version of the cluster's data format) on. Read both
+    through `kinds`, which handles older leases.
     """
     renewal: Renewal = Renewal.UNRECORDED
 
@@ -321,9 +337,14 @@ class EndedLease(Record, frozen=True):
     reason: EndReason
     labels: Labels
     created_ms: int = 0
-    """When the lease was acquired, or 0 in records from before feature level 5."""
+    """When the lease was acquired, or 0 in records from before feature level 5 (a version of the cluster's data
+    format).
+    """
     kind: LeaseKind | None = None
-    """Whether the lease was a heartbeat, a timer or a ticket. None in records from before feature level 10."""
+    """Whether the lease was a heartbeat, a timer or a ticket.
+
+    None in records from before feature level 10 (a version of the cluster's data format).
+    """
 
 
 class Session(Record, frozen=True):
@@ -341,7 +362,7 @@ class Overdue(Record, frozen=True):
 
     Either its stream is still open, or the cluster is waiting an extra period for its silent holder.
 
-    See `overdue`. Added in feature level 10.
+    See `overdue`. Added in feature level 10 (a version of the cluster's data format).
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
@@ -352,14 +373,16 @@ class Overdue(Record, frozen=True):
     heard_ms: int
     """When the holder last renewed the session."""
     promised_ms: int = 0
-    """The deadline that the session had when the cluster was upgraded to feature level 11.
+    """The deadline that the session had when the cluster was upgraded to feature level 11 (a version of the cluster's
+    data format).
 
     It is 0 unless the session was being kept alive despite missed heartbeats at that moment.
     """
     is_idle: bool = False
     """True if the session had no leases when its heartbeats became overdue.
 
-    The brakes then do not count its holder as missing. Added in feature level 12.
+    The brakes then do not count its holder as missing. Added in feature level 12 (a version of the cluster's data
+    format).
     """
 
 
@@ -367,7 +390,8 @@ class CutVerdict(Record, frozen=True):
     """The decision on whether a network failure is the reason why a holder went silent.
 
     The question is decided separately for the holder's namespace and for the whole cluster. The `cuts` module decides
-    it when the session's TTL has passed and the cluster starts to wait for the holder. Added in feature level 11.
+    it when the session's TTL has passed and the cluster starts to wait for the holder. Added in feature level 11 (a
+    version of the cluster's data format).
     """
 
     in_namespace: int | None = None
@@ -391,7 +415,10 @@ class CutVerdict(Record, frozen=True):
 
 
 class SessionStream(Record, frozen=True):
-    """The state of the gRPC stream that a session opened most recently. Added in feature level 10."""
+    """The state of the gRPC stream that a session opened most recently.
+
+    Added in feature level 10 (a version of the cluster's data format).
+    """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
 
@@ -404,22 +431,28 @@ class SessionStream(Record, frozen=True):
     on_time_ms: int = 0
     """A heartbeat counts as late if it arrives this long after the previous one. 0 means that none counts as late.
 
-    Added in feature level 11.
+    Added in feature level 11 (a version of the cluster's data format).
     """
     steady_ms: int = 0
     """After a late heartbeat, the time from which a further heartbeat shows that the connection is stable again.
 
     Until that further heartbeat arrives, a close of the session's stream is not taken to mean that the program has
-    exited. Added in feature level 11.
+    exited. Added in feature level 11 (a version of the cluster's data format).
     """
     verdict: CutVerdict | None = None
     """The decision on whether a network failure was the cause when the session last stopped renewing."""
     closed_ms: int = 0
-    """When the close of the stream was recorded. Added in feature level 12."""
+    """When the close of the stream was recorded.
+
+    Added in feature level 12 (a version of the cluster's data format).
+    """
 
 
 class Arrival(Record, frozen=True):
-    """The time at which a holder first renewed a lease, or announced that it would. Added in feature level 10."""
+    """The time at which a holder first renewed a lease, or announced that it would.
+
+    Added in feature level 10 (a version of the cluster's data format).
+    """
 
     namespace: str
     holder: str
@@ -429,7 +462,7 @@ class Arrival(Record, frozen=True):
 class Span(Record, frozen=True):
     """The time range in which a holder went silent, and the time at which it lost a lease.
 
-    Added in feature level 11.
+    Added in feature level 11 (a version of the cluster's data format).
     """
 
     from_ms: int
@@ -441,7 +474,7 @@ class Span(Record, frozen=True):
 class Losses(Record, frozen=True):
     """What the brakes record about the missing holders of one namespace, or of the whole cluster if `scope` is empty.
 
-    Added in feature level 10.
+    Added in feature level 10 (a version of the cluster's data format).
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 7
@@ -465,11 +498,17 @@ class Losses(Record, frozen=True):
     spans: tuple[Span, ...] = ()
     """The time ranges in which the holders of recently expired leases went silent."""
     gone_ms: int = 0
-    """The latest time at which a missing holder exited, or sent its last renewal. Added in feature level 12."""
+    """The latest time at which a missing holder exited, or sent its last renewal.
+
+    Added in feature level 12 (a version of the cluster's data format).
+    """
 
 
 class IdleLoss(Record, frozen=True):
-    """A holder whose session expired while the holder had no leases: see `idle_holders`. Added in feature level 12."""
+    """A holder whose session expired while the holder had no leases: see `idle_holders`.
+
+    Added in feature level 12 (a version of the cluster's data format).
+    """
 
     namespace: str
     holder: str
@@ -486,7 +525,7 @@ class BrakeReview(Record, frozen=True):
 
     See `scale_ins`.
 
-    Added in feature level 12.
+    Added in feature level 12 (a version of the cluster's data format).
     """
 
     scope: str
@@ -527,12 +566,15 @@ class EndedSession(Record, frozen=True):
     relied_until_ms: int = 0
     """The deadline on which the holder may still rely, if somebody else closed the session. Otherwise 0."""
     actor: str = ""
-    """Who closed the session, if its holder did not. Added in feature level 9."""
+    """Who closed the session, if its holder did not.
+
+    Added in feature level 9 (a version of the cluster's data format).
+    """
     was_silent: bool = False
     """True if the session was closed by a request that applies only if the holder has stopped renewing.
 
     After such a close, handlers still check for locks and recent writes before they delete: see `witnesses`. Added in
-    feature level 12.
+    feature level 12 (a version of the cluster's data format).
     """
 
 
@@ -560,7 +602,7 @@ class LockoutCause(StrEnum):
 class Lockout(Record, frozen=True):
     """Evidence that access control prevents a holder from renewing, or will prevent it: see `lockouts`.
 
-    Added in feature level 7.
+    Added in feature level 7 (a version of the cluster's data format).
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
@@ -578,7 +620,7 @@ class Lockout(Record, frozen=True):
 class Retiming(Record, frozen=True):
     """Records how far the cluster has got in applying a namespace's new minimum grace to its existing orphans.
 
-    Added in feature level 7.
+    Added in feature level 7 (a version of the cluster's data format).
     """
 
     namespace: str
@@ -614,7 +656,7 @@ class Interrupted(Record, frozen=True):
     """The saved progress of a resource with several cleanups, while its first cleanup is repeated after a restore.
 
     The first cleanup is repeated before the later ones continue, because its handler may decide to keep the resource.
-    Added in feature level 9.
+    Added in feature level 9 (a version of the cluster's data format).
     """
 
     step: int
@@ -638,7 +680,10 @@ class LeaseEnds(Record, frozen=True):
 
 
 class Why(Record, frozen=True):
-    """The cause of a cleanup, with the operator's name and stated reason if there are any. Added in feature level 9."""
+    """The cause of a cleanup, with the operator's name and stated reason if there are any.
+
+    Added in feature level 9 (a version of the cluster's data format).
+    """
 
     cause: Cause
     actor: str = ""
@@ -661,7 +706,8 @@ class Resource(Record, frozen=True):
     grace_ms: int
     """The grace that clients requested. `State.grace_ms` returns the effective grace.
 
-    Before feature level 7, this value already includes the namespace's minimum.
+    Before feature level 7 (a version of the cluster's data format), this value already includes the namespace's
+    minimum.
     """
     labels: Labels
     leases: tuple[str, ...]
@@ -682,7 +728,10 @@ class Resource(Record, frozen=True):
     claim: Claim | None = None
     last_error: str = ""
     ends: LeaseEnds | None = None
-    """How the resource's earlier leases ended. None until a lease ends at feature level 7 or higher."""
+    """How the resource's earlier leases ended.
+
+    None until a lease ends at feature level 7 (a version of the cluster's data format) or higher.
+    """
     revival: Revival = Revival.NONE
     grace_ended: bool = False
     """True if an operator ran `cleanup now`. The resource then has no grace, and its cleanups bypass any trash."""
@@ -692,12 +741,13 @@ class Resource(Record, frozen=True):
     untouched_claims: int = 0
     """How many of the `claims` are known to have deleted nothing, and cannot delete anything later.
 
-    Added in feature level 8.
+    Added in feature level 8 (a version of the cluster's data format).
     """
     first_identity: str = ""
     """The version of the target (`Claim.identity`) that the current cleanup first observed after the last lease.
 
-    A handler uses it to spare a target that has been recreated since. Added in feature level 8.
+    A handler uses it to spare a target that has been recreated since. Added in feature level 8 (a version of the
+    cluster's data format).
     """
     trash: TrashTimes = ()
     """For each finished cleanup, the time until which its target stays in a trash: see `TrashTimes`.
@@ -706,7 +756,9 @@ class Resource(Record, frozen=True):
     `cleanup now` still has to purge the target from there.
     """
     if_gone: CleanupOutcome = ALREADY_GONE
-    """The outcome to record if the current cleanup finds its target gone. Added in feature level 9.
+    """The outcome to record if the current cleanup finds its target gone.
+
+    Added in feature level 9 (a version of the cluster's data format).
 
     This is `ALREADY_GONE`, unless an earlier attempt may have deleted the target without reporting it.
     """
@@ -714,48 +766,61 @@ class Resource(Record, frozen=True):
     """True if the resource's cleanups had begun before the cluster was restored from a backup.
 
     Its targets may then belong to a later generation of the resource, which the backup did not contain. Added in
-    feature level 9.
+    feature level 9 (a version of the cluster's data format).
     """
     interrupted: Interrupted | None = None
     why: Why | None = None
     """Why the resource is being cleaned, or None if the way its leases ended (`ends`) already shows the reason.
 
-    See `endings.cause_of_cleanup`. Added in feature level 9.
+    See `endings.cause_of_cleanup`. Added in feature level 9 (a version of the cluster's data format).
     """
     removed_bytes: int | None = None
-    """How many bytes the attempts at the current cleanup have removed, or None if unknown. Added in feature level 9."""
+    """How many bytes the attempts at the current cleanup have removed, or None if unknown.
+
+    Added in feature level 9 (a version of the cluster's data format).
+    """
     seen_bytes: int | None = None
-    """The size of the current cleanup's target before any attempt, if a claim reported it. Added in feature level 9."""
+    """The size of the current cleanup's target before any attempt, if a claim reported it.
+
+    Added in feature level 9 (a version of the cluster's data format).
+    """
     renewed_token: int = 0
     """The token of the latest lease without a session that its holder promised to renew.
 
-    Set only at feature level 9.
+    Set only at feature level 9 (a version of the cluster's data format).
     """
     hold_ends: tuple[tuple[str, int], ...] = ()
-    """(hold id, the cluster time at which the hold is over) for each timed hold. Added in feature level 9."""
+    """(hold id, the cluster time at which the hold is over) for each timed hold.
+
+    Added in feature level 9 (a version of the cluster's data format).
+    """
     held_until_ms: int = 0
-    """When a timed hold on the resource last ended. Added in feature level 9.
+    """When a timed hold on the resource last ended.
+
+    Added in feature level 9 (a version of the cluster's data format).
 
     The grace starts at this time if the last lease ended earlier.
     """
     moved_away: bool = False
     """True if a holder has reported, since the latest acquire, that the target was renamed or removed.
 
-    Added in feature level 10.
+    Added in feature level 10 (a version of the cluster's data format).
     """
     first_due_ms: int = 0
     """The value that `due_ms` had before a retry changed it. Read it through `State.first_due_ms`.
 
-    Added in feature level 10.
+    Added in feature level 10 (a version of the cluster's data format).
     """
     drawn_in: int = 0
     """The cluster's incarnation number (raised by each restore) when the resource's random name was generated.
 
-    It is 0 if the number was not recorded. Added in feature level 10. A cluster at exactly that level records the
-    number only if it was recently restored.
+    It is 0 if the number was not recorded. Added in feature level 10 (a version of the cluster's data format). A
+    cluster at exactly that level records the number only if it was recently restored.
     """
     quiet_ms: int = 0
-    """How long the target must stay unmodified before it is deleted: see `witnesses`. Added in feature level 11.
+    """How long the target must stay unmodified before it is deleted: see `witnesses`.
+
+    Added in feature level 11 (a version of the cluster's data format).
 
     The field is set when a holder dies, because the holder's child process may still be writing to the target.
     """
@@ -763,31 +828,35 @@ class Resource(Record, frozen=True):
     """Identifies the restore that lost this resource, if a holder has re-created the resource since.
 
     The value is the namespace's `Doubt.token` at the time of the re-creation. It determines whether the cleanup needs
-    an operator's approval: see `doubts`. Added in feature level 11.
+    an operator's approval: see `doubts`. Added in feature level 11 (a version of the cluster's data format).
     """
     erased_in: int = 0
     """The cluster's incarnation number (raised by each restore) when an operator ran `cleanup now` on this resource.
 
     After a restore, a cleanup needs an operator's approval, and that command counts as the approval: see `doubts`.
-    Added in feature level 11.
+    Added in feature level 11 (a version of the cluster's data format).
     """
     is_scratch: bool = False
-    """True for a temporary resource that only the program which created it has leased. Added in feature level 11."""
+    """True for a temporary resource that only the program which created it has leased.
+
+    Added in feature level 11 (a version of the cluster's data format).
+    """
     kept_as: bool = False
     """True if the target has moved away (`moved_away`) because `keep_as` renamed it in order to keep it.
 
-    Added in feature level 11.
+    Added in feature level 11 (a version of the cluster's data format).
     """
     lost_by: tuple[str, ...] | None = None
     """The holders that were expected to renew their leases on this resource, but whose leases expired.
 
-    None if they are not recorded. Added in feature level 12.
+    None if they are not recorded. Added in feature level 12 (a version of the cluster's data format).
     """
     is_unrelated: bool = False
     """True if, when the grace ended, the brakes counted none of the holders in `lost_by` as missing.
 
     `lost_by` lists the holders whose leases on this resource expired. If this field is True, a brake that engaged
-    because holders were shut down on purpose does not delay the cleanup: see `scale_ins`. Added in feature level 12.
+    because holders were shut down on purpose does not delay the cleanup: see `scale_ins`. Added in feature level 12 (a
+    version of the cluster's data format).
     """
 
     @override
@@ -885,7 +954,7 @@ class Kept(Record, frozen=True):
 class Keeping(Record, frozen=True):
     """The memory budget for remembering keeps, and how many keeps were forgotten to stay within it.
 
-    Added in feature level 8.
+    Added in feature level 8 (a version of the cluster's data format).
     """
 
     mib_max: int
@@ -895,7 +964,10 @@ class Keeping(Record, frozen=True):
 
 
 class KeepBlock(Record, frozen=True):
-    """A block of one namespace's keeps, packed into bytes: see `keep_table`. Added in feature level 8."""
+    """A block of one namespace's keeps, packed into bytes: see `keep_table`.
+
+    Added in feature level 8 (a version of the cluster's data format).
+    """
 
     number: int
     namespace: str
@@ -904,7 +976,9 @@ class KeepBlock(Record, frozen=True):
 
 
 class Reading(Record, frozen=True):
-    """Marks a resource whose name had already been made permanent when a holder leased it. Added in feature level 8.
+    """Marks a resource whose name had already been made permanent when a holder leased it.
+
+    Added in feature level 8 (a version of the cluster's data format).
 
     The resource owns no target, but its holders are using the kept targets.
     """
@@ -916,7 +990,10 @@ class Reading(Record, frozen=True):
 
 
 class Marked(Record, frozen=True):
-    """A table row that only records that a resource or holder belongs to a set. Added in feature level 8."""
+    """A table row that only records that a resource or holder belongs to a set.
+
+    Added in feature level 8 (a version of the cluster's data format).
+    """
 
     namespace: str
     name: str
@@ -937,7 +1014,10 @@ class Embargo(Record, frozen=True):
     """The cluster time from which the name and the targets can be leased again."""
     more_targets: tuple[str, ...] = ()
     token: int = 0
-    """The token of the claim that set `until_ms`, or 0 if no claim did. Added in feature level 9."""
+    """The token of the claim that set `until_ms`, or 0 if no claim did.
+
+    Added in feature level 9 (a version of the cluster's data format).
+    """
     before_ms: int = 0
     """The value of `until_ms` before the claim in `token` extended the embargo, saved so that this can be undone."""
 
@@ -991,9 +1071,15 @@ class HandlerAnswer(Record, frozen=True):
     begun: bool = False
     """True if this response or an earlier one reported that something has been deleted, or will be."""
     is_locked: bool = False
-    """True if the cleanup waits because a program's `with` block still locks the target. Added in feature level 11."""
+    """True if the cleanup waits because a program's `with` block still locks the target.
+
+    Added in feature level 11 (a version of the cluster's data format).
+    """
     is_timed: bool = False
-    """True if the wait will end by itself, as a retention period with an end date does. Added in feature level 12."""
+    """True if the wait will end by itself, as a retention period with an end date does.
+
+    Added in feature level 12 (a version of the cluster's data format).
+    """
 
 
 BatchCounts = tuple[int, ...]
@@ -1001,7 +1087,10 @@ BatchCounts = tuple[int, ...]
 
 
 class BatchReport(Record, frozen=True):
-    """A report of the batches of rows that one cleanup attempt has committed. Added in feature level 12."""
+    """A report of the batches of rows that one cleanup attempt has committed.
+
+    Added in feature level 12 (a version of the cluster's data format).
+    """
 
     used: BatchCounts = ()
     """For each step of an `sql` cleanup, how many batches of rows have been committed or may have been."""
@@ -1023,7 +1112,7 @@ class BatchReport(Record, frozen=True):
 class BatchProgress(Record, frozen=True):
     """The totals of all `BatchReport`s for a resource's current cleanup: see `row_batches`.
 
-    Added in feature level 12.
+    Added in feature level 12 (a version of the cluster's data format).
     """
 
     namespace: str
@@ -1044,7 +1133,8 @@ RECENT_MIN = 3
 
 
 class Cleaned(Record, frozen=True):
-    """Counters of how one namespace's cleanups have ended since feature level 7.
+    """Counters of how one namespace's cleanups have ended since feature level 7 (a version of the cluster's data
+    format).
 
     The counters help to detect a misconfigured path, which makes most cleanups find nothing to delete. With
     `Features.step_outcomes`, a resource counts once, however many cleanups it has.
@@ -1081,7 +1171,10 @@ class Cleaned(Record, frozen=True):
 
 
 class Removed(Record, frozen=True):
-    """The total bytes that one handler has removed in one namespace. Added in feature level 9."""
+    """The total bytes that one handler has removed in one namespace.
+
+    Added in feature level 9 (a version of the cluster's data format).
+    """
 
     namespace: str
     handler: str
@@ -1109,8 +1202,9 @@ class Tombstone(Record, frozen=True):
     outcome: CleanupOutcome = CleanupOutcome.UNREPORTED
     last_holder: str = ""
     number: int = 0
-    """This record's key in `State.deletions`, which is the index of the event for the cleanup. 0 before feature level
-    7.
+    """This record's key in `State.deletions`, which is the index of the event for the cleanup.
+
+    0 before feature level 7 (a version of the cluster's data format).
     """
     steps: Steps | None = None
     """The resource's cleanups, if it had several. `cleanup` and `outcome` then describe the last one that finished."""
@@ -1161,15 +1255,19 @@ class Namespace(Record, frozen=True):
     Until then, returning holders can lease their orphans again.
     """
     brake_wait_ms_max: int = 86_400_000
-    """The longest time that an engaged brake waits for missing holders. Added in feature level 7."""
+    """The longest time that an engaged brake waits for missing holders.
+
+    Added in feature level 7 (a version of the cluster's data format).
+    """
     silence_wait_ms: int = 3_600_000
-    """How long a silent holder's session stays alive after its TTL has passed. It has no effect before feature level
-    11.
+    """How long a silent holder's session stays alive after its TTL has passed.
+
+    It has no effect before feature level 11 (a version of the cluster's data format).
     """
     scratch_grace_ms: int | None = None
     """A shorter minimum grace for a temporary resource that its creator has released, and that nobody else has leased.
 
-    See `State.grace_ms`. Added in feature level 11.
+    See `State.grace_ms`. Added in feature level 11 (a version of the cluster's data format).
     """
 
 
@@ -1199,7 +1297,10 @@ class MemberRecord(Record, frozen=True):
     feature_level: int
     """The highest feature level that the node can read (see `features`), or 0 until the node has registered."""
     peer: str = ""
-    """The address to which other nodes forward operations. Empty in records of feature level 1."""
+    """The address to which other nodes forward operations.
+
+    Empty in records of feature level 1 (a version of the cluster's data format).
+    """
     role: MemberRole = MemberRole.VOTER
 
 
@@ -1233,7 +1334,7 @@ class Bounds(Record, frozen=True):
     namespaces_max: int = 1_000
     members_max: int = 15
     claim_ms_max: int = 15 * 60_000
-    """The longest duration of a claim before feature level 9.
+    """The longest duration of a claim before feature level 9 (a version of the cluster's data format).
 
     From that level on, `LONG_CLAIM_MS_MAX` applies instead.
     """
@@ -1388,7 +1489,10 @@ class FleetSettings(Record, frozen=True):
 
 
 class FleetBrake(Record, frozen=True):
-    """The settings and state of the cluster-wide brake. Added in feature level 4."""
+    """The settings and state of the cluster-wide brake.
+
+    Added in feature level 4 (a version of the cluster's data format).
+    """
 
     settings: FleetSettings = FleetSettings()
     revision: int = 1
@@ -1409,7 +1513,7 @@ class FleetBrake(Record, frozen=True):
 class StoreRecord(Record, frozen=True):
     """A store in which a handler deletes things, such as a folder or a bucket: see `Store` in `handlers/interface.py`.
 
-    Added in feature level 9.
+    Added in feature level 9 (a version of the cluster's data format).
     """
 
     name: str
@@ -1436,7 +1540,7 @@ The row covers the time before the cluster recorded each handler's stores. It is
 class HandlerStores(Record, frozen=True):
     """A handler that has been used, and the stores (such as buckets) in which it deletes, once those are known.
 
-    Added in feature level 9.
+    Added in feature level 9 (a version of the cluster's data format).
     """
 
     handler: str
@@ -1445,7 +1549,10 @@ class HandlerStores(Record, frozen=True):
 
 
 class Breaker(Record, frozen=True):
-    """A handler's open circuit breaker, which pauses the handler's cleanups. Added in feature level 4."""
+    """A handler's open circuit breaker, which pauses the handler's cleanups.
+
+    Added in feature level 4 (a version of the cluster's data format).
+    """
 
     handler: str
     reason: str
@@ -1495,7 +1602,7 @@ class Quarantine(Record, frozen=True):
 class NamespaceWait(Record, frozen=True):
     """How long one namespace's cleanups wait after a restore. It overrides the cluster-wide wait (`Quarantine`).
 
-    Added in feature level 10.
+    Added in feature level 10 (a version of the cluster's data format).
     """
 
     namespace: str
@@ -1506,7 +1613,8 @@ class NamespaceWait(Record, frozen=True):
 class Doubt(Record, frozen=True):
     """Records which of a namespace's resources are *in doubt*: a restore may have lost a request to keep them.
 
-    Such resources are cleaned only once an operator allows it: see `doubts`. Added in feature level 11.
+    Such resources are cleaned only once an operator allows it: see `doubts`. Added in feature level 11 (a version of
+    the cluster's data format).
     """
 
     namespace: str
@@ -1542,7 +1650,8 @@ class Conflict(StrEnum):
 class RootConflict(Record, frozen=True):
     """A record that a root's progress file contradicts the cluster's log, which stops all cleanups in that root.
 
-    The leader writes its position in the log to that file: see `cleanup/root_watch.py`. Added in feature level 11.
+    The leader writes its position in the log to that file: see `cleanup/root_watch.py`. Added in feature level 11 (a
+    version of the cluster's data format).
     """
 
     id: str
@@ -1555,7 +1664,7 @@ class RootConflict(Record, frozen=True):
 class ReusedRoot(Record, frozen=True):
     """A root in which an earlier cluster with the same id has run cleanups: see `reused_roots`.
 
-    Added in feature level 12.
+    Added in feature level 12 (a version of the cluster's data format).
     """
 
     progress_file: str
@@ -1570,7 +1679,10 @@ HostKey = tuple[str, str]
 
 
 class AbsentHost(Record, frozen=True):
-    """A host that has resources but no connected worker: see `absent_hosts`. Added in feature level 12."""
+    """A host that has resources but no connected worker: see `absent_hosts`.
+
+    Added in feature level 12 (a version of the cluster's data format).
+    """
 
     handler: str
     host: str
@@ -1578,9 +1690,11 @@ class AbsentHost(Record, frozen=True):
 
 
 class FoundingTime(Record, frozen=True):
-    """The first Unix time in the cluster's log. Every temporary name of this cluster was generated after this time.
+    """The first Unix time in the cluster's log.
 
-    Added in feature level 12.
+    Every temporary name of this cluster was generated after this time.
+
+    Added in feature level 12 (a version of the cluster's data format).
     """
 
     incarnation: int
@@ -1590,7 +1704,7 @@ class FoundingTime(Record, frozen=True):
 class AwaitedHold(Record, frozen=True):
     """A hold that will be placed as soon as the resource with this name has a cleanup: see `lockouts`.
 
-    Added in feature level 10.
+    Added in feature level 10 (a version of the cluster's data format).
     """
 
     namespace: str
@@ -1634,7 +1748,7 @@ class Succession(Record, frozen=True):
     left_out_ttls: tuple[tuple[str, int], ...] = ()
     """For each namespace, the longest TTL of a timer or ticket in the log entries that the restore leaves out.
 
-    Each item is (namespace, TTL). Added in feature level 10.
+    Each item is (namespace, TTL). Added in feature level 10 (a version of the cluster's data format).
     """
 
 
