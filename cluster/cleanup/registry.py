@@ -331,7 +331,8 @@ class HandlerRegistry:
         """
         comparison = self._comparisons.get(cleanup.handler, _NOT_COMPARED)
         if comparison.is_ambiguous(cleanup.target):
-            with suppress(Exception):  # a plug-in may raise; the target is then a guess, checked before deleting
+            # A plug-in may raise. The last line's target is then returned, which the handler checks before it deletes.
+            with suppress(Exception):
                 derived = self._handlers[cleanup.handler].handler.canonical_target(dict(cleanup.parameters))
                 if comparison.to_stored_target(derived) == cleanup.target:
                     return derived

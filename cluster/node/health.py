@@ -216,9 +216,9 @@ class NodeStatusBoard(PeerStatus):
 class ClockWatch(ApplyListener):
     """Measures how fast cluster time advances compared with real time, while this node is the leader.
 
-    `speed` is the median over the most recent intervals. An outage stops the cluster clock by design (I7), but does not
-    affect the median. That is because samples are taken only when a log entry is applied, so a whole outage falls into
-    a single interval.
+    `speed` is the median over the most recent intervals between samples. An outage stops the cluster clock by design
+    (I7), but does not affect the median: no log entry is applied during an outage, so no sample is taken, and the whole
+    outage falls into a single interval.
     """
 
     def __init__(self, leadership: Leadership, monotonic_ns: Callable[[], int]) -> None:

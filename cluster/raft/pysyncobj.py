@@ -117,7 +117,9 @@ class Compaction:
     """Replaces pysyncobj's snapshot serializer and the name of its snapshot file, to avoid unsafe behaviour in
     pysyncobj.
 
-    That behaviour is listed as hazards 18 and 19. Our own `snapshots` code takes, sends and receives snapshots, and
+    That behaviour is listed as hazards 18 and 19 at the top of this module.
+
+    Our own `snapshots` code takes, sends and receives snapshots, and
     makes them durable first. So this class never forks, blocks or touches a file.
 
     It normally reports that it is busy, which keeps pysyncobj from taking a snapshot itself. After `compact_before` it

@@ -146,10 +146,9 @@ class Program:
         self.troubled_until_ns = -math.inf
         """The end of the latest fault of any kind that hit this program."""
         self.stopped_ns = -math.inf
-        """The latest time at which this program's client may have dropped the background calls that it still had to
-        make.
+        """When this program was last killed or terminated, or the operator may have closed one of its sessions.
 
-        That happens when the program is killed or terminated, or when the operator closes one of its sessions.
+        Each of these events makes the program's client drop the background calls that it still had to make.
         """
         self.ended_sessions: list[Session | str] = []
         """The sessions that were closed or revoked on purpose. The client's implicit sessions are listed by id."""

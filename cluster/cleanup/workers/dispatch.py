@@ -229,9 +229,9 @@ class Dispatcher:
     # -- without a worker -------------------------------------------------------------------------------------
 
     def _iter_attempts_that_fail_overdue(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
-        """Yield attempts that fail the queue's cleanups that have waited too long for a worker.
+        """Yield attempts that make dead letters of the queue's cleanups that have waited too long for a worker.
 
-        Those cleanups become dead letters, unless a worker has become available.
+        Yield nothing if a worker has become available.
         """
         absent_ms_max = self._absent_ms_max(line.handler, line.host) or 0
         waiting = self._ledger.waiting(line.handler, line.host).get(line.namespace, iter(()))
