@@ -114,16 +114,14 @@ _ROLES = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)  # indexed by pysyncobj's 
 
 
 class Compaction:
-    """Replaces pysyncobj's snapshot serializer and the name of its snapshot file, to avoid unsafe behaviour in
-    pysyncobj.
+    """Replaces pysyncobj's snapshot serializer and the name of its snapshot file.
 
-    That behaviour is listed as hazards 18 and 19 at the top of this module.
+    This avoids unsafe behaviour in pysyncobj: hazards 18 and 19 in the list at the top of this module. Our own
+    `snapshots` code takes, sends and receives snapshots, and makes them durable first. So this class never forks,
+    blocks or touches a file.
 
-    Our own `snapshots` code takes, sends and receives snapshots, and
-    makes them durable first. So this class never forks, blocks or touches a file.
-
-    It normally reports that it is busy, which keeps pysyncobj from taking a snapshot itself. After `compact_before` it
-    reports success once, which makes pysyncobj drop the oldest log entries.
+    The class normally reports that it is busy, which keeps pysyncobj from taking a snapshot itself. After
+    `compact_before` it reports success once, which makes pysyncobj drop the oldest log entries.
     """
 
     def __init__(self, journal: Journal) -> None:
