@@ -170,8 +170,9 @@ class Features:
     long_retries = Since(7)
     """By default, new namespaces retry a failing cleanup for hours instead of minutes."""
     steady_trials = Since(7)
-    """When a circuit breaker tests a handler with a cleanup that had already failed, another failure of that cleanup
-    does not lengthen the breaker's pause.
+    """A circuit breaker does not lengthen its pause if its test of the handler uses a cleanup that had already failed.
+
+    If that cleanup fails again, the handler may be healthy, and only the cleanup broken.
     """
     renewers = Since(7)
     """Brakes count only holders that are known to renew their leases."""

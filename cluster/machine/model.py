@@ -337,8 +337,9 @@ class EndedLease(Record, frozen=True):
     reason: EndReason
     labels: Labels
     created_ms: int = 0
-    """When the lease was acquired, or 0 in records from before feature level 5 (a version of the cluster's data
-    format).
+    """When the lease was acquired.
+
+    It is 0 in records from before feature level 5 (a version of the cluster's data format).
     """
     kind: LeaseKind | None = None
     """Whether the lease was a heartbeat, a timer or a ticket.
@@ -373,8 +374,7 @@ class Overdue(Record, frozen=True):
     heard_ms: int
     """When the holder last renewed the session."""
     promised_ms: int = 0
-    """The deadline that the session had when the cluster was upgraded to feature level 11 (a version of the cluster's
-    data format).
+    """The session's deadline at the upgrade to feature level 11 (a version of the cluster's data format).
 
     It is 0 unless the session was being kept alive despite missed heartbeats at that moment.
     """
@@ -408,9 +408,7 @@ class CutVerdict(Record, frozen=True):
     """
 
     def known_holders(self, scope: str) -> int | None:
-        """Return the decision for one namespace (`in_namespace`), or for the whole cluster (`in_fleet`) if `scope` is
-        "".
-        """
+        """Return the decision for the namespace `scope`, or for the whole cluster if `scope` is empty."""
         return self.in_namespace if scope else self.in_fleet
 
 
@@ -1133,8 +1131,9 @@ RECENT_MIN = 3
 
 
 class Cleaned(Record, frozen=True):
-    """Counters of how one namespace's cleanups have ended since feature level 7 (a version of the cluster's data
-    format).
+    """Counters of how one namespace's cleanups have ended.
+
+    Counting begins at feature level 7 (a version of the cluster's data format).
 
     The counters help to detect a misconfigured path, which makes most cleanups find nothing to delete. With
     `Features.step_outcomes`, a resource counts once, however many cleanups it has.

@@ -37,8 +37,7 @@ LANES = (ALARMS, QUOTAS, (*STORE_EPISODES, *(RESTORE,) * len(STORE_EPISODES)))
 SILENT_S = (1.1 * TTL_S, 1.4 * TTL_S)
 """The range of how long a program is cut off while an alarm or quota is active.
 
-The time is long enough for the program's session to expire, but shorter than the TTL plus the longer of the graces that
-the programs use.
+The time is long enough for the program's session to expire, but shorter than the TTL plus `simulation.LONG_GRACE_S`.
 """
 FULL_DISK_BYTES = 64 * MIB
 FULL = 1
