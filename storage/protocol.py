@@ -159,11 +159,14 @@ class ArchiveStorage(Protocol):
         """
 
     async def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
-        """Delete the entries below `below_index` that no complete snapshot needs. Raises Fenced.
+        """Delete the archived log entries below `below_index` that no complete snapshot needs.
 
-        Once this incarnation has a complete snapshot, entries of earlier incarnations are also deleted, unless their
-        snapshots need them. A backend may keep more than it must. Returns this incarnation's remaining spans. The last
-        span is kept even if it is empty.
+        Once the writer's incarnation (the cluster since its founding or latest restore) has a complete snapshot, the
+        entries of earlier incarnations are also deleted, unless their snapshots need them. A backend may keep more than
+        it must.
+
+        Returns the remaining spans (contiguous ranges of entries) of the writer's incarnation. The last span is kept
+        even if it is empty. Raises Fenced if the writer has been superseded.
         """
 
 
@@ -224,11 +227,14 @@ class IncarnationStorage(Protocol):
     """
 
     async def reserve(self, incarnation: Incarnation, *, by: str) -> None:
-        """Permanently reserve an incarnation that is higher than all reserved ones. Idempotent for the same id.
+        """Permanently reserve the number of a new incarnation (a cluster after its founding or a restore).
 
-        If callers race for one number, exactly one wins. After the call no write of a lower incarnation succeeds,
-        except a write to the history that is already running. Every incarnation, including the first, is reserved
-        before it writes. Raises IncarnationTaken.
+        The number must be higher than all reserved ones. Every incarnation, including the first, is reserved before it
+        writes. After the call, no write of a lower incarnation succeeds, except a write to the history that is already
+        running.
+
+        If callers race for one number, exactly one wins. Raises IncarnationTaken. Repeating the call with the same
+        incarnation id is harmless.
         """
 
     async def list_reservations(self) -> Sequence[Reservation]:

@@ -1,4 +1,6 @@
-"""Mutants of workers, and of the leader's code that assigns tasks to workers."""
+"""Mutants (deliberate bugs that the chaos tests must detect) in workers, and in the leader's code that gives them
+tasks.
+"""
 
 from typing import Any
 

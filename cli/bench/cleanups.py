@@ -1,8 +1,8 @@
 """Benchmark scenarios for cleanup throughput: cleanups are paused until all are due, and then resumed.
 
-The measured time runs from the resume until the cluster has none of the resources. The leases are released, because an
-expiry could engage the brake. Meanwhile one lease is renewed at a fixed rate, to show how the cleanups affect live
-holders.
+The measured time runs from the resume until all the resources are gone from the cluster. The benchmark ends the leases
+by releasing them, because letting them expire could engage the brake. During the cleanups, one other lease is renewed
+at a fixed rate, to show how the cleanups affect live holders.
 """
 
 import asyncio
@@ -206,7 +206,7 @@ async def _resume_and_time_cleanups(
     wait_s = LONG_WAIT_S_MAX + things / DELETED_PER_S_MIN
     run.print_progress("resuming cleanups")
     async with renew_in_background(subject) as renewals:
-        # Cleanups slow down just after an acquire, so wait until the renewed lease's acquire is no longer recent.
+        # The cluster slows cleanups down briefly after any acquire, including the one just made. Wait that out.
         await asyncio.sleep(CALLED_WITHIN_MS / 1_000)
         renewals.latencies_ns.clear()
         probe_loops = [probe.run(subject.acquire)] if probe else []

@@ -7,9 +7,9 @@ A *reference* is a name that the application still uses, such as a path in its d
 3. Check the store again for things that changed in the meantime.
 4. Search the raw text of the references for the names of the remaining things.
 
-This order gives a correct result while the application is running. A writer takes a lease, writes, commits its
-reference, and then keeps or releases. So if a listed thing has no lease in step 1, its reference is already in every
-list that is read afterwards.
+This order gives a correct result even while the application is running. The application takes a lease, writes the
+thing, commits its reference, and only then keeps the thing or releases the lease. So if a listed thing has no lease in
+step 1, its reference is already in every list that is read afterwards.
 """
 
 import asyncio

@@ -292,9 +292,10 @@ def _path_suffixes(path: str) -> Iterator[str]:
 
 
 def _numbered_lines(pieces: Iterable[str]) -> Iterator[tuple[int, str]]:
-    """Yield each line with its number. A NUL also ends a line.
+    """Yield each line of the text with its number. A NUL character also ends a line.
 
-    Text that looks like UTF-16 appended to another encoding is additionally yielded with its NULs removed.
+    If a part of the text looks like UTF-16 that was appended to text in another encoding, that part is yielded once
+    more with its NULs removed.
     """
     number = 1
     rest = ""

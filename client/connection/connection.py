@@ -290,12 +290,14 @@ class CallBackoff:
 def attempt_timeout_s(timeout_s: float, remaining_s: float, endpoints: int, *, renews: bool = False) -> float:
     """Return the timeout of one attempt, in seconds.
 
-    The call's timeout is divided among the endpoints, so that a hanging node cannot use all of it. There is one extra
-    share: if all connections have died silently, the first node is tried again on a new connection. The request id
-    makes that safe. With a single node, an earlier attempt may still be answered (see `Attempts`).
+    The call's timeout is divided among the endpoints, so that a hanging node cannot use all of it. One extra share lets
+    the first node be tried again on a new connection, in case all connections have died silently. Sending the request
+    again is safe, because it keeps its request id. With a single node, an earlier attempt may still be answered (see
+    `Attempts`).
 
-    A single address may be a load balancer that routes to a partitioned node several times in a row. A call that
-    `renews` therefore makes more attempts there: a renewal is cheap, and its failure leads to deletions (I15).
+    If there is only one address, a call that `renews` a lease or session gets more attempts. That address may be a load
+    balancer, which can route to a partitioned node several times in a row. A renewal is cheap to repeat, and its
+    failure leads to deletions (I15).
     """
     attempt_count = RENEWAL_ATTEMPTS if renews and endpoints == 1 else endpoints + 1
     share = max(ATTEMPT_S_MIN, timeout_s / attempt_count)
@@ -844,9 +846,10 @@ class Connection:
         return message
 
     async def _connect(self, endpoint: Endpoint, within_s: float) -> float:
-        """Establish the connection with a health check, and return the seconds that are left of `within_s`.
+        """Establish the connection by sending a health check, and return the seconds that are left of `within_s`.
 
-        Connecting is a separate step because gRPC does not report whether a failed request was sent.
+        The client connects before it sends the real request, so that after a failure to connect it knows that the
+        request was not sent. gRPC itself does not report whether a failed request was sent.
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + within_s

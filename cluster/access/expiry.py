@@ -15,7 +15,7 @@ RECENT_MS = HOUR_MS
 """How long after its last call a credential can still count as in use."""
 IDLE_MS_MIN = 5 * MINUTE_MS
 IDLE_GAPS = 3
-"""The factor that decides when an expiring certificate counts as no longer used.
+"""How many of its longest intervals between calls an expiring certificate must stay idle to count as no longer used.
 
 With 3, a certificate that was used at least every 10 minutes counts as unused after 30 idle minutes. It must also have
 been idle for at least `IDLE_MS_MIN`.
@@ -85,7 +85,7 @@ def most_urgent_expiry(validities: Sequence[Validity], now_ms: int) -> Validity:
 
 
 def most_urgent_expiry_in_chain(chain: Sequence[Validity], now_ms: int) -> Validity:
-    """Return the most urgent validity period in a certificate chain.
+    """Return the validity period of the certificate in the chain that most urgently needs to be replaced.
 
     A short-lived certificate is considered only if it is the first in the chain to expire.
     """

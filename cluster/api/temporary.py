@@ -554,7 +554,7 @@ async def _look_up_file_to_keep(call: Call, request: temporary_pb2.KeepRequest) 
     await _validate_and_catch_up(call, request)
     place = request.place
     if request.is_destination:
-        # Check only the parent folders, because the new file may reuse the generated name of another file.
+        # Look for a random temporary name only in the parent folders. The new file itself may take over such a name.
         _refuse_generated_name(
             call, place, place.mount if place.root else f"{place.path.rpartition('/')[0]} {place.mount}"
         )

@@ -276,9 +276,10 @@ class RootWatch:
             self.registry.on_enabled()
 
     async def _read_and_update_progress(self, root: _Root) -> bool:
-        """Read the root's progress file, record any conflict, and update the file if this cluster may use the root.
+        """Read the root's progress file, and update it if this cluster may use the root.
 
-        Return True if cleanups may start in the root.
+        If the file shows a conflict (a sign of lost writes or of a rival cluster), record that. Return True if cleanups
+        may start in the root.
         """
         machine = self.machine
         first_index = self._first_index

@@ -31,9 +31,9 @@ HOPS_MAX = 4
 STAND_BACK_S = 0.0004
 """The longest time, per call, for which the event loop blocks on purpose, so that a thread can finish its calls.
 
-The thread releases the GIL at every system call. A busy event loop would take the GIL each time and keep it for
-milliseconds, so deleting would be slowest under the heaviest lease load. For comparison, removing a file takes 0.2 ms
-on a slow machine.
+The thread releases the GIL at every system call. If the event loop did not block, a busy loop would take the GIL each
+time and keep it for milliseconds. Deleting would then be slowest under the heaviest lease load. The value compares with
+the 0.2 ms that removing a file takes on a slow machine.
 """
 CHECK_EVERY_S = 0.1
 CALLS_PER_CHECK_MIN = 10

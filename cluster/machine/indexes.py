@@ -380,15 +380,18 @@ class TargetIndex:
         Consecutive acquires often use the same folder.
         """
         self._gained = 0
-        """The net number of targets added in the cached folder, which has not been applied to `_below` yet.
+        """The net number of targets that were added in the most recently used folder, and are not counted in `_below`
+        yet.
 
-        `_below` is updated only when a different folder is cached. Until then, only the counts of the cached folder and
-        its parents are out of date, and a lookup of a target inside that folder does not read them.
+        `_below`, which counts the targets under each folder, is updated only when a different folder is used. The delay
+        is harmless: only the counts of this folder and its parents are out of date, and a lookup of a target inside
+        this folder does not read them.
         """
         self._parents_are_unowned = False
-        """True if the cached folder and all of its parents are known to have no owner.
+        """True if it is known that neither the most recently used folder nor any of its parents is a resource's target.
 
-        If one of those folders gets an owner, a different folder is cached, which resets this flag.
+        The flag cannot go stale. When such a folder becomes a target, the most recently used folder changes, which
+        resets it.
         """
 
     def owner(self, target: str) -> int | None:

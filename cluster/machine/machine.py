@@ -69,9 +69,9 @@ class Applied(msgspec.Struct, frozen=True):
     refused: Refused | None = None
     endings: tuple[Ending, ...] = ()
     sweep_behind: bool = False
-    """True if more has expired than one batch may process.
+    """True if more timers, such as those of leases, have expired than one batch may process.
 
-    The next batch continues that work, so it will be slow too.
+    The next batch continues to process them, so it will be slow too.
     """
 
 
@@ -161,7 +161,7 @@ class Machine(Queries):
     def apply(self, payload: bytes) -> Applied:
         """Apply one log entry, and return its result.
 
-        Raise `codec.FormatTooNew` if the entry needs a higher feature level. Any other exception is a bug.
+        Raise `codec.FormatTooNew` if the entry's format is newer than this node can read. Any other exception is a bug.
         """
         try:
             batch = codec.decode_batch(payload, self.level)
@@ -182,7 +182,7 @@ class Machine(Queries):
         record_time_of_day(state, batch.unix_ms, moved=moved)
         requests.evict(state)
         is_sweep_behind = sweep.sweep(state)
-        # Every member can read a feature level that is already in use, so such a batch needs no level check.
+        # If the cluster already uses the batch's format (feature level), every member can read it, so skip that check.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_feature_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
         state.digest.flush_if_needed()

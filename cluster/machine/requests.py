@@ -103,7 +103,7 @@ def apply_once(state: State, operation: Repeatable, apply: Callable[[State, Any]
     payload = payload_hash(operation)
     if not created_id and isinstance(operation, SettleCleanup) and state.features.all_verdicts:
         known = state.requests.get(key)
-        # During an upgrade, the attempts of one request may be logged in either the long or the short format.
+        # This operation has a long and a short encoding. During an upgrade, each attempt of a request may use either.
         if known is None or known.payload_hash != payload:
             payload = payload_hash(forms.to_short_verdict_form(operation))
     first = find_first_attempt(state, key, payload, kind)

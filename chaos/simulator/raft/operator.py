@@ -313,7 +313,7 @@ class Operator:
 
 
 LOST_MS = (1_300, 2_500)
-"""The range of the time at which a founding member loses its disk.
+"""The earliest and the latest simulated time at which one of the cluster's initial nodes loses its disk.
 
 By then, some entries have usually been committed.
 """

@@ -142,7 +142,8 @@ class Batch:
     def close_after_unlock(self, descriptor: int) -> None:
         """Close a descriptor later, when the root's lock is released.
 
-        Closing the last descriptor of a removed file frees its disk blocks, which can be slow.
+        Closing is postponed because it can be slow: closing the last descriptor of a removed file frees its disk
+        blocks.
         """
         self._descriptors.append(descriptor)
 

@@ -417,8 +417,8 @@ class FileHandler(BatchHandler):
     ) -> Callable[[Batch], str]:
         """Return a blocking function that inspects the target and returns its identity.
 
-        With `is_brief`, the check for writes after the last lease raises `LongWalkError` instead of scanning a large or
-        remote folder.
+        The inspection may have to check whether a folder was written to after its last lease ended. If `is_brief` is
+        set and the folder is large or remote, the function raises `LongWalkError` instead of scanning the folder.
         """
         device, _ = self._get_root_identity(place.root.name)
         queued_s = 0.0 if is_brief else time.monotonic()
@@ -683,7 +683,7 @@ def _run_purge_slice(purger: Purger, folders: Folders, fences: Sequence[Fence]) 
 
 
 def _require_committed_target(place: Place, committed: str) -> None:
-    """Raise `RootChangedError` if the path now resolves to a different target than the one that was committed."""
+    """Raise `RootChangedError` if the path no longer resolves to `committed`, the target that the cluster recorded."""
     if place.target != committed:
         former = committed.removeprefix(f"{SCHEME}:").removesuffix(f"/{place.path}")
         message = (

@@ -401,9 +401,9 @@ class Removal:
     def _remove_empty_parent_folders(self, folders: Folders) -> None:
         """Remove the empty folders above the target. Stop without an error at the first one that cannot be removed.
 
-        These folders cannot be the targets of other resources during this claim, because targets never overlap. If a
-        client leases one of them later, the root's lock and the fencing token keep an outdated attempt from removing
-        it.
+        Removing them is safe. During this claim they cannot be the targets of other resources, because targets never
+        overlap. If a client leases such a folder later, the root's lock and the fencing token keep an outdated attempt
+        from removing it.
         """
         parents = self.place.parents
         with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:

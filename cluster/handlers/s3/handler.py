@@ -248,7 +248,7 @@ class S3Handler(BatchHandler):
                 return result  # no freed size is reported, because objects that the store "deleted" are still listed
         if result.verdict is Verdict.GOES_ON:
             progress_key = (call.idempotency_key, call.identity)
-            # Fail if the previous attempt saw the same objects, or the cleanup would be retried forever with no delay.
+            # Fail if the previous attempt saw the same objects. Otherwise the cleanup would repeat forever, at once.
             if progress_key in self._partial_attempts:
                 problem = "the store confirmed the previous attempt's deletions, but still lists the same objects"
                 return CleanupResult.failed(problem, of_target=True)

@@ -199,8 +199,9 @@ class Looks:
             size = ENTRIES_PER_PLACE_MAX * len(places)
 
     async def _prefetch_uploads(self, bucket: str, prefix: str, places: list[Place], shared: Prefetched) -> None:
-        """Find the unfinished uploads of several targets with one listing, and record them in `shared` if it is
-        complete.
+        """Find the unfinished uploads of several targets with one listing.
+
+        Record the uploads in `shared`, but only if the listing is complete.
         """
         store = self._store
         limit = ENTRIES_PER_PLACE_MAX * len(places)

@@ -28,7 +28,8 @@ from garbagetruck.cluster.raft.wire import Natural
 FORMAT = 2
 """The newest snapshot format.
 
-A snapshot without a voter list is written in format 1, which feature level 1 can read.
+A snapshot without a list of voting nodes is still written in format 1, which even the oldest nodes (feature level 1)
+can read.
 """
 MAGIC = b"\xf3GTsnp\r\n"
 HEADER_BYTES = 4_096
@@ -73,10 +74,10 @@ def build_placeholder_entries(header: SnapshotHeader) -> tuple[LogTuple, LogTupl
 
 
 def is_placeholder(entry: LogTuple, previous_term: int | None) -> bool:
-    """Return True if `entry` may be a placeholder for a real entry that only a snapshot contains.
+    """Return True if the log entry may be a placeholder for a real entry that only a snapshot contains.
 
-    A placeholder has the same command as the no-op with which a leader starts its term. A no-op at the start of a term
-    is therefore the real entry, and any other no-op is a placeholder.
+    A placeholder looks like the no-op entry with which a leader starts its term, so only its position tells them apart.
+    A no-op at the start of a term is a real entry, and any other no-op is a placeholder.
     """
     command, index, term = entry
     if command != COMMAND:
