@@ -5,9 +5,9 @@ first of these reasons that applies:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 2. The resource has a hold.
 3. The cleanup's target is kept, or contains something that is kept.
-4. A *stop* applies, which is an obstacle that concerns a whole namespace. The stops are a pause, a brake that is engaged
-   or may be about to engage, the wait after a restore, a keep that a restore may have lost, and a root that an earlier
-   cluster has used. See `_find_namespace_wait_reasons`.
+4. A *stop* applies, which is an obstacle that concerns a whole namespace. The stops are a pause, a brake that is
+   engaged or may be about to engage, the wait after a restore, a keep that a restore may have lost, and a root that an
+   earlier cluster has used. See `_find_namespace_wait_reasons`.
 5. The cluster is behind with processing expiries (the *sweep*), and has not enabled `Features.fair_sweep`.
 6. The circuit breaker of the resource's handler is open.
 
