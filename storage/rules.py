@@ -123,10 +123,10 @@ def require_valid_span_start(first_index: int, span: Span | None, furthest_snaps
 def find_last_index_to_read(
     spans: Sequence[Span], incarnation: int, from_index: int, to_index: int | None = None
 ) -> int:
-    """Return the last log index that a read of the archive from `from_index` should yield.
+    """Return the last index to read: the end of the range of archived entries that contains `from_index`.
 
-    The result is `to_index`, or the end of the span (contiguous range of archived entries). Raises EntriesMissing if
-    `from_index` is neither inside a span nor directly after one.
+    If `to_index` is lower, return that instead. Raises EntriesMissing if `from_index` is neither inside such a range
+    nor directly after one.
     """
     for span in spans:
         if span.first_index <= from_index <= span.next_index:

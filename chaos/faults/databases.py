@@ -177,7 +177,7 @@ class DatabaseFull(DatabaseFault):
         disk.mount()
         location = disk.path / SPACE
         location.mkdir(mode=0o700)
-        owner.take_ownership(location)
+        owner.give(location)
         await database.execute_sql(f"CREATE TABLESPACE {SPACE} LOCATION '{location}'", *_build_move_tables_sql(SPACE))
         self._before = _count_log_lines(database, "No space left on device")
         await asyncio.to_thread(disk.fill_free_space)

@@ -131,7 +131,7 @@ def _start_servers(folder: Path, standbys: int) -> Iterator[EmbeddedPostgres]:
             (data / "postgresql.auto.conf").write_text(f"primary_conninfo = '{source}'\n", encoding="ascii")
             (data / "standby.signal").touch()
             for path in (data, *data.rglob("*")):
-                account.take_ownership(path)
+                account.give(path)
             standby = EmbeddedPostgres(data.parent, binaries, options=OPTIONS)
             stack.callback(standby.stop)
             standby.start()

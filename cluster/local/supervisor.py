@@ -42,7 +42,7 @@ from garbagetruck.storage.embedded.server import (
     EmbeddedPostgres,
     EmbeddedPostgresError,
     find_binaries,
-    read_server_major_version,
+    version_of,
 )
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
@@ -63,9 +63,7 @@ def set_up_postgres(options: UpOptions, folder: Path) -> Iterator[Mapping[str, o
     elif options.postgres in {"", EMBEDDED}:
         with contextlib.ExitStack() as stack:
             try:
-                server = EmbeddedPostgres(
-                    folder / _SERVER, find_binaries(version=read_server_major_version(folder / _SERVER))
-                )
+                server = EmbeddedPostgres(folder / _SERVER, find_binaries(version=version_of(folder / _SERVER)))
                 stack.callback(server.stop)  # registered first, so that an interrupted start also stops the server
                 server.start()
             except (EmbeddedPostgresError, OSError) as error:

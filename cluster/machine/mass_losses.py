@@ -320,7 +320,8 @@ def _sample_session_ids(state: State) -> Iterator[str]:
     """Return the ids of a sample of the sessions.
 
     The sample is spread evenly by age, because the sessions of one service are opened together. Its offset is a hash of
-    the cluster time, so the sample is the same on every node, and changes over time.
+    the cluster time, so the sample is the same on every node, and changes over time. Without the feature
+    `even_samples`, the sample is just the oldest sessions.
     """
     sessions = state.sessions
     if len(sessions) <= SESSIONS_SAMPLED_MAX or not state.features.even_samples:

@@ -67,7 +67,7 @@ class Account:
     user: int | None = None
     group: int | None = None
 
-    def take_ownership(self, path: Path) -> None:
+    def give(self, path: Path) -> None:
         """Make this account the owner of `path`. Raises OSError."""
         if self.user is not None and self.group is not None:
             os.chown(path, self.user, self.group)
@@ -96,7 +96,7 @@ class Account:
             return bool(status.st_mode & stat.S_IXGRP)
         return bool(status.st_mode & stat.S_IXOTH)
 
-    def require_folder_access(self, folder: Path) -> None:
+    def require(self, folder: Path) -> None:
         """Raise PostgresNotStarted unless this account has permission to enter `folder`."""
         if not self.can_enter(folder):
             raise PostgresNotStarted(
@@ -104,7 +104,7 @@ class Account:
                 "use a folder whose parents all users may enter, or do not run this as root"
             )
 
-    def wrap_command(self, *command: str | Path) -> list[str | Path]:
+    def command(self, *command: str | Path) -> list[str | Path]:
         """Wrap `command` so that it runs as this account, and keeps the process id that it is started with.
 
         The `user` argument of `subprocess` would fork, and fork handlers such as gRPC's may crash the child.
@@ -170,11 +170,7 @@ def find_binaries(named: Path | None = None, *, version: int | None = None) -> B
 
     Raises PostgresNotFound, and PostgresNotStarted if there is no account for the server.
     """
-    folders = (
-        [named]
-        if named is not None
-        else [*_find_folder_on_path(), *find_system_postgres_folders(), *find_folder_in_python_environment()]
-    )
+    folders = [named] if named is not None else [*_find_folder_on_path(), *system_folders(), *beside_python()]
     account = account_for_server()
     others = []
     for folder in folders:
@@ -199,7 +195,7 @@ def _find_folder_on_path() -> Iterator[Path]:
         yield Path(found).resolve().parent
 
 
-def find_system_postgres_folders() -> Iterator[Path]:
+def system_folders() -> Iterator[Path]:
     """Yield the folders in which system packages install PostgreSQL, newest version first for each location."""
     for pattern in _SYSTEM_FOLDERS:
         yield from sorted(Path("/").glob(pattern), key=_version_sort_key, reverse=True)
@@ -209,7 +205,7 @@ def _version_sort_key(path: Path) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", str(path))]
 
 
-def find_folder_in_python_environment() -> Iterator[Path]:
+def beside_python() -> Iterator[Path]:
     """Yield the folder of the PostgreSQL binaries in the current Python environment, if there are any."""
     program = Path(sysconfig.get_path("scripts")) / "postgres"
     if program.exists():
@@ -256,7 +252,7 @@ _OPTIONS = {"shared_buffers": "32MB", "max_connections": "50", "jit": "off", "un
 _NOT_DURABLE = {"fsync": "off", "full_page_writes": "off"}
 
 
-def read_server_major_version(folder: Path) -> int | None:
+def version_of(folder: Path) -> int | None:
     """Return the major PostgreSQL version that created the server in `folder`, or None if there is no server.
 
     Raises OSError.
@@ -356,9 +352,9 @@ class EmbeddedPostgres:
         self._folder.mkdir(parents=True, exist_ok=True)
         if account.user is not None:
             self._folder.chmod(0o711)  # the server's account may traverse the folder, but not list it
-        account.require_folder_access(self._folder)
-        account.require_folder_access(self._binaries.folder)
-        made_by = read_server_major_version(self._folder)
+        account.require(self._folder)
+        account.require(self._binaries.folder)
+        made_by = version_of(self._folder)
         if made_by is None:
             self._create_data_folder(account)
         elif made_by != self._binaries.version:
@@ -374,11 +370,11 @@ class EmbeddedPostgres:
         shutil.rmtree(staging, ignore_errors=True)
         initial_password.unlink(missing_ok=True)
         staging.mkdir(mode=0o700)
-        account.take_ownership(staging)
+        account.give(staging)
         password = secrets.token_urlsafe(24)
         create_file(initial_password, password, mode=PRIVATE)
-        account.take_ownership(initial_password)
-        command = account.wrap_command(
+        account.give(initial_password)
+        command = account.command(
             self._binaries.initdb, "--pgdata", staging, "--username", USER, "--pwfile", initial_password
         )
         command += ["--auth", "scram-sha-256", "--encoding", "UTF8", "--locale", "C"]
@@ -425,7 +421,7 @@ class EmbeddedPostgres:
         options = {"listen_addresses": HOST, "port": str(port)} | _OPTIONS
         if not self._durable:
             options |= _NOT_DURABLE
-        command = account.wrap_command(self._binaries.postgres, "-D", self._data_folder)
+        command = account.command(self._binaries.postgres, "-D", self._data_folder)
         for name, value in (options | self._options).items():
             command += ["-c", f"{name}={value}"]
         with self.log_file.open("ab") as log:

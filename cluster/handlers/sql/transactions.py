@@ -20,9 +20,9 @@ if TYPE_CHECKING:
 CONFLICTS_MAX = 50
 """The maximum number of retries of a transaction after a serialization failure, a deadlock or a table rewrite."""
 REPEATS_S_MAX = 0.5
-"""The limit on the time that a transaction may waste in retries.
+"""The limit on the time that a transaction may waste in retries. Large statements have `LARGE_REPEATS_S_MAX` instead.
 
-The time that each failed retry spent changing rows is added up. Once the sum reaches this limit, retrying stops.
+The duration of each failed retry is added up, except for steps that only lock rows. At this limit, retrying stops.
 """
 LARGE_ROWS_MIN = 10_000
 LARGE_REPEATS_S_MAX = 0.1

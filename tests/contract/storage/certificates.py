@@ -24,7 +24,7 @@ def tls_options(folder: Path) -> dict[str, str]:
     folder.chmod(0o711)
     for path in folder.iterdir():
         path.chmod(0o600 if path.suffix == ".key" else 0o644)
-        account_for_server().take_ownership(path)
+        account_for_server().give(path)
     return {"ssl": "on", "ssl_cert_file": str(folder / "server.pem"), "ssl_key_file": str(folder / "server.key")}
 
 

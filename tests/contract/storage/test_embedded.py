@@ -18,8 +18,8 @@ from garbagetruck.storage.embedded.server import (
     PostgresNotFound,
     PostgresNotStarted,
     account_for_server,
+    beside_python,
     find_binaries,
-    find_folder_in_python_environment,
 )
 from tests.contract.storage.processes import kill
 from tests.contract.storage.rigs import PostgresRig
@@ -31,7 +31,7 @@ from tests.programs import postgres
 def installed() -> Binaries:
     """Those beside this Python, unless they are in a folder that is closed to the server's account."""
     account = account_for_server()
-    return postgres(next(filter(account.can_enter, find_folder_in_python_environment()), None))
+    return postgres(next(filter(account.can_enter, beside_python()), None))
 
 
 @pytest.fixture(scope="module")
@@ -184,7 +184,7 @@ def test_requested_version_is_preferred(reachable_folder: Path, monkeypatch: pyt
     """An environment that is activated puts its own in front of the system's; so does the system's next version."""
     newer, older = programs(reachable_folder / "newer", "98.1"), programs(reachable_folder / "older", "97.3")
     monkeypatch.setenv("PATH", str(newer), prepend=os.pathsep)
-    monkeypatch.setattr(server, "find_system_postgres_folders", lambda: iter([older]))
+    monkeypatch.setattr(server, "system_folders", lambda: iter([older]))
     assert find_binaries() == find_binaries(version=96) == Binaries(newer, 98)
     assert find_binaries(version=97) == Binaries(older, 97)
 
@@ -196,7 +196,7 @@ def test_as_root_accessible_binaries_are_preferred(
     tmp_path.chmod(0o700)
     hidden, open_to_all = programs(tmp_path / "bin", "98.1"), programs(reachable_folder / "open", "97.3")
     monkeypatch.setenv("PATH", str(hidden), prepend=os.pathsep)
-    monkeypatch.setattr(server, "find_system_postgres_folders", lambda: iter([open_to_all]))
+    monkeypatch.setattr(server, "system_folders", lambda: iter([open_to_all]))
     assert find_binaries() == Binaries(open_to_all, 97)
 
 

@@ -31,9 +31,9 @@ async def pooler_of(server, role, reachable_folder, mode, dropped="", size=1):
     )
     runs_as = account_for_server()
     for path in (folder, *folder.iterdir()):
-        runs_as.take_ownership(path)
+        runs_as.give(path)
     with (folder / "log").open("w") as log:
-        process = await asyncio.to_thread(subprocess.Popen, runs_as.wrap_command(program, folder / "ini"), stderr=log)
+        process = await asyncio.to_thread(subprocess.Popen, runs_as.command(program, folder / "ini"), stderr=log)
 
     async def is_up():
         assert process.poll() is None, (folder / "log").read_text()
