@@ -913,7 +913,7 @@ class Cleanups(Service):
             What was recorded for each handler, in order.
 
         Raises:
-            StoresDiffer: The voting nodes do not all see the same stores.
+            StoresDiffer: No majority of the voting nodes answered, or those that answered see different stores.
         """
         answer = await self._caller.mutate(
             lambda stubs: stubs.cleanup.AcceptStores, timeout, cleanup_pb2.AcceptStoresRequest, handlers=handlers

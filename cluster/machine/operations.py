@@ -318,7 +318,7 @@ class OpenSession(Entry, frozen=True):
     ttl_ms: int
     caller: Caller | None = None
     resumes: bool = False
-    """True if the new session replaces a session of the same holder that has expired."""
+    """True if the new session replaces a session of the same holder that has expired, or that a restore lost."""
     only_comeback: bool = False
     """If True, open the session only if it is needed to replace lost leases, or if the holder presents a valid ticket.
 

@@ -37,7 +37,8 @@ def configure_logs(
     """Configure structlog and standard logging to use one format, with the node's id in every line.
 
     `log_format` is "auto", "json" or "console". `stream` defaults to standard error. `wall_ns` returns the Unix time in
-    nanoseconds for the timestamps. Libraries log only warnings and above. A `Secret` is rendered as asterisks.
+    nanoseconds for the timestamps. The libraries in `_LIBRARIES` log only warnings and above. A `Secret` is rendered as
+    asterisks.
     """
     target = sys.stderr if stream is None else stream
     as_json = log_format == "json" or (log_format == "auto" and not target.isatty())

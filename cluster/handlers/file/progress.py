@@ -82,9 +82,9 @@ class ProgressFile:
         return Path(self.root, f"{RESERVED_PREFIX}fence-progress-{self.cluster_id}")
 
     def read_current_root_id(self) -> str:
-        """Return the id that the root folder currently has, without comparing it to `root_id`.
+        """Return the id that the root folder currently has, or "" if it has none. `root_id` is not compared.
 
-        Raises `OSError`, or `RootChangedError` if the id file is damaged.
+        Raises `OSError`, or `RootChangedError` if the id file is damaged, is unreadable, or marks the root as moved.
         """
         with closing(os.open(self.root, O_PATH | os.O_DIRECTORY)) as folder:
             return read_root_id(self.root, folder)

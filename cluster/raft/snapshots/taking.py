@@ -53,8 +53,8 @@ _log = structlog.get_logger(__name__)
 class SnapshotSchedule:
     """Decides when this node takes a snapshot, and when it compacts the log.
 
-    When a snapshot is due, the `begin` callback requests it from the main loop. The main loop then calls
-    `build_header`, and finally `on_snapshot_taken` or `end_attempt`.
+    When a snapshot is due, the `begin` callback requests it from the main loop. The main loop then has the Raft
+    thread call `build_header`, and finally `on_snapshot_taken` or `end_attempt`.
     """
 
     def __init__(
