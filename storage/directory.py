@@ -43,7 +43,6 @@ from garbagetruck.storage.directory_files import lock_folder, make_folder, trans
 from garbagetruck.storage.directory_history import DirectoryHistory
 from garbagetruck.storage.errors import (
     ArchiveDamaged,
-    EntriesMissing,
     SnapshotDamaged,
     SnapshotTaken,
     SnapshotUnknown,
@@ -495,19 +494,23 @@ def _append_to_segments(
 
 
 def _read_segments(
-    folder: Path, incarnation: int, segments: Sequence[Segment], index: int, last: int
+    cluster: ClusterFolder, incarnation: int, segments: Sequence[Segment], index: int, last: int
 ) -> Iterator[ArchivedEntry]:
     """Yield the entries from `index` to `last` inclusive.
 
-    Raises ArchiveDamaged for a corrupt entry, and EntriesMissing if a segment file was deleted meanwhile.
+    Raises ArchiveDamaged for a corrupt or lost entry, and EntriesMissing if the archive was trimmed meanwhile.
     """
     for segment in segments:
         if segment.last_index < index or segment.first_index > last:
             continue
+        path = cluster.archive_folder(incarnation) / segment.name
+        after_segment = segment.last_index + 1
         try:
-            file = (folder / segment.name).open("rb")
+            file = path.open("rb")
         except FileNotFoundError:
-            raise EntriesMissing(incarnation, index) from None
+            # This raises EntriesMissing if the segment was trimmed meanwhile, which is not damage.
+            rules.find_last_index_to_read(cluster.read_head(incarnation).spans, incarnation, index)
+            raise ArchiveDamaged(incarnation, index, f"{path} is missing", next_index=after_segment) from None
         with file:
             for expected in range(segment.first_index, min(segment.last_index, last) + 1):
                 head = file.read(_ENTRY.size)
@@ -517,12 +520,13 @@ def _read_segments(
                     found, term, at_ms, length, checksum = 0, 0, 0, ENTRY_BYTES_MAX + 1, b""
                 payload = file.read(length) if length <= ENTRY_BYTES_MAX else b""
                 if found != expected:
-                    raise ArchiveDamaged(incarnation, max(index, expected))
+                    # Without this entry's header, the later entries of the file cannot be located.
+                    raise ArchiveDamaged(incarnation, max(index, expected), next_index=after_segment)
                 if expected >= index:  # earlier entries were not requested, so their checksums are not verified
                     yield rules.verify_entry(incarnation, ArchivedEntry(found, term, payload, at_ms), checksum)
-        index = segment.last_index + 1
+        index = after_segment
     if index <= last:
-        raise ArchiveDamaged(incarnation, index, "it is not there")
+        raise ArchiveDamaged(incarnation, index, "the entry is missing", next_index=last + 1)
 
 
 PAGE_ENTRIES_MAX = 64
@@ -580,7 +584,7 @@ class DirectoryArchive(ArchiveStorage):
     ) -> AsyncIterator[ArchivedEntry]:
         head = await self.cluster.run("reading the archive in", lambda: self.cluster.read_head(incarnation))
         last = rules.find_last_index_to_read(head.spans, incarnation, from_index, to_index)
-        entries = _read_segments(self.cluster.archive_folder(incarnation), incarnation, head.segments, from_index, last)
+        entries = _read_segments(self.cluster, incarnation, head.segments, from_index, last)
         while page := await self.cluster.run("reading the archive in", lambda: list(islice(entries, PAGE_ENTRIES_MAX))):
             for entry in page:
                 yield entry

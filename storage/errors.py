@@ -125,12 +125,19 @@ class SnapshotDamaged(StorageDamaged):
 
 
 class ArchiveDamaged(StorageDamaged):
-    """An archived entry is corrupt or lost. `index` is the first such entry; the entries before it are intact."""
+    """An archived entry is corrupt or lost.
 
-    def __init__(self, incarnation: int, index: int, reason: str = "it is not what was written") -> None:
+    `index` is the first such entry; the entries before it are intact. `next_index` is the first later entry that may
+    be readable, since one lost file takes many entries with it.
+    """
+
+    def __init__(
+        self, incarnation: int, index: int, reason: str = "the entry is corrupt", *, next_index: int | None = None
+    ) -> None:
         super().__init__(f"the archive of incarnation {incarnation} is damaged at entry {index}: {reason}")
         self.incarnation = incarnation
         self.index = index
+        self.next_index = index + 1 if next_index is None else next_index
 
 
 # --- failed ---------------------------------------------------------------------------------------------------------

@@ -249,7 +249,7 @@ class MemoryArchive(ArchiveStorage):
             if index not in archive.entries:
                 # This call raises EntriesMissing if the entry was trimmed meanwhile.
                 rules.find_last_index_to_read(archive.spans, incarnation, index)
-                raise ArchiveDamaged(incarnation, index, "it is not there")
+                raise ArchiveDamaged(incarnation, index, "the entry is missing")
             yield rules.verify_entry(incarnation, *archive.entries[index])
 
     @override

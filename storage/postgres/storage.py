@@ -380,7 +380,8 @@ class PostgresArchive(ArchiveStorage):
                 if row is None or row["index"] != index:
                     # This raises EntriesMissing if the entry was trimmed meanwhile, which is not damage.
                     rules.find_last_index_to_read(await self.spans(incarnation), incarnation, index)
-                    raise ArchiveDamaged(incarnation, index, "it is not there")
+                    next_index = index + PAGE_ENTRIES_MAX if row is None else row["index"]
+                    raise ArchiveDamaged(incarnation, index, "the entry is missing", next_index=next_index)
                 entry = ArchivedEntry(index, row["term"], row["payload"], row["archived_at_ms"])
                 yield rules.verify_entry(incarnation, entry, row["checksum"])
                 index += 1

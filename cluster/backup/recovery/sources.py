@@ -193,9 +193,6 @@ def _replay_log(log: SavedLog[State], raft: Path, skips: Skips, level: int) -> S
 
 # -- From the storage --------------------------------------------------------------------------------------------------
 
-DAMAGED_MAX = 1_000
-"""The most damaged entries to skip while searching a range of archived entries for the longest lease TTL."""
-
 _log = structlog.get_logger(__name__)
 
 
@@ -474,9 +471,7 @@ async def _iter_intact_payloads(
     The caller needs the lease TTLs in all entries that a restore omits. If the restore stops at a damaged entry, those
     include the intact entries after it.
     """
-    for _ in range(DAMAGED_MAX):
-        if first_index > last_index:
-            return
+    while first_index <= last_index:
         try:
             async for entry in storage.archive.read(incarnation, first_index, last_index):
                 first_index = entry.index + 1
@@ -485,7 +480,7 @@ async def _iter_intact_payloads(
             # A backend that reads in pages may have dropped the intact entries just before the damaged one.
             async for payload in _iter_intact_payloads(storage, incarnation, first_index, error.index - 1):
                 yield payload
-            first_index = error.index + 1
+            first_index = error.next_index
         except EntriesMissing:
             return
         else:

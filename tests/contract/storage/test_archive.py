@@ -218,6 +218,19 @@ async def test_a_lost_entry_is_found(rig: Rig, storage: Storage, index: int) -> 
         await archived(storage, 1)
 
 
+@pytest.mark.parametrize("lost", [[1], [4, 3], [6, 5]])
+async def test_damage_says_where_to_read_on(rig, storage, lost):
+    await archive(storage, 6)
+    for index in lost:
+        await rig.lose_entry(1, index)
+    with pytest.raises(ArchiveDamaged) as caught:
+        await archived(storage, 1)
+    assert caught.value.next_index > caught.value.index == min(lost)
+    for skipped in range(min(lost), min(caught.value.next_index, 7)):
+        with pytest.raises(ArchiveDamaged):
+            await collect(storage.archive.read(1, skipped, skipped), [])
+
+
 @pytest.mark.parametrize("bad", [[], entries(1, 2) + entries(4, 5), entries(1, 1, term=9), entries(0, 1)])
 async def test_invalid_append_fails_assertion(storage: Storage, bad: list[ArchivedEntry]) -> None:
     await storage.archive.resume(LEADER)

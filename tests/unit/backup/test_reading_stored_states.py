@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.backup.recovery import restore, snapshots
-from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
+from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, SourceDamaged
 from garbagetruck.cluster.backup.recovery.sources import (
     Point,
     disable_gc,
@@ -27,6 +27,7 @@ from garbagetruck.cluster.machine.operations import AcquireLease, Batch
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces, parse_snapshot_header
+from garbagetruck.storage import directory
 from garbagetruck.storage.directory import DirectoryStorage
 from garbagetruck.storage.errors import StillWriting
 from garbagetruck.storage.memory import MemoryStorage, Vault
@@ -233,6 +234,34 @@ async def test_i1_i9_restore_covers_ttl_just_before_damaged_entry(tmp_path):
         found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point(index=2))
         source = await read_stored_source(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
         assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
+
+
+@pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"")], ids=["deleted", "emptied"])
+async def test_i1_i9_restore_covers_ttl_after_lost_segment(tmp_path, monkeypatch, damage):
+    with ThreadPoolExecutor(1) as executor:
+        storage = DirectoryStorage(tmp_path, "c", executor)
+        await storage.incarnations.reserve(FIRST, by="a test")
+        await store(storage, "s", 1)
+        writer = Writer(FIRST, 1)
+        await storage.archive.begin_span(writer, 1)
+
+        async def append(indexes, payload=b"", *, new_segment=True):
+            monkeypatch.setattr(directory, "SEGMENT_BYTES", 1 if new_segment else 10**9)
+            await storage.archive.append(writer, [ArchivedEntry(index, 1, payload, 7) for index in indexes])
+
+        lease = AcquireLease(0, "default", "", "l" * 26, "file", "holder", 3_600_000)
+        await append([1, 2])
+        await append(range(3, 1_000))
+        await append(range(1_000, 2_000), new_segment=False)
+        await append([2_000], encode_batch(Batch(1, 1, 0, "n1", 1, (lease,))))
+        _, middle, _ = sorted(tmp_path.rglob("*.seg"))
+        damage(middle)
+
+        found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point())
+        source = await read_stored_source(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
+        assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
+        with pytest.raises(SourceDamaged, match=r"--at 2$"):
+            await read_stored_source(storage, found, Point(), location="", skips={}, level=LEVEL_NEWEST)
 
 
 async def test_i9_live_cluster_is_detected_during_long_read(
