@@ -91,7 +91,7 @@ def read_record(path: Path, kind: type[RecordT]) -> RecordT | None:
         return None
     body = content[len(_MAGIC) : -_CRC_BYTES]
     if not content.startswith(_MAGIC) or crc32(body).to_bytes(_CRC_BYTES, "little") != content[-_CRC_BYTES:]:
-        raise StorageDamaged(f"{path} is not what was written")
+        raise StorageDamaged(f"{path} is corrupt")
     try:
         return msgspec.msgpack.decode(body, type=kind)
     except msgspec.MsgspecError as error:
@@ -357,7 +357,7 @@ class DirectorySnapshots(SnapshotStorage):
 def _read_chunks(snapshot_id: str, file: BinaryIO) -> Iterator[bytes]:
     """Yield the verified chunks of a snapshot file. Raises SnapshotDamaged."""
     if _read_header(file) is None:
-        raise SnapshotDamaged(snapshot_id, "its header is not what was written")
+        raise SnapshotDamaged(snapshot_id, "the file's header is corrupt")
     seen = ContentDigest(snapshot_id)
     while len(head := file.read(_CHUNK.size)) == _CHUNK.size:
         length, checksum = _CHUNK.unpack(head)
@@ -367,7 +367,7 @@ def _read_chunks(snapshot_id: str, file: BinaryIO) -> Iterator[bytes]:
         if length > CHUNK_BYTES_MAX:
             break
         yield seen.verify_chunk(file.read(length), checksum)
-    raise SnapshotDamaged(snapshot_id, "it is not what was written", seen.chunks)
+    raise SnapshotDamaged(snapshot_id, "the chunk is corrupt", seen.chunks)
 
 
 def _read_header(file: BinaryIO) -> SnapshotHeader | None:
@@ -482,7 +482,7 @@ def _append_to_segments(
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         if os.fstat(fd).st_size < offset:
-            raise ArchiveDamaged(incarnation, first - 1, f"{path} is shorter than it was")
+            raise ArchiveDamaged(incarnation, first - 1, f"{path} has been truncated")
         os.ftruncate(fd, offset)
         write_all(fd, content, offset)
         os.fdatasync(fd)
@@ -547,7 +547,7 @@ class DirectoryArchive(ArchiveStorage):
         return head.spans[-1] if head.spans else None
 
     @override
-    @_run_on_executor("beginning a span of the archive in", lock=True)
+    @_run_on_executor("starting a new range of archived entries in", lock=True)
     def begin_span(self, writer: Writer, first_index: int) -> Span:
         head = self._require_current_writer(writer)
         complete = self.cluster.list_complete()
@@ -574,7 +574,7 @@ class DirectoryArchive(ArchiveStorage):
         return span
 
     @override
-    @_run_on_executor("looking at the archive in")
+    @_run_on_executor("listing the archive's contents in")
     def spans(self, incarnation: int) -> Sequence[Span]:
         return list(self.cluster.read_head(incarnation).spans)
 

@@ -119,7 +119,7 @@ class DirectoryHistory(HistoryStorage):
     @override
     async def extent(self) -> Extent | None:
         return await self._run_on_thread(
-            self._reading, "looking at the history in", lambda: self._read_current_head().extent
+            self._reading, "reading the history's time range in", lambda: self._read_current_head().extent
         )
 
     @override
@@ -186,7 +186,7 @@ class DirectoryHistory(HistoryStorage):
         except FileNotFoundError:
             return Head(None, {})
         except (msgspec.MsgspecError, UnicodeError) as error:
-            remedy = "delete it: the rows stay, and the history counts as complete only from then on"
+            remedy = "delete it: no rows are lost by that, but the history then counts as complete only from now on"
             raise StorageDamaged(f"{path} cannot be read: {error}; {remedy}") from error
 
     def _read_file_sizes(self) -> dict[dt.date, int]:

@@ -58,7 +58,9 @@ class ArchiveMoved(StorageRefused):
     """
 
     def __init__(self, first_index: int, next_index: int | None) -> None:
-        reason = "it has no span yet" if next_index is None else f"it expects entry {next_index} next"
+        reason = (
+            "no range of entries has been started yet" if next_index is None else f"the next entry must be {next_index}"
+        )
         super().__init__(f"entry {first_index} cannot be appended to the archive: {reason}")
         self.next_index = next_index
 

@@ -111,7 +111,9 @@ def require_valid_span_start(first_index: int, span: Span | None, furthest_snaps
     if span is not None and first_index <= span.next_index:
         raise SpanUncovered(f"a new archive span must start after entry {span.next_index}, not at {first_index}")
     if first_index > 1 and (furthest_snapshot is None or furthest_snapshot < first_index - 1):
-        reached = "there is none" if furthest_snapshot is None else f"the newest is at entry {furthest_snapshot}"
+        reached = (
+            "there is none" if furthest_snapshot is None else f"the newest snapshot is at entry {furthest_snapshot}"
+        )
         raise SpanUncovered(
             f"an archive span at {first_index} needs a snapshot up to entry {first_index - 1}: {reached}"
         )
@@ -139,17 +141,21 @@ def check_header(header: SnapshotHeader) -> None:
     names = header.snapshot_id, header.incarnation.id, header.node_id, header.digest
     assert all(is_valid_id(name) for name in names), f"{names} must all be valid ids"
     numbers = header.index, header.term, header.clock_ms, header.format, header.taken_at_ms
-    assert all(0 <= number <= INTEGER_MAX for number in numbers), f"{numbers} are out of bounds"
+    assert all(0 <= number <= INTEGER_MAX for number in numbers), (
+        f"the numbers in the snapshot header are out of range: {numbers}"
+    )
 
 
 def check_entry_batch(writer: Writer, entries: Sequence[ArchivedEntry]) -> None:
     """Assert that the entries of one append have consecutive indexes and valid terms, and fit the size limits."""
-    assert 0 < len(entries) <= RUN_ENTRIES_MAX, f"a run of {len(entries)} entries"
-    assert sum(len(entry.payload) for entry in entries) <= RUN_BYTES_MAX, "a run has too many bytes"
+    assert 0 < len(entries) <= RUN_ENTRIES_MAX, f"cannot append {len(entries)} entries in one batch"
+    assert sum(len(entry.payload) for entry in entries) <= RUN_BYTES_MAX, "the batch of entries is too large"
     term = 0
     for index, entry in enumerate(entries, start=entries[0].index):
-        assert entry.index == index >= 1, f"entry {entry.index} at the place of {index}"
-        assert term <= entry.term <= writer.term, f"entry {index} of term {entry.term} after {term}, by {writer.term}"
+        assert entry.index == index >= 1, f"expected entry {index}, but got entry {entry.index}"
+        assert term <= entry.term <= writer.term, (
+            f"entry {index} has term {entry.term}, which is not between {term} and {writer.term}"
+        )
         assert len(entry.payload) <= ENTRY_BYTES_MAX, f"entry {index} is too large"
         term = entry.term
 
@@ -206,7 +212,7 @@ class ContentDigest:
         """
         number = self.chunks
         if not 0 < len(chunk) <= CHUNK_BYTES_MAX or self.add(chunk) != checksum:
-            raise SnapshotDamaged(self._snapshot_id, "it is not what was written", number)
+            raise SnapshotDamaged(self._snapshot_id, "the chunk's size or checksum is wrong", number)
         return chunk
 
     def verify_end(self, stored: tuple[int, int, bytes] | None) -> None:

@@ -58,7 +58,7 @@ def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *
             return cast("Storage", _BrokenDriver(f"{format_import_error(error)}, and restart the node"))
         settings = postgres_settings(section, application_name=f"garbagetruck {who}"[:63])
         return PostgresStorage(settings, cluster_id)
-    assert section.folder is not None, "a directory that is used has a folder"
+    assert section.folder is not None, "storage.folder must be set for a storage in a folder"
     return DirectoryStorage(section.folder, cluster_id, executor)
 
 

@@ -282,7 +282,7 @@ class EmbeddedPostgres:
 
     @property
     def port(self) -> int:
-        assert self._port, "it was not started"
+        assert self._port, "the PostgreSQL server has not been started"
         return self._port
 
     @property
@@ -359,7 +359,7 @@ class EmbeddedPostgres:
             self._create_data_folder(account)
         elif made_by != self._binaries.version:
             raise PostgresNotStarted(
-                f"{self._folder} was made by PostgreSQL {made_by}, and {self._binaries.folder} is"
+                f"{self._folder} was made by PostgreSQL {made_by}, but {self._binaries.folder} has version"
                 f" {self._binaries.version}: use the programs of version {made_by}, or another folder"
             )
 

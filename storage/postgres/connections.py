@@ -285,7 +285,7 @@ class Schema:
         """Raise StorageMisconfigured unless a node could write its backups to this schema. Changes nothing."""
         name = self._settings.schema
         if await session.fetch_value("server_is_read_only"):
-            raise StorageMisconfigured("the server is a standby, or read-only for this role; name the primary")
+            raise StorageMisconfigured("the server is a standby, or read-only for this role; use the primary's address")
         if lacking := await session.fetch_value("schema_privileges_lacking", name, TABLES):
             problem = f"the role lacks {lacking} in schema {name}"
             raise StorageMisconfigured(f"{problem}; grant it (docs/operations/storage.md)")

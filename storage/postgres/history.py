@@ -89,7 +89,7 @@ class PostgresHistory(HistoryStorage):
 
     @override
     async def extent(self) -> Extent | None:
-        async with self._transaction("looking at the history") as session:
+        async with self._transaction("reading the history's time range") as session:
             return await self._fetch_extent(session)
 
     @override

@@ -193,7 +193,7 @@ class Pool:
         if self._required_role in _PRIMARIES:
             conditions["a primary"] = "NOT pg_catalog.pg_is_in_recovery()"
         if database_id:
-            conditions[f"that of the database {database_id}"] = f"({DATABASE_ID}) = {_quote_literal(database_id)}"
+            conditions[f"the server of the database {database_id}"] = f"({DATABASE_ID}) = {_quote_literal(database_id)}"
         check = ""
         if conditions:
             check = f"SELECT 1 / ({' AND '.join(conditions.values())})::integer"
@@ -311,7 +311,7 @@ class Pool:
                 server_settings={**address.at_start, "application_name": settings.application_name},
             )
         except UnicodeError:
-            raise asyncpg.ClientConfigurationError("the address has a host whose name is invalid; correct it") from None
+            raise asyncpg.ClientConfigurationError("the address has an invalid host name; correct it") from None
 
     async def _validate_server(self, connection: Any, wanted: str) -> tuple[Any, bool]:
         """Check the server's role, and return (connection, True if it is direct rather than through a pooler).
@@ -353,7 +353,7 @@ class Pool:
         except (asyncpg.UndefinedObjectError, asyncpg.DataError) as error:
             raise asyncpg.ClientConfigurationError(f"{error}; correct this parameter of the address") from None
         except (asyncpg.PostgresConnectionError, asyncpg.InterfaceError) as error:
-            remedy = "a pooler in between must run in session or transaction mode"
+            remedy = "if you use a connection pooler, it must run in session or transaction mode"
             raise ConnectionError(f"cannot start a transaction: {error}; {remedy}") from None
 
 
@@ -420,7 +420,7 @@ def _list_tls_options(address: Address, host: Host) -> list[ssl.SSLContext | boo
         )
     except (OSError, KeyError) as error:
         problem = f"TLS cannot be set up with {', '.join(files) or 'these parameters'}: {error}"
-        raise asyncpg.ClientConfigurationError(f"{problem}; name PEM files that this user can read") from None
+        raise asyncpg.ClientConfigurationError(f"{problem}; specify PEM files that this user can read") from None
     if mode == "allow":
         return [False, context]
     return [context, False] if mode == "prefer" else [context]

@@ -51,7 +51,7 @@ class PostgresSettings:
         if not 1 <= self.connections_max <= CONNECTIONS_MAX:
             raise ValueError(f"{self.connections_max} connections are out of bounds; use 1 to {CONNECTIONS_MAX}")
         if not 0 < self.lock_timeout_ms <= self.statement_timeout_ms < self.answer_timeout_ms:
-            raise ValueError("the timeouts must satisfy 0 < lock <= statement < answer")
+            raise ValueError("the timeouts must satisfy 0 < lock timeout <= statement timeout < answer timeout")
         if self.connect_timeout_ms <= 0 or self.idle_in_transaction_timeout_ms <= 0:
             raise ValueError("a timeout must be positive")
 

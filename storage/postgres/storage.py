@@ -248,7 +248,7 @@ class PostgresSnapshots(SnapshotStorage):
             for row in rows or [None]:
                 if row is None or row["number"] != seen.chunks:
                     await self._fetch_complete_snapshot(snapshot_id)  # raises if the snapshot was deleted meanwhile
-                    raise SnapshotDamaged(snapshot_id, "it is not there", seen.chunks)
+                    raise SnapshotDamaged(snapshot_id, "the chunk is missing", seen.chunks)
                 yield seen.verify_chunk(row["chunk"], row["checksum"])
         seen.verify_end((known["chunks"], known["size_bytes"], known["content_digest"]))
 
@@ -331,7 +331,7 @@ class PostgresArchive(ArchiveStorage):
     @override
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
         number = writer.incarnation.number
-        async with self._connections.transaction("beginning a span of the archive") as session:
+        async with self._connections.transaction("starting a new range of archived entries") as session:
             await _lock_for_archive_write(session, self._cluster_id, writer)
             span_number, span = await self._fetch_last_span(session, writer)
             furthest = await session.fetch_value("snapshot_furthest", self._cluster_id, number)
@@ -362,7 +362,7 @@ class PostgresArchive(ArchiveStorage):
 
     @override
     async def spans(self, incarnation: int) -> Sequence[Span]:
-        async with self._connections.transaction("looking at the archive") as session:
+        async with self._connections.transaction("listing the archive's contents") as session:
             return [_span_from_row(row) for row in await session.fetch_rows("span_list", self._cluster_id, incarnation)]
 
     @override

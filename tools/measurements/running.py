@@ -81,9 +81,8 @@ def _end(process: "subprocess.Popen[bytes]") -> None:
     """Interrupt the process, so that it stops its servers in order. Then kill all that is left of it."""
     if process.poll() is not None:
         return
-    with override_signal_handler(
-        [signal.SIGINT, *TERMINATION_SIGNALS], signal.SIG_IGN
-    ):  # a second Ctrl-C must not leave them running
+    # A second Ctrl-C must not leave the processes running.
+    with override_signal_handler([signal.SIGINT, *TERMINATION_SIGNALS], signal.SIG_IGN):
         first = psutil.Process(process.pid)
         family = first.children(recursive=True)
         process.send_signal(signal.SIGINT)

@@ -413,7 +413,7 @@ class SnapshotCopier:
             return decode_header(file.path, file.read(HEADER_BYTES, 0))
 
         found, chain = await self._run_on_executor(read_file_header)
-        assert found.snapshot_id == header.snapshot_id, "a snapshot keeps its name"
+        assert found.snapshot_id == header.snapshot_id, "the snapshot file has another id than expected"
         pieces = read_chunks(file, chain)
         while (piece := await self._run_on_executor(lambda: next(pieces, None))) is not None:
             yield piece

@@ -186,7 +186,7 @@ class StorageService:
         await asyncio.wait({task}, timeout=timeout_s)
         if not task.done():
             task.cancel()  # do not await the task, because a hanging storage may also delay its cancellation
-            _log.warning(event_if_late, reason=f"it took longer than {timeout_s:g} s")
+            _log.warning(event_if_late, reason=f"the request timed out after {timeout_s:g} s")
 
     async def _copy_snapshot_and_wait_for_archive(self) -> None:
         try:
@@ -199,7 +199,7 @@ class StorageService:
         """Take a new snapshot and copy it to the storage. Raises NothingToCopy, StorageError and RaftError."""
         incarnation = self._archiver.keeper.current_incarnation
         if not self._open or incarnation is None:
-            raise StorageUnreachable("the storage has not been reached yet")
+            raise StorageUnreachable("this node has not connected to the storage yet")
         return await self._archiver.copier.copy(incarnation, fresh=True)
 
     async def list_snapshots(self) -> Sequence[StoredSnapshot]:
@@ -219,7 +219,7 @@ class StorageService:
 
     def _require_open_storage(self) -> Storage:
         if not self._open:
-            raise StorageUnreachable("the storage has not been reached yet")
+            raise StorageUnreachable("this node has not connected to the storage yet")
         return self._archiver.storage
 
     @property
@@ -333,12 +333,12 @@ class SnapshotFiles:
             async with asyncio.timeout(TAKE_TIMEOUT_S):
                 header = await self.cursor.take_snapshot()
             if header is None:
-                raise errors.SnapshotNotTaken("this node has no snapshot yet; ask again later")
+                raise errors.SnapshotNotTaken("this node has no snapshot yet; try again later")
             with await self.run_blocking(lambda: (self.folder / snapshot_file_name(header)).open("rb")) as file:
                 while chunk := await self.run_blocking(lambda: file.read(SAVED_CHUNK_BYTES)):
                     yield chunk
         except (OSError, RaftError) as error:
-            reason = str(error) or "it took too long"
+            reason = str(error) or "taking the snapshot timed out"
             raise errors.SnapshotNotTaken(f"this node cannot send a snapshot: {reason}; try another node") from error
         finally:
             self._reading -= 1
@@ -418,7 +418,7 @@ class NodeSnapshots(SnapshotSource):
         return self._service
 
     def _to_api_record(self, stored: StoredSnapshot) -> SnapshotRecord:
-        assert self._service is not None, "it came from there"
+        assert self._service is not None, "a stored snapshot requires a configured storage"
         header = stored.header
         return SnapshotRecord(
             id=header.snapshot_id,

@@ -93,12 +93,14 @@ class Beginning:
 def require_empty_destination(path: Path, *, source: Path | None) -> None:
     """Raise RestoreRefused unless `path` is missing or empty, and lies outside the folder `source`."""
     if source is not None and path.resolve().is_relative_to(source.resolve()):
-        raise RestoreRefused(f"{path} lies within {source}, which is only read; name a folder elsewhere")
+        raise RestoreRefused(
+            f"{path} lies within {source}, which the restore must not change; choose a folder outside it"
+        )
     if not path.exists():
         return
     if not path.is_dir() or any(each.name != LOST_AND_FOUND for each in path.iterdir()):
         raise RestoreRefused(
-            f"{path} is not empty, and nothing is ever written over; name another folder with --data-dir. The"
+            f"{path} is not empty, and a restore never overwrites files; choose another folder with --data-dir. The"
             " remains of an interrupted restore have no node.json, and can be deleted"
         )
 
@@ -211,7 +213,7 @@ def restore(
         state = found.state
         holds = Queries(found.state).count_totals()
         begin_incarnation(state, succession)
-        assert state.quarantine is not None, "a restore begins one"
+        assert state.quarantine is not None, "a restored state must have a quarantine"
         wait_ms = max([state.quarantine.wait_ms, *(each.wait_ms for each in state.namespace_waits.values())])
         # The restore changes the state, so it uses the next index. The same index must not name two different states.
         index = found.last_index + 1
@@ -249,7 +251,7 @@ def require_feature_level(settings: NodeSettings, needed: int) -> None:
     """Raise RecoveryError if the node's configured feature level (its data format version) is below `needed`."""
     if settings.node.feature_level < needed:
         raise RecoveryError(
-            f"node.feature_level is {settings.node.feature_level}, and a restored state needs {needed}: set it to"
+            f"node.feature_level is {settings.node.feature_level}, but a restored state needs {needed}: set it to"
             " that, or more"
         )
 
@@ -422,7 +424,7 @@ async def open_for_recovery(section: StorageSection, cluster_id: str, who: str =
     with ThreadPoolExecutor(1, thread_name_prefix="storage") as executor:
         try:
             storage = open_storage(section, cluster_id, executor, who=who)
-            assert storage is not None, "a source was named"
+            assert storage is not None, "a restore from the storage requires a configured storage"
             async with storage:
                 yield storage
         except storage_errors.StillWriting as error:

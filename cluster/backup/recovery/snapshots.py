@@ -118,7 +118,7 @@ def save_snapshot_file(path: Path) -> Iterator[BinaryIO]:
     When the block ends, the file's checksums are verified. It is then made durable, and renamed to `path`.
     """
     if path.exists() and not path.is_file():
-        raise RecoveryError(f"{path} is not a regular file; name the file to write")
+        raise RecoveryError(f"{path} is not a regular file; give the path of the file to write")
     try:
         with open_replacement_file(path, mode=PRIVATE, shared_folder=True) as file:
             yield file
@@ -179,7 +179,9 @@ def locate_storage(source: str, section: StorageSection | None, cluster_id: str)
     The other storage settings come from `section`. Raises RecoveryError.
     """
     if cluster_id and not is_valid_id(cluster_id):
-        raise NothingToRestore(f"{cluster_id!r} is no id of a cluster: 1 to 64 letters, digits, '.', '_' and '-'")
+        raise NothingToRestore(
+            f"{cluster_id!r} is not a valid cluster id: use 1 to 64 letters, digits, '.', '_' and '-'"
+        )
     return StorageLocation(build_storage_section(section or StorageSection(), source), cluster_id)
 
 
@@ -249,11 +251,13 @@ async def _verify_stored_snapshot(
         return replace(so_far, damage=str(error))
     header = found.header
     if header.cluster_id != storage.cluster_id:
-        return replace(so_far, damage=f"its state is that of cluster {header.cluster_id}")
+        return replace(so_far, damage=f"the snapshot belongs to cluster {header.cluster_id}")
     digest = f"{header.digest:016x}"
     recorded_digest = snapshot.stored.header.digest
     if digest != recorded_digest:
-        return replace(so_far, damage=f"the digest of its state is not {recorded_digest}, as it says, but {digest}")
+        return replace(
+            so_far, damage=f"the state has the digest {digest}, but the snapshot's header records {recorded_digest}"
+        )
     return replace(so_far, leases=found.holds.leases, resources=found.holds.resources)
 
 

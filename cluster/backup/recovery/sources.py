@@ -136,7 +136,8 @@ def _read_snapshot_file(path: Path, cluster_id: str, level: int) -> Source:
             header, state = store.verify(file, lambda chunks: decode_state(chunks, level))
     except JournalForeign as error:
         raise RestoreRefused(
-            f"{path} is not of cluster {cluster_id}; set cluster.id to what `garbagetruck snapshot list --from {path}"
+            f"{path} does not belong to cluster {cluster_id}; set cluster.id to what `garbagetruck snapshot list"
+            f" --from {path}"
             " -o wide` shows"
         ) from error
     except StorageRefused as error:
@@ -288,7 +289,7 @@ def _require_index_exists(point: Point, known: Sequence[int]) -> None:
     """
     if point.index is not None and known and point.index > max(known):
         raise NothingToRestore(
-            f"there is no entry {point.index}: the last is {max(known)}. Leave --at out to restore all there is; a day"
+            f"there is no entry {point.index}: the last is {max(known)}. Omit --at to restore everything; a date"
             " is written as in 2026-03-01"
         )
 
@@ -392,7 +393,9 @@ async def _require_snapshot_matches_archive(storage: Storage, plan: Plan, header
     with suppress(ArchiveDamaged, EntriesMissing):  # the restore itself does not need this entry
         async for entry in storage.archive.read(plan.incarnation, header.index, header.index):
             if entry.term != header.term:
-                raise SnapshotUnfit(f"the archive has entry {header.index} of term {entry.term}, not {header.term}")
+                raise SnapshotUnfit(
+                    f"entry {header.index} has term {entry.term} in the archive, but term {header.term} in the snapshot"
+                )
 
 
 async def _inspect_snapshot(storage: Storage, snapshot: StoredSnapshot, level: int) -> Inspection:

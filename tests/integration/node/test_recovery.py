@@ -187,7 +187,7 @@ def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -
         disaster.restore(new, source=disaster.source / "raft")
     with pytest.raises(RestoreRefused, match="is not empty"):
         disaster.restore(disaster.source.parent)
-    with pytest.raises(RestoreRefused, match="which is only read"):
+    with pytest.raises(RestoreRefused, match="must not change"):
         disaster.restore(disaster.source / "new")
     with pytest.raises(RestoreRefused, match="incarnation 1 is not above 1"):
         disaster.restore(new, incarnation=1)
@@ -195,7 +195,7 @@ def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -
         disaster.restore(new, incarnation=8_192)
     content = disaster.config.read_text()
     disaster.config.write_text(content.replace("[node]", "[node]\nfeature_level = 1"))
-    with pytest.raises(RecoveryError, match=r"node\.feature_level is 1, and a restored state needs 2"):
+    with pytest.raises(RecoveryError, match=r"node\.feature_level is 1, but a restored state needs 2"):
         disaster.restore(new)
     disaster.config.write_text(content.replace('id = "tests"', 'id = "another"'))
     with pytest.raises(RestoreRefused, match=r"belongs to cluster tests, and cluster\.id is another"):

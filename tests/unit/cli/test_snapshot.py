@@ -199,7 +199,7 @@ def test_shared_storage_needs_cluster_flag(storage: Path) -> None:
         in run("list", "--from", storage, exits=4).stderr
     )
     assert "No snapshots" in run("list", "--from", storage, "--cluster", "third").stderr
-    assert "is no id of a cluster" in run("list", "--from", storage, "--cluster", "a b", exits=4).stderr
+    assert "is not a valid cluster id" in run("list", "--from", storage, "--cluster", "a b", exits=4).stderr
     shutil.rmtree(storage / "cluster-other")
     assert run("list", "--from", storage, "-o", "name").stdout.splitlines() == ["of-cluster-1-n1", "of-cluster-1-n2"]
 
@@ -233,11 +233,11 @@ def test_state_not_matching_header_is_damage(storage: Path) -> None:
         run("verify", "of-cluster-1-n3", "--from", storage, "--cluster", "cluster-1", "-o", "json", exits=1).stdout
     )["snapshots"]
     assert (bad["chunks_verified"], bad["leases"]) == (1, None)
-    assert "the digest of its state is not 0000000000000000, as it says, but" in bad["damage"]
+    assert "header records 0000000000000000" in bad["damage"]
     (foreign,) = json.loads(run("verify", "--from", storage, "--cluster", "other", "-o", "json", exits=1).stdout)[
         "snapshots"
     ]
-    assert foreign["damage"] == "its state is that of cluster cluster-1"
+    assert foreign["damage"] == "the snapshot belongs to cluster cluster-1"
 
 
 def test_storage_errors_have_own_exit_codes(storage: Path, closed_port) -> None:
