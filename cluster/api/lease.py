@@ -292,7 +292,8 @@ async def _refuse_keeps_in_contested_roots(call: Call, ids: tuple[str, ...]) -> 
     for position, lease_id in enumerate(ids):
         lease = machine.lease(lease_id, machine.clock_ms)
         resource = lease and machine.resource(call.namespace, lease.resource)
-        if refusal := places.root_conflict_refusal(call, resource.cleanups if isinstance(resource, Resource) else ()):
+        known_cleanups = resource.cleanups if isinstance(resource, Resource) else ()
+        if refusal := places.root_conflict_refusal(call, known_cleanups):
             found[position] = refusal
     return found
 

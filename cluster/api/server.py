@@ -354,10 +354,10 @@ class ApiServer:
         It admits, parses and authorizes the call, runs the method, converts any exception to a gRPC status, and records
         metrics and the audit line. The steps are inline, because this code runs for every request.
         """
-        name = descriptor.full_name
-        short_name = name.removeprefix(f"{PACKAGE}.")
+        short_name = descriptor.full_name.removeprefix(f"{PACKAGE}.")
         service = descriptor.containing_service.full_name
-        streams_requests, streams_responses = descriptor.client_streaming, descriptor.server_streaming
+        streams_requests = descriptor.client_streaming
+        streams_responses = descriptor.server_streaming
         counts_as_stream = streams_responses or right.waits
         guard = self._node.access
         observer = self._observer.create_method_observer(service, descriptor.name, _rpc_kind(descriptor))
@@ -369,11 +369,13 @@ class ApiServer:
             began_s = time.monotonic()
             call = Call(self._node, context.time_remaining)
             running = self._calls
-            code, request, result = "CANCELLED", None, audit.CANCELLED
+            code = "CANCELLED"
+            request = None
+            result = audit.CANCELLED
             observer.record_call_started()
             try:
                 if service == HEALTH:
-                    response = await method(parse(received), context)
+                    result = await method(parse(received), context)
                 else:
                     if guard.identifies_callers:
                         call.rights = Rights(guard, extract_call_credentials(context), short_name, right)
@@ -383,26 +385,21 @@ class ApiServer:
                     if authorizes_here:
                         await access.authorize(call, request)
                     if streams_responses:
-                        response = await self._send_stream(call, method(call, request), context)
+                        result = await self._send_stream(call, method(call, request), context)
                     else:
                         work = (
                             self._await_unless_drained(method(call, request)) if right.waits else method(call, request)
                         )
-                        response = self._add_response_header(call, await work, context)
-                code, result = "OK", response
-                return response  # noqa: TRY300 - it belongs with the lines above
+                        result = self._add_response_header(call, await work, context)
+                code = "OK"
+                return result  # noqa: TRY300 - it belongs with the lines above
             except aio.BaseError:  # A library aborted the call, or the client disconnected.
                 code = getattr(context.code(), "name", code)
                 raise
             except Exception as error:  # noqa: BLE001 - the client gets a documented error for every exception
-                # The only changes that a streaming call makes are renewals, which are safe to retry.
-                repeatable = streams_responses or not call.wrote or bool(call.request_id)
-                result = failure = self._to_call_error(
-                    error, name, repeatable=repeatable, plain=self._is_plaintext(context)
-                )
-                code, status = failure.answer.code.name, failure.status()
-                trailers = errors.trailing_metadata(status, failure.leader())
-                await context.abort(failure.answer.code, status.message, trailers)
+                result = failure = self._error_for_failed_call(error, call, descriptor, context)
+                code = failure.answer.code.name
+                await _abort_call(context, failure)
             finally:
                 running.discard(call)
                 observer.record_call_finished(code, time.monotonic() - began_s)
@@ -427,7 +424,8 @@ class ApiServer:
         limits = self._node.limits
         if right is ATTACHES and call.rights.effective_grant.can(LEASE):
             # Session streams have their own limit, because every program has one, and each takes 25 KiB.
-            running, limit = self._node.session_streams, (limits.streams_max + 1) // 2
+            running = self._node.session_streams
+            limit = (limits.streams_max + 1) // 2
             if len(running) >= limit and _may_use_reserved_streams(call, peek(), running, limit):
                 limit += limit // STREAMS_RESERVE_SHARE
         elif streams:
@@ -435,11 +433,14 @@ class ApiServer:
             running = self._renewal_streams if renews else self._streams
             limit = limits.streams_max
         elif right.renews:
-            running, limit = self._renewals, RENEWALS_MAX
+            running = self._renewals
+            limit = RENEWALS_MAX
         else:
-            running, limit = self._calls, limits.calls_max
+            running = self._calls
+            limit = limits.calls_max
             if len(running) >= limit and right is LEASES and access.is_exempt_from_limits(call, peek()):
-                running, limit = self._renewals, RENEWALS_MAX
+                running = self._renewals
+                limit = RENEWALS_MAX
         if len(running) >= limit:
             raise Overloaded(f"the node is already serving {limit} calls; try another node, or retry later")
         running.add(call)
@@ -505,6 +506,15 @@ class ApiServer:
         """
         return self._node.access.tls is None or not _has_tls(context.auth_context())
 
+    def _error_for_failed_call(
+        self, error: Exception, call: Call, descriptor: Any, context: Context
+    ) -> errors.CallError:
+        """Return the error that the client gets for a call that raised `error`."""
+        # The only changes that a streaming call makes are renewals, which are safe to retry.
+        repeatable = descriptor.server_streaming or not call.wrote or bool(call.request_id)
+        plain = self._is_plaintext(context)
+        return self._to_call_error(error, descriptor.full_name, repeatable=repeatable, plain=plain)
+
     def _to_call_error(self, error: Exception, name: str, *, repeatable: bool, plain: bool = True) -> errors.CallError:
         """Convert any exception from a method to a `CallError`. An unexpected exception is logged as a bug."""
         header = self._node.gateway.header()
@@ -520,6 +530,13 @@ class ApiServer:
         service, _, method = name.rpartition(".")
         _log.error("call_failed_by_a_bug", service=service, method=method, exc_info=error)
         return errors.from_reason("INTERNAL", f"{method} failed because of a bug in the server; see its log")
+
+
+async def _abort_call(context: Context, failure: errors.CallError) -> None:
+    """End a call with the gRPC status and the trailing metadata of `failure`."""
+    status = failure.status()
+    trailers = errors.trailing_metadata(status, failure.leader())
+    await context.abort(failure.answer.code, status.message, trailers)
 
 
 def _rpc_kind(descriptor: Any) -> str:
