@@ -143,7 +143,7 @@ def find_misordered_tokens(promises: Iterable[Promise]) -> Iterator[str]:
         if earliest is not None and earliest.acked_ns < lease.first_sent_ns:
             yield (
                 f"I5: token {lease.token} of {lease.lease_id} is not above {earliest.token} of {earliest.lease_id},"
-                " which was acknowledged before the first lease was requested"
+                f" which was acknowledged before {lease.lease_id} was requested"
             )
         if earliest is None or lease.acked_ns < earliest.acked_ns:
             earliest = lease

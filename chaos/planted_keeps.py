@@ -23,7 +23,7 @@ def plant_keeps(path: Path, count: int, resident_mib: Callable[[], float]) -> fl
         header, chain = decode_header(path, file.read(HEADER_BYTES, 0))
         state = decode_state(read_chunks(file, chain))
     template = next(state.resources.values())
-    assert template.cleanup is not None, "the snapshot's resource has a cleanup"
+    assert template.cleanup is not None, "the snapshot's resource must have a cleanup"
     needed_mib = (2 * count * KEEP_WEIGHT) >> 20
     keeps.set_budget(state, max(keeps.KEEPS_MIB_DEFAULT, needed_mib))
     before_mib = resident_mib()

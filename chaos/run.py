@@ -81,7 +81,13 @@ async def run_scenario(
                 pass  # The history already records that the run can neither pass nor fail.
             except* ClusterFailed as errors:
                 for error in _flatten_exceptions(errors):
-                    history.add(Finding(what=f"the run can continue: {error}", holds=False, at_ns=boottime_ns()))
+                    history.add(
+                        Finding(
+                            what=f"the scenario must run to its end, but was aborted: {error}",
+                            holds=False,
+                            at_ns=boottime_ns(),
+                        )
+                    )
     report = _build_report(scenario, plan, history, began_ns, repeat)
     history.write(folder / "history.jsonl")
     (folder / "report.json").write_text(json.dumps(report.to_json_fields(), indent=1) + "\n", encoding="utf-8")
@@ -166,7 +172,9 @@ async def _finish_run_and_await_cleanups(
     )
     status = await cluster.status(await cluster.leader())
     dead = status.cleanup.dead_letter if status is not None else -1
-    context.history.add(Finding(what=f"I4: no dead letters; there are {dead}", holds=dead == 0, at_ns=boottime_ns()))
+    context.history.add(
+        Finding(what=f"I4: there must be no dead letters; found: {dead}", holds=dead == 0, at_ns=boottime_ns())
+    )
 
 
 def _check_no_node_exited(cluster: Cluster) -> Finding:
@@ -176,5 +184,5 @@ def _check_no_node_exited(cluster: Cluster) -> Finding:
     """
     gone = [node_id for node_id in cluster.ids if cluster.nodes[node_id].exited_unexpectedly]
     return Finding(
-        what=f"no node ended by itself; gone: {', '.join(gone) or 'none'}", holds=not gone, at_ns=boottime_ns()
+        what=f"no node may exit unexpectedly; exited: {', '.join(gone) or 'none'}", holds=not gone, at_ns=boottime_ns()
     )

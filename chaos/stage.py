@@ -152,7 +152,7 @@ class Stage:
             return any(isinstance(each, Attempt) and each.ok and each.sent_ns >= since_ns for each in fresh)
 
         if not await self.poll_until(PROGRESS_S_MAX, has_progressed):
-            self.check(f"some call succeeds within {PROGRESS_S_MAX:g} s", holds=False)
+            self.check(f"at least one client call must succeed within {PROGRESS_S_MAX:g} s", holds=False)
 
     async def acquire(self, key: str, *, ttl_ms: int, handler: str, parameters: dict[str, str]) -> Attempt:
         """Acquire a lease for the scenario itself, and retry until it is granted.
@@ -160,7 +160,7 @@ class Stage:
         After `PROGRESS_S_MAX`, record a failed check and raise `ClusterFailed`.
         """
         cleanup = cleanup_spec_pb2.CleanupSpec(handler=handler, parameters=parameters)
-        async with self.time_limit(f"{key} can be leased", PROGRESS_S_MAX):
+        async with self.time_limit(f"a lease on {key} must be granted", PROGRESS_S_MAX):
             request_id = self.caller.fresh_request_id()
             while not (attempt := await self.caller.acquire(key, request_id, ttl_ms=ttl_ms, cleanup=cleanup)).ok:
                 if attempt.outcome is Outcome.REFUSED:
@@ -193,7 +193,7 @@ class Stage:
         """
         now_ns = self._now_ns()
         self._history.add(Disturbance(fault=why, began_ns=now_ns, healed_ns=now_ns, recovered_ns=now_ns, proof=""))
-        self._say(f"  {why}")
+        self._say(f"  {why} had no visible effect")
 
     def abort_as_undecided(self, why: str) -> Never:
         """End the run as neither passed nor failed, because it could not show that a fault had an effect.
@@ -268,7 +268,9 @@ class Stage:
         try:
             await self.cluster.wait_until_healthy(timeout_s=recovery_s_max)
         except ClusterFailed as error:
-            self.check(f"all nodes serve within {recovery_s_max:g} s after {fault.name}: {error}", holds=False)
+            self.check(
+                f"all nodes must serve within {recovery_s_max:g} s after the fault ({fault.name}): {error}", holds=False
+            )
             raise
 
 

@@ -24,7 +24,7 @@ def check_no_lease_is_lost(history: History) -> Iterator[str]:
     for attempt, promise in _find_refusals_of_valid_leases(history):
         if attempt.reason not in ENDED_REASONS | TRY_AGAIN_REASONS:
             what = f"lease {promise.lease_id} on {promise.key} was acknowledged"
-            yield f"I2: {what}, and {attempt.node} refuses it: {attempt.reason}"
+            yield f"I2: {what}, but {attempt.node} refused to read or renew it: {attempt.reason}"
 
 
 def check_no_lease_ends_early(history: History) -> Iterator[str]:
@@ -33,7 +33,7 @@ def check_no_lease_ends_early(history: History) -> Iterator[str]:
         if attempt.reason in ENDED_REASONS:
             left_ms = (promise.until_ns - attempt.ended_ns) / NS_PER_MS
             what = f"lease {promise.lease_id} on {promise.key} was reported as ended by {attempt.node}"
-            yield f"I7: {what} {left_ms:.0f} ms too early, or more"
+            yield f"I7: {what} at least {left_ms:.0f} ms too early"
 
 
 def check_tokens_increase(history: History) -> Iterator[str]:
@@ -59,7 +59,7 @@ def check_retries_are_idempotent(history: History) -> Iterator[str]:
         first = answers.setdefault(attempt.request_id, attempt)
         if (first.lease_id, first.token) != (attempt.lease_id, attempt.token):
             yield (
-                f"I6: request {attempt.request_id} was answered with {first.lease_id} (token {first.token}) and with"
+                f"I6: request {attempt.request_id} returned both lease {first.lease_id} (token {first.token}) and"
                 f" {attempt.lease_id} (token {attempt.token})"
             )
 

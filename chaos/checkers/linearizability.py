@@ -37,7 +37,10 @@ def find_undecided_resources(history: History, *, steps_max: int = STEPS_MAX) ->
     """Report each resource whose linearizability search reached its step limit without a result."""
     for key, found in _search_each_resource(history, steps_max):
         if found.verdict is SearchOutcome.UNDECIDED:
-            yield f"whether the calls to {key} are linearizable: the search ended after {found.steps} steps"
+            yield (
+                f"could not decide whether the calls to {key} are linearizable:"
+                f" the search ended after {found.steps} steps"
+            )
 
 
 def count_reads_with_several_leases(history: History) -> int:

@@ -51,7 +51,7 @@ def check_nothing_in_use_is_deleted(history: History) -> Iterator[str]:
                 )
         for promise in promises.by_key.get(gone.key, ()):
             if promises.kept_ns.get(promise.lease_id, NEVER_NS) <= gone.present_ns:
-                yield f"I1: {gone.key} ({gone.object_id}) was deleted after {promise.client} had taken it off the books"
+                yield f"I1: {gone.key} ({gone.object_id}) was deleted after {promise.client} had kept it"
 
 
 def check_orphans_are_deleted_in_time(history: History) -> Iterator[str]:
@@ -97,7 +97,7 @@ def check_cleaned_objects_are_gone(history: History) -> Iterator[str]:
         for written in by_key[cleaned.key]:
             after_ms = (seen_ns.get(written.object_id, 0) - cleaned.at_ns) / NS_PER_MS
             if after_ms > 0 and tokens.get(written.lease_id, 0) < cleaned.token:
-                yield f"I13: {written.object_id} was there {after_ms:.0f} ms after it was called cleaned"
+                yield f"I13: {written.object_id} still existed {after_ms:.0f} ms after it was reported as cleaned"
 
 
 def find_kept_keys(history: History) -> set[str]:

@@ -61,7 +61,7 @@ class GrantsUnusable(Fault):
             grants.unlink()
             grants.mkdir()
         if seen := await _wait_until_all_nodes_report(cluster, lambda each: bool(each.grants_problem)):
-            self.proof = f"every node reported it: {seen.grants_problem}"
+            self.proof = f"every node reported the broken grants file: {seen.grants_problem}"
 
     @override
     async def heal(self, cluster: Cluster) -> None:
@@ -75,7 +75,7 @@ class GrantsWrong(Fault):
     """Writes a valid grants file in which one setting of the test service's grant is wrong."""
 
     def __init__(self, key: str, value: str | Sequence[str]) -> None:
-        self.name = f"the grants file has wrong {key}"
+        self.name = f"the grants file has a wrong value for {key}"
         self._mistake = {key: value}
         self._digest = ""
 

@@ -101,7 +101,7 @@ class DatabaseSlow(DatabaseFault):
     """Delays every round trip to PostgreSQL by `answer_s`."""
 
     def __init__(self, answer_s: float) -> None:
-        self.name = f"every answer of PostgreSQL takes {answer_s * 1_000:g} ms longer"
+        self.name = f"every response from PostgreSQL takes {answer_s * 1_000:g} ms longer"
         self._delay_s = answer_s / 2
 
     @override
@@ -200,7 +200,7 @@ class UnknownSchema(DatabaseFault):
     _NAMES: ClassVar = {KNOWN_VERSION - 1: "an older", KNOWN_VERSION + 1: "a newer"}
 
     def __init__(self, version: int) -> None:
-        self.name = f"the schema in PostgreSQL is of {self._NAMES[version]} version"
+        self.name = f"the schema in PostgreSQL has {self._NAMES[version]} version"
         self._version = version
 
     @override

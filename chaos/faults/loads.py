@@ -95,7 +95,7 @@ class Batches(Load):
     """Callers that lease new resources in full batches until they have `total` leases, or forever if `total` is 0."""
 
     def __init__(self, callers: int, *, total: int = 0, label_bytes: int = 0) -> None:
-        super().__init__(f"{callers} callers of BatchAcquire with {BATCH} items", callers)
+        super().__init__(f"{callers} callers send BatchAcquire requests of {BATCH} items", callers)
         self.granted = 0
         self.calls_ms: list[float] = []
         self._total = total
@@ -148,7 +148,7 @@ class EmptyLists(Load):
     """Callers that page through lists whose filters match nothing."""
 
     def __init__(self, callers: int) -> None:
-        super().__init__(f"{callers} callers of lists that find nothing", callers)
+        super().__init__(f"{callers} callers send list requests whose filters match nothing", callers)
         self._pages: Counter[int] = Counter()
 
     @override

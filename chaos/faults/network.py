@@ -70,7 +70,9 @@ def block_outbound(node: str) -> Partition:
 
 def split_with_bridge(node: str) -> Partition:
     """Return a partition that splits the other nodes into two halves, both of which can still reach `node`."""
-    return Partition(f"only {node} connects two halves", lambda nodes: links_between_halves(node, nodes))
+    return Partition(
+        f"only {node} connects the two halves of the cluster", lambda nodes: links_between_halves(node, nodes)
+    )
 
 
 def split_off_minority(minority: Sequence[str]) -> Partition:

@@ -45,7 +45,7 @@ class Remove(Fault):
         node = cluster.nodes[self._node_id]
         await operating.remove_member(cluster, self._node_id)
         if await node.wait_for_exit() == EXIT_REMOVED and node.find_log_line("removed"):
-            self.proof = f"{self._node_id} ended with {EXIT_REMOVED}, and logged that it was removed"
+            self.proof = f"{self._node_id} exited with code {EXIT_REMOVED}, and logged that it was removed"
         cluster.remove_from_members(self._node_id)
 
 
@@ -74,7 +74,7 @@ class Replace(Fault):
         record = await operating.fetch_member(cluster, self._node_id)
         after = record.disk_id if record is not None else ""
         if before and after and before != after:
-            self.proof = f"{self._node_id} had disk {before}, and votes with {after}"
+            self.proof = f"{self._node_id} had disk {before}, and is now a voter with disk {after}"
 
 
 class Upgrade(Drain):

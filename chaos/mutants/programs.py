@@ -24,7 +24,7 @@ LEFT_BEHIND = "I4: .* gone"
 
 
 @mutant(
-    guard="the memory of keeps",
+    guard="keeps: the cluster remembers what was kept",
     breaks="I14",
     catcher=make_programs_catcher("upload", "scratch", "slow", names=DELETED_THOUGH_KEPT),
 )
@@ -160,7 +160,9 @@ def a_comeback_is_a_new_request(patch: Patch) -> None:
 
 
 @mutant(
-    guard="the record of stores", breaks="I16", catcher=make_programs_catcher("reconfigure", "scratch", names="I16: ")
+    guard="stores: a handler's store must match the recorded store",
+    breaks="I16",
+    catcher=make_programs_catcher("reconfigure", "scratch", names="I16: "),
 )
 def stores_are_not_compared(patch: Patch) -> None:
     """A node that restarts with a handler that points to the wrong store deletes things in that store."""
@@ -276,7 +278,7 @@ def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
 
 
 @mutant(
-    guard="a new thing is where its cleanup points",
+    guard="a new temporary object has the same path as its cleanup",
     breaks="I4",
     catcher=make_programs_catcher("temp", "slow", names=LEFT_BEHIND),
 )

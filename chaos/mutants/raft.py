@@ -49,7 +49,7 @@ def acknowledgements_do_not_wait_for_the_disk(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 5: a leader counts its own disk",
+    guard="hazard 5: a leader counts itself only for entries that are on its disk",
     breaks="I2",
     catcher=make_raft_catcher("power_of_slow", names="I3"),
 )
@@ -116,7 +116,7 @@ def voter_changes_overlap(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 17: the restart rule",
+    guard="hazard 17: a restarted node does not use an outdated list of voters",
     breaks="I3",
     catcher=make_raft_catcher("members", "kill_many", "split", "power_of_many"),
 )
@@ -158,7 +158,7 @@ def restart_trusts_unsynced_entries(patch: Patch) -> None:
 
 
 @mutant(
-    guard="members that no longer know each other",
+    guard="peers: a returning node reconnects even if all other members were replaced",
     breaks="I4",
     catcher=make_raft_catcher("absentee", "reset", names="I4"),
 )

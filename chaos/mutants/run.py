@@ -80,7 +80,7 @@ async def _run_trial_process(arguments: Sequence[str]) -> Trial:
         return Trial(TrialOutcome(result["fate"]), result["said"])
     except (IndexError, ValueError, KeyError, TypeError):
         lines = [line.strip() for line in output.splitlines() if line.strip()]
-        return Trial(TrialOutcome.UNDECIDED, f"the simulator ended with {code}: {' / '.join(lines[-3:])}")
+        return Trial(TrialOutcome.UNDECIDED, f"the simulator exited with code {code}: {' / '.join(lines[-3:])}")
 
 
 async def _run_command(command: Sequence[str]) -> tuple[int, str]:

@@ -51,7 +51,7 @@ def run_simulated_trial(mutant: Mutant, passing: Container[int] = ()) -> Trial:
         if violations_without_mutant:
             return Trial(
                 TrialOutcome.UNDECIDED,
-                f"seed {seed} is violated without the mutant, too: {violations_without_mutant[0]}",
+                f"seed {seed} shows a violation without the mutant, too: {violations_without_mutant[0]}",
             )
         return Trial(TrialOutcome.CAUGHT, f"seed {seed}: {violations[0]}")
     if unexpected_violation:

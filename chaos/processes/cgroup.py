@@ -26,7 +26,7 @@ def make_cgroup(limit_bytes: int) -> Path:
         limit = "memory.max"
         swap = "memory.swap.max"
         if "memory" not in (parent / "cgroup.subtree_control").read_text(encoding="utf-8").split():
-            raise OSError(f"{parent} does not give its children the memory controller")
+            raise OSError(f"the memory controller is not enabled for the child cgroups of {parent}")
     folder = Path(tempfile.mkdtemp(prefix="garbagetruck-chaos-", dir=parent))
     try:
         (folder / limit).write_text(str(limit_bytes), encoding="utf-8")

@@ -100,7 +100,9 @@ class UnreliableClocks:
         with self._lock:
             self._apply_requested_clock_fault()
             if self._off_ns:
-                self._orders.record_effect(f"{WALL}: it was read {self._off_ns / NS_PER_S:g} s off")
+                self._orders.record_effect(
+                    f"{WALL}: the clock was read with an offset of {self._off_ns / NS_PER_S:g} s"
+                )
             return self._system.wall_ns() + self._off_ns
 
     def _apply_requested_clock_fault(self) -> None:

@@ -101,7 +101,7 @@ class Node:
 
     @property
     def pid(self) -> int:
-        assert self.process is not None, "never started"
+        assert self.process is not None, "the node was never started"
         return self.process.pid
 
     @property
@@ -137,7 +137,7 @@ class Node:
 
         Raises `ClusterFailed` on timeout.
         """
-        assert self.process is not None, "never started"
+        assert self.process is not None, "the node was never started"
         async with fail_after(f"{self.id} did not exit", timeout_s):
             code = await self.process.wait()
         self.awaited_process = self.process

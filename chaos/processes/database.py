@@ -114,7 +114,7 @@ class Database:
     @property
     def wire(self) -> Wire:
         """The proxy through which the nodes reach the server."""
-        assert self._wire is not None, "not open"
+        assert self._wire is not None, "the database must be opened first"
         return self._wire
 
     @property
@@ -174,7 +174,7 @@ class Database:
     async def start(self) -> None:
         """Start the server, unless it is already running. Raises `DatabaseFailed`."""
         keeper = self._keeper
-        assert keeper is not None, "not open"
+        assert keeper is not None, "the database must be opened first"
         assert keeper.stdin is not None
         assert keeper.stdout is not None
         keeper.stdin.write(b"start\n")

@@ -98,7 +98,7 @@ class Network:
 
     async def _exchange_json(self, message: object) -> Any:
         """Send one line of JSON to the proxy process, and return its parsed reply. Raises `NetworkFailed`."""
-        assert self._process is not None, "not open"
+        assert self._process is not None, "the network must be opened first"
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         async with self._lock:

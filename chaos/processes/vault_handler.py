@@ -56,7 +56,7 @@ class VaultHandler(Handler):
 def create_handler(options: Mapping[str, object], name: str) -> VaultHandler:
     """Create the handler from its options. This is the plug-in's entry point. Raises `ValueError`."""
     if set(options) != {"folder"}:
-        message = f"{name} needs exactly the option folder"
+        message = f"the handler {name} needs the option `folder`, and accepts no other option"
         raise ValueError(message)
     return VaultHandler(Vault(Path(str(options["folder"]))))
 

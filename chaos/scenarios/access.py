@@ -74,7 +74,9 @@ async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_
             request.page_token = page.next_page_token
             if not request.page_token:
                 break
-        stage.check(f"denials of long leases are recorded; missing: {sorted(unrecorded)}", holds=not unrecorded)
+        stage.check(
+            f"an event records each denied holder of a long lease; missing: {sorted(unrecorded)}", holds=not unrecorded
+        )
     renewed = await stage.poll_until(PROGRESS_S_MAX, lambda: not any(each.lifetime.denied for each in long))
     stage.check("the long leases are renewed again", holds=renewed)
 
@@ -143,7 +145,7 @@ class _Holder:
             self.file.name, caller.fresh_request_id(), ttl_ms=self.ttl_ms, session_id=session_id, cleanup=cleanup
         )
         if not answer.ok:
-            stage.abort_as_undecided(f"{caller.name} got no lease ({answer.reason}), so the fault")
+            stage.abort_as_undecided(f"the fault ({caller.name} could not acquire its lease: {answer.reason})")
         self.lifetime.extend(answer.sent_ns, answer.remaining_ms)
         return answer
 
@@ -206,10 +208,11 @@ async def _check_running_holders_keep_files(stage: Stage, holders: Sequence[_Hol
     gone = [each for each in holders if not each.file.exists()]
     wrongly_deleted = [each.file.name for each in gone if each.is_protected]
     stage.check(
-        f"I12: the files of {len(holders)} living holders stay; deleted: {wrongly_deleted}", holds=not wrongly_deleted
+        f"I12: the files of {len(holders)} running holders must not be deleted; deleted: {wrongly_deleted}",
+        holds=not wrongly_deleted,
     )
     if gone and not wrongly_deleted:
-        stage.mark_undecided(f"{gone[0].file.name} got no response within its TTL, so for that holder the fault")
+        stage.mark_undecided(f"the fault for the holder of {gone[0].file.name} (which got no response within its TTL)")
 
 
 class _CertificateExpires(Fault):

@@ -32,10 +32,10 @@ async def check_backup_catches_up(stage: Stage) -> None:
                 copies = await list_backup_contents(storage)
             entries = await verify_backup_contents(storage)
     except (StorageError, TimeoutError) as error:
-        stage.fail(f"entry {index} is archived and in a snapshot within {CAUGHT_UP_S_MAX:g} s: {error!r}")
+        stage.fail(f"entry {index} must be archived and in a snapshot within {CAUGHT_UP_S_MAX:g} s: {error!r}")
     ranges = ", ".join(f"from {first} to {last}" for first, last in copies.spans)
     stage.check(
-        f"the archive runs {ranges}, without a gap after the oldest snapshot at index {copies.oldest_index};"
+        f"the archive has entries {ranges}, without a gap after the oldest snapshot at index {copies.oldest_index};"
         f" {entries} entries were read",
         holds=copies.is_contiguous,
     )

@@ -59,12 +59,14 @@ async def _check_lease_lifetimes(stage: Stage, fault: Fault) -> None:
         answered = set[str]()
         for lived_ms in await asyncio.gather(*(_measure_lifetime_ms(stage, each, answered) for each in leases)):
             stage.check(
-                f"I7: a lease of {TTL_MS} ms lasts that long; it lasted {lived_ms} ms", holds=lived_ms >= TTL_MS
+                f"I7: a lease must last for its TTL of {TTL_MS} ms; it lasted {lived_ms} ms", holds=lived_ms >= TTL_MS
             )
             # Cluster time can be 10% slow: the clock may be 5% slow, and the leader subtracts another 5% for drift.
             stage.check_timing("the lease ends soon after its TTL", holds=lived_ms <= TTL_MS * 1.12 + LATE_MS_MAX)
         silent_nodes = ", ".join(sorted({*stage.cluster.ids} - answered)) or "nobody"
-        stage.check(f"every node answers meanwhile; silent: {silent_nodes}", holds=silent_nodes == "nobody")
+        stage.check(
+            f"every node responds during the fault; no response from: {silent_nodes}", holds=silent_nodes == "nobody"
+        )
 
 
 async def _acquire_test_lease(stage: Stage) -> Attempt:
@@ -78,7 +80,7 @@ async def _measure_lifetime_ms(stage: Stage, lease: Attempt, answered: set[str])
     Each node that responds is added to `answered`.
     """
     nodes = itertools.cycle(stage.cluster.ids)
-    async with stage.time_limit(f"a lease of {TTL_MS} ms is over", END_S_MAX):
+    async with stage.time_limit(f"a lease with a TTL of {TTL_MS} ms must expire", END_S_MAX):
         while True:
             seen = await stage.caller.read(lease.lease_id, next(nodes))
             if seen.outcome in {Outcome.OK, Outcome.REFUSED}:

@@ -58,7 +58,7 @@ async def _wait_for_snapshots(stage: Stage, data_dir: Path) -> None:
         return len(list_snapshots(data_dir)) >= SNAPSHOTS and is_first_segment_deleted(data_dir)
 
     await stage.require_condition_within(
-        f"{SNAPSHOTS} snapshots are taken, and the start of the journal is deleted,",
+        f"{SNAPSHOTS} snapshots must be taken and the journal's first segment deleted",
         SNAPSHOTS_S_MAX,
         depends_on_snapshots,
     )

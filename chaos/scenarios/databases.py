@@ -103,23 +103,31 @@ async def _check_clients_unaffected(
     calm_s = min(CALM_S, outage_s)
     before = await stage.measure_latency(calm_s)
     if not before.is_usable_baseline or await stage.term() != term:
-        stage.abort_as_undecided(f"the machine is too busy even without a fault ({before.summary}), so the fault")
+        stage.abort_as_undecided(f"the fault (skipped, because the machine was already too busy: {before.summary})")
     async with stage.with_fault(fault):
         during, lag = await asyncio.gather(stage.measure_latency(outage_s), measure_worst_lag(stage.cluster, outage_s))
     await check_backup_catches_up(stage)
     after = await stage.measure_latency(calm_s)
     least_s = outage_s / 2 if lag_s_min is None else lag_s_min
-    stage.check(f"a lag of {lag.lag_s:.1f} s was in the metrics, at least {least_s:g} s", holds=lag.lag_s >= least_s)
+    stage.check(
+        f"the metrics must show a backup lag of at least {least_s:g} s; they showed {lag.lag_s:.1f} s",
+        holds=lag.lag_s >= least_s,
+    )
     if must_warn is None:
         must_warn = outage_s >= WARNED_FROM_S
     if must_warn:
         stage.check(f"the status warned: {lag.warning}", holds=bool(lag.warning))
     await check_password_not_leaked(stage)
     if not after.is_usable_baseline:
-        stage.abort_as_undecided(f"the machine was too busy afterwards ({after.summary}), so the fault")
+        stage.abort_as_undecided(
+            f"the fault (not measurable, because the machine was too busy afterwards: {after.summary})"
+        )
     stage.check_timing(
-        f"I10: acquires took {before.summary}; during the fault {during.summary}; after it {after.summary}",
+        f"I10: the fault must not slow down acquires;"
+        f" before: {before.summary}; during: {during.summary}; after: {after.summary}",
         holds=during.is_within_noise_of(before, after),
     )
     term_now = await stage.term()
-    stage.check_timing(f"I10: the term was {term}, and is {term_now}", holds=term_now == term)
+    stage.check_timing(
+        f"I10: the Raft term must not change; it was {term}, and is now {term_now}", holds=term_now == term
+    )

@@ -38,7 +38,8 @@ async def stalled_disks(stage: Stage) -> None:
         leader_now = await stage.leader()
         term_now = await stage.term()
         stage.check_timing(
-            f"{leader} led in term {term}, and {leader_now} now leads in term {term_now}",
+            f"leader and term must not change;"
+            f" {leader} led in term {term}, and {leader_now} now leads in term {term_now}",
             holds=(leader, term) == (leader_now, term_now),
         )
         await stage.run_workload(LOAD_S)

@@ -155,7 +155,7 @@ class _Fleet:
     def check_files_exist(self, services: Sequence[_Service], when: str) -> None:
         """Check that the files of these services still exist. `when` describes the moment, for the report."""
         missing = [each.name for each in services if not each.file_exists]
-        self.stage.check(f"I1: {when} nothing is deleted; missing are {missing}", holds=not missing)
+        self.stage.check(f"I1: no file in use is deleted {when}; missing: {missing}", holds=not missing)
 
     async def fetch_brake_status(self) -> cluster_pb2.FleetBrakeStatus:
         cluster = self.stage.cluster

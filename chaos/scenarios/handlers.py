@@ -57,7 +57,7 @@ async def _check_stale_delete_is_fenced(stage: Stage, key: str) -> None:
         f" the object was recreated with token {new_lease.token}",
         holds=all(each.decision is Decision.FENCED and each.token < new_lease.token for each in fenced),
     )
-    stage.check(f"I1: {key} is there, under its new lease", holds=vault.read_object_token(key) == new_lease.token)
+    stage.check(f"I1: {key} still exists under its new lease", holds=vault.read_object_token(key) == new_lease.token)
     await stage.caller.release(new_lease.lease_id)
     await stage.require_condition_within(
         f"I4: {key} is deleted after its last lease", WAIT_TIMEOUT_S, lambda: vault.read_object_token(key) is None
@@ -72,7 +72,7 @@ async def _check_next_leader_finishes(stage: Stage, key: str, point: Point) -> N
     async with stage.with_fault(Kill([stage.cluster.find_node_by_pid(killed_pid)])):
         vault.open_gate(point, key)
         await stage.require_condition_within(
-            f"another leader ends the cleanup of {key}",
+            f"another leader must finish the cleanup of {key}",
             WAIT_TIMEOUT_S,
             lambda: bool(_pids_that_tried_deleting(vault, key) - {killed_pid}),
         )
@@ -98,10 +98,12 @@ async def _block_cleanup_at(stage: Stage, key: str, point: Point) -> tuple[Vault
     first = await _acquire_vault_lease(stage, key, SHORT_MS)
     vault.put(key, first.token)
     await stage.require_condition_within(
-        f"a handler reaches the gate for {key}", WAIT_TIMEOUT_S, lambda: vault.pid_at_gate(point, key) is not None
+        f"the cleanup of {key} must reach the point where the scenario blocks it",
+        WAIT_TIMEOUT_S,
+        lambda: vault.pid_at_gate(point, key) is not None,
     )
     pid = vault.pid_at_gate(point, key)
-    assert pid is not None, "the wait above fails unless a handler is at the gate"
+    assert pid is not None, "a handler must be blocked once the wait has succeeded"
     return vault, pid
 
 

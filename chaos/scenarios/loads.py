@@ -96,7 +96,7 @@ async def restart_with_memory_limit(stage: Stage, node_ids: Sequence[str], limit
         try:
             node.cgroup = make_cgroup(limit_bytes)
         except OSError as error:
-            stage.abort_as_undecided(f"no cgroup can be made ({error}), so the memory cap")
+            stage.abort_as_undecided(f"the memory limit (no cgroup could be created: {error})")
         node.prelude = f"echo $$ > {shlex.quote(str(node.cgroup / 'cgroup.procs'))}"
     await stage.run_fault(Kill(node_ids), 0)
 
@@ -166,7 +166,9 @@ class LoadTest:
                 stalled_ms=seen.sessions_stalled_ms,
             )
             stage.check_timing(
-                f"the leader stays; new terms: {changes}", holds=not changes, stalled_ms=seen.sessions_stalled_ms
+                f"the leader must not change; new terms: {changes}",
+                holds=not changes,
+                stalled_ms=seen.sessions_stalled_ms,
             )
 
     async def run_watchers_under_load(self, count: int, *, leases: int) -> None:
@@ -193,7 +195,7 @@ class LoadTest:
         async with connect(cluster.endpoints, namespace=NAMESPACE, timeout=EFFECT_S_MAX, token="", tls=False) as truck:
             await truck.release_holder(HOLDER)
             left = (await truck.namespaces.get(NAMESPACE)).usage.leases
-        stage.check(f"a full cluster releases leases; left: {left}", holds=not left)
+        stage.check(f"leases can be released while the cluster's memory is full; leases left: {left}", holds=not left)
         kills = sum(count_oom_kills(node.cgroup) for node in cluster.nodes.values() if node.cgroup)
         stage.check(f"no process ran out of memory; killed: {kills}", holds=not kills)
         await asyncio.sleep(self.ttl_s)

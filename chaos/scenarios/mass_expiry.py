@@ -56,12 +56,12 @@ async def mass_expiry_leader_dies(stage: Stage) -> None:
     if _now_s() < end_s:
         stage.check(f"I7: all leases still exist before their deadline; found {leases}", holds=leases == size)
     else:
-        stage.mark_undecided("the check for early expiries came after the deadline, so it")
+        stage.mark_undecided("the check for early expiries (which finished after the leases' deadline)")
     left = await mass.wait_for_lease_count(lambda left: left < size)
     if left:
         stage.check(f"the leader dies while {left} leases are left", holds=True)
     else:
-        stage.mark_undecided("all leases had already expired, so killing the leader")
+        stage.mark_undecided("killing the leader (after all leases had already expired)")
     async with stage.with_fault(Kill([await stage.leader()]), recovery_s_max=RECOVERY_S_MAX + size / LEASES_PER_S_MIN):
         await stage.wait_for_progress()
         await mass.wait_for_lease_count(lambda left: left == 0)
@@ -102,11 +102,13 @@ class _Mass:
         except grpc.aio.AioRpcError as error:
             self.stage.context.history.grows = True  # The run ends while the nodes' usage is still growing.
             if await self.stage.term() > self._term:
-                self.stage.abort_as_undecided("an election left the number of leases unknown, so killing the leader")
-            self.stage.fail(f"a batch of leases is acquired: {error}")
+                self.stage.abort_as_undecided(
+                    "killing the leader (skipped, because an election left the number of leases unknown)"
+                )
+            self.stage.fail(f"acquiring a batch of leases must succeed: {error}")
         refused = next((result.error for result in answer.results if result.HasField("error")), None)
         if refused is not None:
-            self.stage.fail(f"every lease in a batch is granted: {refused.message}")
+            self.stage.fail(f"every lease in a batch must be granted: {refused.message}")
         self._ids.extend(result.lease.id for result in answer.results)
 
     async def renew_to_common_deadline(self) -> float:
@@ -164,7 +166,7 @@ class _Mass:
             except grpc.aio.AioRpcError as error:
                 failure = error
             await asyncio.sleep(RETRY_S)
-        return self.stage.fail(f"a call succeeds within {TRIES_MAX} tries: {failure}")
+        return self.stage.fail(f"a call must succeed within {TRIES_MAX} tries: {failure}")
 
 
 def _now_s() -> float:

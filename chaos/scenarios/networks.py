@@ -50,7 +50,9 @@ async def slow_network(stage: Stage) -> None:
     async with stage.with_fault(Slow(SLOW_S)):
         await stage.run_workload(stage.plan.outage_s)
     term_now = await stage.term()
-    stage.check_timing(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)
+    stage.check_timing(
+        f"the Raft term may rise by at most 1; it went from {term} to {term_now}", holds=term_now <= term + 1
+    )
 
 
 @scenario("cut-connections", duration_s=20.0)

@@ -48,7 +48,7 @@ async def minority_leader(stage: Stage) -> None:
         term = await stage.term()
         async with stage.with_fault(isolate_node(leader)):
             await stage.run_workload(stage.plan.outage_s)
-        stage.check(f"the others elected a leader after term {term}", holds=await stage.term() > term)
+        stage.check(f"the other nodes elected a leader after term {term}", holds=await stage.term() > term)
 
 
 async def _check_follower_outage(stage: Stage, fault: Fault) -> None:
@@ -61,9 +61,14 @@ async def _check_follower_outage(stage: Stage, fault: Fault) -> None:
     await stage.run_workload(2 * LOAD_S)
     leader_now = await stage.leader()
     term_now = await stage.term()
-    stage.check_timing(f"the term went from {term} to {term_now}, by one at most", holds=term_now <= term + 1)
     stage.check_timing(
-        f"{leader_then} led before the follower's return, and {leader_now} leads after it",
+        f"the Raft term may rise by at most 1; it went from {term} to {term_now}", holds=term_now <= term + 1
+    )
+    stage.check_timing(
+        f"the follower's return must not change the leader; before: {leader_then}, after: {leader_now}",
         holds=leader_now == leader_then,
     )
-    stage.check(f"{leader} led at the start, and {leader_now} leads now", holds=leader_now == leader or term_now > term)
+    stage.check(
+        f"the leader may change only in a new term; {leader} led at the start, and {leader_now} leads now",
+        holds=leader_now == leader or term_now > term,
+    )

@@ -35,13 +35,13 @@ async def rolling_upgrade(stage: Stage) -> None:
     for level in (NEWER, OLDER):
         await stage.run_fault(Upgrade(first, level), 0.0)
         await stage.run_workload(LOAD_S)
-        stage.check(f"the cluster is at level {OLDER}", holds=await _fetch_feature_level(stage) == OLDER)
+        stage.check(f"the cluster is at feature level {OLDER}", holds=await _fetch_feature_level(stage) == OLDER)
     leader = await stage.leader()
     for node_id in sorted(stage.cluster.ids, key=lambda each: each == leader):
         await stage.run_workload(LOAD_S)
         await stage.run_fault(Upgrade(node_id, NEWER), 0.0)
     await stage.run_workload(LOAD_S)
-    stage.check(f"the cluster is at level {NEWER}", holds=await _fetch_feature_level(stage) == NEWER)
+    stage.check(f"the cluster is at feature level {NEWER}", holds=await _fetch_feature_level(stage) == NEWER)
 
 
 @scenario("leader-transfer", times=5, settings=CALM)
@@ -55,8 +55,10 @@ async def leader_transfer(stage: Stage) -> None:
             await stage.wait_for_progress()
         leader_now = await stage.leader()
         term_now = await stage.term()
-        stage.check_timing(f"{target} has become the leader; the leader is {leader_now}", holds=leader_now == target)
-        stage.check_timing(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
+        stage.check_timing(f"{target} must become the leader; the leader is {leader_now}", holds=leader_now == target)
+        stage.check_timing(
+            f"the Raft term must rise by 1 or 2; it went from {term} to {term_now}", holds=term < term_now <= term + 2
+        )
 
 
 async def _fetch_feature_level(stage: Stage) -> int:

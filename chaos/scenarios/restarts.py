@@ -31,7 +31,9 @@ async def drain_leader(stage: Stage) -> None:
         async with stage.with_fault(Drain(leader)):
             await stage.wait_for_progress()
         term_now = await stage.term()
-        stage.check_timing(f"the term went from {term} to {term_now}, by one or two", holds=term < term_now <= term + 2)
+        stage.check_timing(
+            f"the Raft term must rise by 1 or 2; it went from {term} to {term_now}", holds=term < term_now <= term + 2
+        )
 
 
 @scenario("wiped-follower", covers=(10, 17))

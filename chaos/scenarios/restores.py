@@ -66,7 +66,7 @@ async def _check_restore_of_running_cluster(stage: Stage, ttl_ms: int, *, cut_of
         if cut_off:
             await away.enter_async_context(stage.with_fault(DatabaseCutOff(noticed=True), recovers=False))
         async with stage.with_fault(restored, recovers=False), asyncio.TaskGroup() as moved:
-            assert restored.elsewhere is not None, "injecting the fault sets this"
+            assert restored.elsewhere is not None, "the fault must have started the restored cluster"
             context = replace(stage.caller.context, nodes={restored_node.ID: restored.elsewhere.stubs})
             holding = moved.create_task(holders.renew_forever(RecordingCaller("moved", context, stage.random), ttl_ms))
             await away.aclose()
@@ -77,7 +77,8 @@ async def _check_restore_of_running_cluster(stage: Stage, ttl_ms: int, *, cut_of
             holding.cancel()
     all_renewed = holders.renewed >= len(holders.leases) and not holders.refused
     stage.check(
-        f"the moved holders renewed {holders.renewed} times, and failed {holders.refused} times", holds=all_renewed
+        f"renewals at the restored cluster must succeed; {holders.renewed} succeeded, {holders.refused} failed",
+        holds=all_renewed,
     )
 
 
@@ -155,7 +156,7 @@ async def _wait_until_cleanups_are_due(stage: Stage, keys: list[str]) -> None:
                 waiting = {key for key in waiting if not await _is_cleanup_due(stubs, key)}
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        stage.fail(f"{', '.join(sorted(waiting))} fall due at the old cluster within {within_s:g} s")
+        stage.fail(f"{', '.join(sorted(waiting))} must become due at the old cluster within {within_s:g} s")
     stage.check(f"{len(keys)} files are due at the old cluster", holds=True)
 
 

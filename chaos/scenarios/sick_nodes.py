@@ -84,12 +84,17 @@ async def _check_sick_node_is_reported(
         if status := await cluster.status(witness):
             warning = next((each for each in status.warnings if sick in each), "")
             was_safe |= status.quorum.safe_to_stop
-    stage.check(f"after {now_s() - began_s:.1f} s, status says: {warning}", holds=bool(warning))
+    stage.check(
+        f"a warning must name {sick}; after {now_s() - began_s:.1f} s, status says: {warning}", holds=bool(warning)
+    )
     own_status = await cluster.status(sick, NAMED_S_MAX)
     if own_status:
-        stage.check(f"{sick} itself warns: {own_status.warnings[:1]}", holds=not own_status.healthy)
+        stage.check(
+            f"{sick} must report the cluster as unhealthy; first warning: {own_status.warnings[:1]}",
+            holds=not own_status.healthy,
+        )
     else:
-        stage.check(f"{sick} itself warns: no answer", holds=not must_answer)
+        stage.check(f"the fault explains why {sick} did not respond to a status request", holds=not must_answer)
     while not alerts and now_s() - began_s < 2 * NAMED_S_MAX:
         await asyncio.sleep(POLL_S)
         alerts = not node.alive or any([await _would_metrics_trigger_alert(stage, each) for each in cluster.ids])
@@ -98,7 +103,8 @@ async def _check_sick_node_is_reported(
     if exits:
         code = await node.wait_for_exit()
         stage.check(
-            f"it ended with {code}, and said why", holds=code == EXIT_DISK and bool(node.find_log_line("disk_failed"))
+            f"{sick} must log the disk failure and exit with code {EXIT_DISK}; its exit code was {code}",
+            holds=code == EXIT_DISK and bool(node.find_log_line("disk_failed")),
         )
     if was_safe or any(each.quorum.safe_to_stop for each in (own_status, await cluster.status(witness)) if each):
         leader = await stage.leader()
@@ -125,7 +131,7 @@ read_only_disk = _define_scenario(
 fsync_fails = _define_scenario("fsync-fails", "An fsync fails", 18, _make_disk_fault_factory(SYNC_FAILS), exits=True)
 one_way = _define_scenario(
     "one-way",
-    "Links work in one direction",
+    "Links work in only one direction",
     15,
     lambda n, _: block_inbound(n),
     lambda n, _: block_outbound(n),

@@ -20,7 +20,7 @@ async def stalled_leader(stage: Stage) -> None:
             term = await stage.term()
             async with stage.with_fault(Stall(stalled, thread)):
                 await stage.run_workload(stage.plan.outage_s)
-            stage.check(f"the others elected a leader after term {term}", holds=await stage.term() > term)
+            stage.check(f"the other nodes elected a leader after term {term}", holds=await stage.term() > term)
 
 
 @scenario("stalled-follower", covers=(23,), times=2, outage_s=LONGER_THAN_EVERY_TTL_S, settings=CALM)
@@ -37,6 +37,7 @@ async def stalled_follower(stage: Stage) -> None:
             leader_now = await stage.leader()
             term_now = await stage.term()
             stage.check_timing(
-                f"{leader} led in term {term}, and {leader_now} now leads in term {term_now}",
+                f"leader and term must not change;"
+                f" {leader} led in term {term}, and {leader_now} now leads in term {term_now}",
                 holds=(leader_now, term_now) == (leader, term),
             )

@@ -165,7 +165,7 @@ async def run_worker_fault_rounds(stage: Stage, program: str, steps: Sequence[St
         await _gather_with_timeout(stage, "the leases can be released", *(each.release() for each in probes))
     stage.add_measurements_to_report(workers_hit=len(probes), workers_overtaken=overtaken)
     if not overtaken:
-        stage.mark_undecided("no replacement finished a cleanup while the first worker was away, so the fault")
+        stage.mark_undecided("the fault (during which no replacement worker finished a cleanup)")
 
 
 async def _run_worker_fault_round(stage: Stage, step: Step, probes: Sequence[Probe], *, kills_leader: bool) -> int:
@@ -188,7 +188,7 @@ async def _run_worker_fault_round(stage: Stage, step: Step, probes: Sequence[Pro
         own = [f"{each.resource}: {each.detail}" for each in dead if each.resource in {probe.key for probe in probes}]
         stage.check(f"a worker that vanishes at the step {step} uses up no attempt; used: {own}", holds=not own)
     if not is_cleaned:
-        stage.fail(f"I4: {', '.join(each.key for each in probes)} are cleaned within {WAIT_TIMEOUT_S:g} s")
+        stage.fail(f"I4: {', '.join(each.key for each in probes)} must be cleaned within {WAIT_TIMEOUT_S:g} s")
     await stage.run_workload(LOAD_S)
     await asyncio.gather(*(_stop_worker(stage, each.worker) for each in victims if each.mishap is not Mishap.KILLED))
     return overtaken
@@ -200,7 +200,7 @@ async def _stop_worker(stage: Stage, worker: WorkerProcess) -> None:
         stage.fail(f"the worker {worker.name} is still running after its fault: {worker.log_tail}")
     worker.signal(signal.SIGTERM)
     if not await stage.poll_until(WAIT_TIMEOUT_S, lambda: worker.exit_code is not None):
-        stage.fail(f"the worker {worker.name} ends within {WAIT_TIMEOUT_S:g} s of SIGTERM: {worker.log_tail}")
+        stage.fail(f"the worker {worker.name} must exit within {WAIT_TIMEOUT_S:g} s of SIGTERM: {worker.log_tail}")
 
 
 @asynccontextmanager

@@ -70,7 +70,7 @@ class ArchiveCheck:
         known = self.digest_after(source.last_index)
         found = Queries(state).digest()
         if known is not None and known != found:
-            self.fail(f"I3: a restore gives another state behind {source.last_index} than the nodes had")
+            self.fail(f"I3: the restored state differs from the nodes' state after entry {source.last_index}")
         RestoreCheck(state, succession, self.fail).run()
 
     def on_cluster_restored(self, incarnation: int, index: int) -> None:
@@ -94,7 +94,7 @@ class ArchiveCheck:
         """Check at the end of a run that a restore works, and that all entries up to the index `known` are archived."""
         self.check_restore()
         if self.archived_index < known:
-            self.fail(f"I4: of {known} entries {self.archived_index} are archived, long after the last fault")
+            self.fail(f"I4: {self.archived_index} of {known} entries are archived, long after the last fault")
 
     def _rebuild_state(self, source: StoredSource) -> tuple[State, Succession]:
         """Rebuild the state from the backup, as a restore would.
@@ -105,7 +105,7 @@ class ArchiveCheck:
         state, succession = restoring.read_without_succession(
             reassemble_chunks(build_restored_snapshot(self.storage, source, wanted))
         )
-        assert succession is not None, "the snapshot was built with a succession"
+        assert succession is not None, "a restored snapshot must contain a Succession record"
         return state, succession
 
     def _compare_entries(self) -> None:
@@ -115,7 +115,7 @@ class ArchiveCheck:
             for index in range(max(span.first_index, self._compared + 1), last_index + 1):
                 entry = run_without_loop(_first_entry(self.storage.archive.read(self._incarnation, index, index)))
                 if entry.payload != (self.payload_at(index) or b""):
-                    self.fail(f"I3: entry {index} is archived with another payload than the nodes applied")
+                    self.fail(f"I3: entry {index} in the archive differs from the entry that the nodes applied")
             self._compared = max(self._compared, last_index)
             self.archived_index = max(self.archived_index, span.last_index)
 

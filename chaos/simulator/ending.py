@@ -57,11 +57,11 @@ class Ending:
         operator = self._operator
         left_over = self._oracle.find_leftovers
         if not self.wait(are_episodes_over):
-            world.fail("I4: the operator cannot finish, long after the last fault")
+            world.fail("I4: the simulated operator has not finished, long after the last fault")
         if not self.wait(lambda: all(each.is_idle for each in programs)):
             world.fail("I15: a job hangs, long after the last fault")
         if not self.wait(lambda: not left_over(operator.named), operator.start_tidy_up):
-            world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, or named by status")
+            world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, or be reported by `status`")
         for each in programs:
             each.terminate()
         operator.is_settled = False
@@ -69,7 +69,7 @@ class Ending:
         operator.write_object_with_timer_lease("last")  # This timer must expire even though no client writes any more.
         world.run_until(world.now_ns + NS_PER_S)
         if not self.wait(lambda: not left_over(operator.named)):
-            world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, long after the last client")
+            world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, long after the last client stopped")
         self.wait(self._has_caught_up)
         if not world.failures:
             self._check_final_state()

@@ -54,7 +54,7 @@ class HistoryCheck:
             self._fail(f"I4: the history covers {self.recorded_index} of {known} entries, long after the last fault")
             return
         if any(gap.reason == PUT_BACK for gap in extent.gaps):
-            self._fail("I13: the history says that disks were put back, and none were")
+            self._fail("I13: the history has a gap that it attributes to a rollback of the disks, but none happened")
         rows = Counter(map(_comparison_key, self._read_all_rows()))
         for (incarnation, index), at_ms, ending in self._endings:
             if (incarnation, index) > (extent.position.incarnation, extent.position.index):

@@ -86,7 +86,7 @@ class LogCheck:
         self._leases.on_cluster_restored(lost_tokens)
         if self._workers is not None:
             self._workers.on_cluster_restored()
-        assert self.archive is not None, "a run with a restore has a storage"
+        assert self.archive is not None, "a simulation with a restore must have a storage"
         self.archive.on_cluster_restored(cluster.incarnation, index + 1)
         cluster.oracle = cluster.oracle.make_oracle_for_restored_log(index + 1)
         self._last_index = index + 1

@@ -170,14 +170,14 @@ class Oracle:
         if self.is_protected(lease_id):
             lease = self.model.by_lease[lease_id]
             left_ms = (lease.until_ns - self.now_ns()) / NS_PER_MS
-            self.fail(f"I7: lease {lease_id} on {lease.key} was ended {left_ms:.3f} ms too early, or more ({what})")
+            self.fail(f"I7: lease {lease_id} on {lease.key} was ended at least {left_ms:.3f} ms too early ({what})")
 
     def check_reported_session_end(self, session_id: str, what: str) -> None:
         """Fail if the cluster reported a session as ended while its holder may still rely on it (I7)."""
         session = self.model.sessions[session_id]
         left_ns = min(session.until_ns, session.closed_ns) - self.now_ns()
         if left_ns > 0:
-            self.fail(f"I7: session {session_id} was ended {left_ns / NS_PER_MS:.3f} ms too early, or more ({what})")
+            self.fail(f"I7: session {session_id} was ended at least {left_ns / NS_PER_MS:.3f} ms too early ({what})")
 
     def is_protected(self, lease_id: str) -> bool:
         """Return True if the lease's holder may rely on the lease now."""
@@ -292,7 +292,10 @@ class Oracle:
         """
         known = max((each for each in self._digests if each <= index), default=0)
         if known and self._digests[known][0] != digest:
-            self.fail(f"I3: {node} loaded a snapshot at index {index}, and its digest differs from that at {known}")
+            self.fail(
+                f"I3: {node} loaded a snapshot at index {index},"
+                f" and its digest differs from the nodes' digest at index {known}"
+            )
 
     def check_batch_time(self, clock_ms: int, stamped_at_ns: int) -> None:
         """Check that cluster time has not run faster than real time, using the timestamp of a committed batch (I7).
@@ -303,7 +306,9 @@ class Oracle:
         lead_ns = clock_ms * NS_PER_MS - stamped_at_ns
         if self._least_lead_ns is not None and lead_ns >= self._least_lead_ns + NS_PER_MS:
             gained_ms = (lead_ns - self._least_lead_ns) / NS_PER_MS
-            self.fail(f"I7: cluster time gained {gained_ms:.3f} ms on real time, up to the stamp {clock_ms}")
+            self.fail(
+                f"I7: cluster time gained {gained_ms:.3f} ms on real time, by the batch with the timestamp {clock_ms}"
+            )
         self._least_lead_ns = lead_ns if self._least_lead_ns is None else min(lead_ns, self._least_lead_ns)
         self._stamps.append((stamped_at_ns, clock_ms))
 
@@ -321,6 +326,7 @@ class Oracle:
         available_ms = ((late_ns - early_ns) - (to_ns - from_ns)) / NS_PER_MS
         if late_ms - early_ms > available_ms + allowance_ms:
             self.fail(
-                f"I7: cluster time advanced by {late_ms - early_ms} ms around {(to_ns - from_ns) / NS_PER_MS:.0f} ms "
+                f"I7: cluster time advanced by {late_ms - early_ms} ms "
+                f"across an outage of {(to_ns - from_ns) / NS_PER_MS:.0f} ms "
                 f"without a majority, although a majority was available for only {available_ms:.0f} ms"
             )

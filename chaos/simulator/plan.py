@@ -66,7 +66,7 @@ def choose_random_plan(world: World, kinds: Sequence[str]) -> Plan:
     If `kinds` names no fault, the run may have any fault. If it names no job, the run may have any job.
     """
     if not {*kinds} <= {*KINDS}:
-        raise ValueError(f"unknown kinds of faults in {', '.join(kinds)}; known are {', '.join(sorted(KINDS))}")
+        raise ValueError(f"unknown kinds of faults in {', '.join(kinds)}; choose from {', '.join(sorted(KINDS))}")
     named = {each for kind in kinds for each in ALIASES.get(kind, (kind,))}
     chance = world.random("plan")
     has_brakes = world.seed % 2 == 0

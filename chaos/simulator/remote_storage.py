@@ -137,7 +137,7 @@ class RemoteSnapshots(SnapshotStorage):
 
     @override
     def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
-        raise NotImplementedError("a running node never reads a snapshot from the storage")
+        raise NotImplementedError("a running node must never read a snapshot from the storage")
 
     @override
     async def delete(self, snapshot_id: str) -> bool:

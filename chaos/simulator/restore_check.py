@@ -57,7 +57,9 @@ class RestoreCheck:
         for each in leases:
             left_ms = min(waits.values()) if each.session_id else waits[each.namespace]
             if left_ms < each.ttl_ms:
-                return self._fail(f"I9: cleanups wait {left_ms} ms after a restore, and a TTL is {each.ttl_ms} ms")
+                return self._fail(
+                    f"I9: cleanups wait only {left_ms} ms after a restore, but a lease has a TTL of {each.ttl_ms} ms"
+                )
         return self._advance_time(max(waits.values()) + STEP_MS, "before an operator has ended the wait")
 
     def _list_leases(self) -> Iterator[LeaseView]:

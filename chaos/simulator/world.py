@@ -227,7 +227,7 @@ class World:
                 self.now_ns = end_ns
                 return
             turns += 1
-            assert turns < TURNS_AT_ONCE_MAX, "something runs in an endless loop"
+            assert turns < TURNS_AT_ONCE_MAX, "simulated time is not advancing, probably because of an endless loop"
 
     def close_all(self) -> None:
         """Kill all processes and close their event loops, at the end of a run."""

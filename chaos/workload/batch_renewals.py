@@ -61,7 +61,7 @@ class Stream:
     async def _send_and_receive(self, request: lease_pb2.KeepAliveRequest) -> Any:
         await self._call.write(request)
         answer = await self._call.read()
-        assert answer is grpc.aio.EOF or answer.sequence == request.sequence, "answers come in order"
+        assert answer is grpc.aio.EOF or answer.sequence == request.sequence, "a response arrived out of order"
         return answer
 
 

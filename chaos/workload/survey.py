@@ -44,7 +44,7 @@ async def check_final_leases(context: RunContext, seed: int) -> None:
     unanswered = outcomes.count(Outcome.UNKNOWN)
     _record_check(
         context,
-        f"every acknowledged lease can be read; of {len(valid_leases)}, {unanswered} gave no answer",
+        f"every acknowledged lease can be read; {unanswered} of {len(valid_leases)} reads got no response",
         not unanswered,
     )
     for caller in callers.values():
@@ -65,16 +65,24 @@ async def _check_listed_leases(context: RunContext, caller: RecordingCaller) -> 
             by_request.clear()
             await asyncio.sleep(PAUSE_S)
     else:
-        _record_check(context, "all leases can be listed", holds=False)
+        _record_check(context, "listing all leases must succeed", holds=False)
     outcomes: dict[str, set[Outcome]] = defaultdict(set)
     for attempt in context.history.records_of(Attempt):
         if attempt.verb is Verb.ACQUIRE:
             outcomes[attempt.request_id].add(attempt.outcome)
     for request_id, lease_ids in by_request.items():
         if len(lease_ids) > 1:
-            _record_check(context, f"I6: request {request_id} made one lease, not {', '.join(lease_ids)}", holds=False)
+            _record_check(
+                context,
+                f"I6: request {request_id} must create only one lease, but created {', '.join(lease_ids)}",
+                holds=False,
+            )
         if not outcomes[request_id] & {Outcome.OK, Outcome.UNKNOWN}:
-            _record_check(context, f"I11: request {request_id} failed, and made no lease {lease_ids[0]}", holds=False)
+            _record_check(
+                context,
+                f"I11: request {request_id} failed and must create no lease, but created {lease_ids[0]}",
+                holds=False,
+            )
 
 
 async def _list_all_leases(caller: RecordingCaller, node: str) -> list[lease_pb2.Lease]:

@@ -141,7 +141,7 @@ async def measure_object_cleanups(subject: Subject, run: Run) -> list[Row]:
     """Measure the cleanup of S3 objects that each have a lease. For comparison, also time deleting them directly."""
     count = run.operations or LEASED_OBJECTS
     store = subject.processes.minio
-    assert store is not None, "the scenario asks for it"
+    assert store is not None, "the scenario must set minio=True"
     row = await _measure_bucket_cleanup(subject, run, count, [{"key": f"{PREFIX}{number}"} for number in range(count)])
     store.create_objects(PREFIX, count)
     with run.timed() as bare:
@@ -152,7 +152,7 @@ async def measure_object_cleanups(subject: Subject, run: Run) -> list[Row]:
 async def _measure_bucket_cleanup(subject: Subject, run: Run, count: int, places: Sequence[dict[str, str]]) -> Row:
     """Create `count` objects, and measure their cleanup. `places` has the cleanup parameters of each lease."""
     store = subject.processes.minio
-    assert store is not None, "the scenario asks for it"
+    assert store is not None, "the scenario must set minio=True"
     run.print_progress(f"making {count} objects and their leases")
     store.create_objects(PREFIX, count)
     await subject.make_namespace(CLEANED)

@@ -255,7 +255,7 @@ async def measure_mass_expiry(etcd: Etcd, run: Run) -> list[Row]:
         raise BenchError("etcd's leases began to expire before all were granted; try again on a quiet machine")
     await asyncio.sleep(deadline_s - time.perf_counter())
     with run.timed() as cost:
-        async with fail_after(LONG_WAIT_S_MAX, lambda: "etcd's keys to go"):
+        async with fail_after(LONG_WAIT_S_MAX, lambda: "etcd's keys to expire"):
             every_key = partial(etcd.call, etcd.leader, "KV/Range", key=b"bench/", range_end=b"bench0", count_only=True)
             while (await every_key()).count:  # noqa: ASYNC110
                 await asyncio.sleep(COUNT_INTERVAL_S)

@@ -164,7 +164,7 @@ async def _restart_all_nodes(subject: Subject, count: int) -> int:
 async def _wait_until_healthy(subject: Subject, voters: int = NODES) -> cluster_pb2.ClusterStatus:
     """Wait until the first node reports a healthy cluster with this many voters, and return the status."""
     cluster = subject.nodes[min(subject.nodes)].cluster
-    async with fail_after(WAIT_S_MAX, lambda: f"a healthy cluster of {voters}"):
+    async with fail_after(WAIT_S_MAX, lambda: f"a healthy cluster with {voters} voting node(s)"):
         while True:
             subject.processes.require_running()
             with contextlib.suppress(grpc.aio.AioRpcError):

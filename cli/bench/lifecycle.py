@@ -138,7 +138,7 @@ async def run_workload(run: Run, lease: Lease, root: Path, count: int, rate_per_
             began_ns = time.perf_counter_ns()
             await run_closed_loop(lease_and_create_file, CALLERS, count, math.inf)
             leased_ns = time.perf_counter_ns() - began_ns
-            async with fail_after(LONG_WAIT_S_MAX + count / DELETED_PER_S_MIN, lambda: "the last file to go"):
+            async with fail_after(LONG_WAIT_S_MAX + count / DELETED_PER_S_MIN, lambda: "the last file to be deleted"):
                 while watch.coming or watch.overdue or not _is_empty(folder):  # noqa: ASYNC110
                     await asyncio.sleep(POLL_S)
     lives = len(samples.latencies_ns)

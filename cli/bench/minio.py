@@ -42,7 +42,7 @@ class Minio:
 
     @property
     def pid(self) -> int:
-        assert self._process is not None, "it was started"
+        assert self._process is not None, "MinIO must be started first"
         return self._process.pid
 
     @property

@@ -39,11 +39,11 @@ def select_scenarios(names: list[str], target: str, endpoints: str | None) -> li
     if target == "postgres":
         names = names or ["lifecycle"]
     if unknown := [name for name in names if name not in SCENARIOS]:
-        raise UsageError(f"there is no scenario {', '.join(unknown)}; there are {', '.join(SCENARIOS)}")
+        raise UsageError(f"there is no scenario {', '.join(unknown)}; choose from {', '.join(SCENARIOS)}")
     allowed = [name for name, each in SCENARIOS.items() if endpoints is None or not each.throwaway_only]
     if harmful := [name for name in names if name not in allowed]:
         raise UsageError(
-            f"{', '.join(harmful)}: this harms the cluster, so it runs on a throw-away one only, without --endpoints"
+            f"{', '.join(harmful)} could harm your cluster; omit --endpoints to run on a throw-away cluster"
         )
     if endpoints is not None:
         try:
@@ -86,7 +86,8 @@ def _read_target_version(target: str) -> tuple[int, ...]:
     python = _python_for_target(target)
     if not Path(python).is_file():
         raise UsageError(
-            f"--target {target!r} is not known; choose {', '.join(TARGETS)}, a Python, or a checkout with a .venv"
+            f"--target {target!r} is not known; choose {', '.join(TARGETS)},"
+            " the path of a Python interpreter, or a checkout with a .venv"
         )
     try:
         command = [python, "-c", "import garbagetruck; print(garbagetruck.__version__)"]
@@ -132,7 +133,8 @@ def _run_scenario_on_garbagetruck(run: Run, endpoints: str | None) -> list[Row]:
             rows = await scenario.measure(subject, replace(run, server_cpu_s=subject.cpu_time_s))
             if not scenario.throwaway_only and (leader_id := await subject.fetch_leader_id()) != subject.leader_id:
                 print_note(
-                    f"Warning: {leader_id or 'nobody'} leads now, not {subject.leader_id}: discard these figures"
+                    f"Warning: the leader changed from {subject.leader_id} to {leader_id or 'nobody'}:"
+                    " discard these figures"
                 )
             return rows
 

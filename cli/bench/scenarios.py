@@ -321,7 +321,7 @@ async def measure_failover(
                 killed_ns = time.perf_counter_ns()
                 first_success_ns.clear()
                 kill(leader)
-                async with fail_after(WAIT_S_MAX, lambda: "a success after the leader was killed"):
+                async with fail_after(WAIT_S_MAX, lambda: "a successful request after the leader was killed"):
                     while not (later := [at for term, at in first_success_ns.items() if term > last_term]):  # noqa: ASYNC110
                         await asyncio.sleep(POLL_S)
                 serve(leader)
@@ -522,7 +522,7 @@ async def measure_backup_and_restore(subject: Subject, run: Run) -> list[Row]:
         "resident_peak_mib_max": processes.resident_mib_max(peak=True),
     }
     run.print_progress(row)
-    run.print_progress("killing every node, and restoring from the server")
+    run.print_progress("killing every node, and restoring from PostgreSQL")
     for node_id in subject.nodes:
         processes.kill(node_id)
     restored_ns, restored_cpu_s, peak_mib = await asyncio.to_thread(processes.restore, founder)
@@ -602,37 +602,41 @@ async def _measure_restart_time(subject: Subject, node_ids: list[str], leases: i
 _throwaway_scenario = partial(Scenario, throwaway_only=True)
 _large_scenario = partial(_throwaway_scenario, by_name_only=True)
 SCENARIOS = {
-    "acquire": Scenario(measure_acquire, "leases on new resources, one a call, at the leader"),
+    "acquire": Scenario(measure_acquire, "leases on new resources, one per request, at the leader"),
     "acquire-follower": Scenario(measure_acquire_at_follower, "leases on new resources, forwarded by a follower"),
     "acquire-client": _throwaway_scenario(
         measure_acquire_through_client, "leases on new resources, through the Python client"
     ),
-    "renew": Scenario(measure_renew, "one lease a call, at the leader"),
-    "renew-batch": Scenario(measure_batch_renew, "a hundred or a thousand leases a call, at the leader"),
-    "session-heartbeat": Scenario(measure_session_heartbeat, "sessions of a hundred leases each, on streams"),
-    "release": Scenario(measure_release, "one lease a call, at the leader"),
+    "renew": Scenario(measure_renew, "renewals of one lease per request, at the leader"),
+    "renew-batch": Scenario(measure_batch_renew, "renewals of 100 or 1,000 leases per request, at the leader"),
+    "session-heartbeat": Scenario(measure_session_heartbeat, "streamed heartbeats of sessions with 100 leases each"),
+    "release": Scenario(measure_release, "releases of one lease per request, at the leader"),
     "mass-expiry": _throwaway_scenario(
         measure_mass_expiry, "ten thousand leases end together, while another client acquires"
     ),
     "cleanup": _throwaway_scenario(
         cleanups.measure_file_cleanups, "ten thousand files fall due at once, while another client acquires"
     ),
-    "failover": _throwaway_scenario(measure_garbagetruck_failover, "kill -9 of the leader, to the next success"),
+    "failover": _throwaway_scenario(
+        measure_garbagetruck_failover, "the time from kill -9 of the leader to the next successful request"
+    ),
     "memory": _large_scenario(measure_memory, "a million leases, and snapshots of them while another client acquires"),
-    "restart": _large_scenario(measure_restart, "kill -9 of nodes that have a million leases, to the next answer"),
-    "growth": _large_scenario(measure_growth, "acquires at the leader, among ever more leases"),
+    "restart": _large_scenario(
+        measure_restart, "the time to respond again after kill -9 of nodes that have a million leases"
+    ),
+    "growth": _large_scenario(measure_growth, "acquires at the leader, as the number of leases grows"),
     "copies": _large_scenario(
         measure_backup_and_restore, "a million leases copied to PostgreSQL, and restored from there", storage="postgres"
     ),
     "keeps": _large_scenario(
         keeps.measure_keeps,
-        "acquires among a million keeps, in turns with none",
+        "acquires on a cluster with a million kept resources, compared with a cluster that has none",
         storage=keeps.STORAGE,
         version_min=(0, 3),
     ),
     "workers": _large_scenario(
         workers.measure_workers,
-        "idle workers, and orphans of absent hosts",
+        "idle workers, and orphans on hosts that have no worker",
         handlers=workers.HANDLERS,
         version_min=(0, 3),
     ),
@@ -649,10 +653,10 @@ SCENARIOS = {
         cleanups.measure_object_cleanups, "1,500 objects on MinIO, each with a lease of its own", minio=True
     ),
     "lifecycle": _large_scenario(
-        lifecycle.measure_lifecycle, "files are leased, created and forgotten, until the last is gone"
+        lifecycle.measure_lifecycle, "files are leased, created, and deleted when their leases expire"
     ),
-    "list": _large_scenario(measure_listing, "every page of a hundred thousand leases, and of their resources"),
+    "list": _large_scenario(measure_listing, "listing a hundred thousand leases and their resources, page by page"),
     "temp-file": _large_scenario(
-        temporary.measure_temp_file, "temp_file blocks, in turns with session.lease blocks", version_min=(0, 4)
+        temporary.measure_temp_file, "temp_file blocks, compared with session.lease blocks", version_min=(0, 4)
     ),
 }

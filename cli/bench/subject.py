@@ -162,7 +162,7 @@ class Throwaway:
     @property
     def files(self) -> Path:
         """The root folder of the cluster's `file` handler. It is available only after `start`."""
-        assert self._folder is not None, "it was started"
+        assert self._folder is not None, "the cluster must be started first"
         return self._folder / "cluster" / "files"
 
     def kill(self, node_id: str) -> None:
@@ -315,7 +315,7 @@ class Subject:
 
     @property
     def processes(self) -> Throwaway:
-        assert self.throwaway is not None, "the command refuses such scenarios with --endpoints"
+        assert self.throwaway is not None, "this scenario needs a throw-away cluster, and must not run with --endpoints"
         return self.throwaway
 
     @property
@@ -328,7 +328,7 @@ class Subject:
         for node_id, stubs in sorted(self.nodes.items()):
             if node_id != self.leader_id:
                 return stubs
-        raise BenchError("no endpoint of a follower was given")
+        raise BenchError("this scenario needs a follower; add a follower's address to --endpoints")
 
     def cpu_time_s(self) -> float | None:
         """Return the total CPU time of all nodes so far, or None if the cluster was given with --endpoints."""
@@ -516,7 +516,8 @@ async def connect(endpoints: Sequence[str], throwaway: Throwaway | None) -> Asyn
             leader_id = answer.status.leader_id or leader_id
         if leader_id not in nodes:
             raise BenchError(
-                f"the leader ({leader_id or 'none is known'}) is not among the endpoints: give all of them"
+                f"the leader ({leader_id or 'none is known'}) is not among the endpoints;"
+                " list every node in --endpoints"
             )
         subject = Subject(nodes=nodes, leader_id=leader_id, holder=f"bench-{secrets.token_hex(4)}", throwaway=throwaway)
         await subject.make_namespace(NAMESPACE)

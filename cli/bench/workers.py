@@ -105,7 +105,9 @@ async def measure_workers(subject: Subject, run: Run) -> list[Row]:
         absent = [ensure_host_id(hosts.make_root(f"absent-{n}")) for n in range(math.ceil(count / ORPHANS_PER_HOST))]
         for namespace in (NAMESPACE, ABSENT):
             await subject.make_namespace(namespace, namespace_pb2.CleanupSettings(grace_ms_min=0))
-        run.print_progress(f"taking {count} leases of {len(absent)} absent hosts, and starting the workers of others")
+        run.print_progress(
+            f"taking {count} leases for {len(absent)} hosts without a worker, and starting the other hosts' workers"
+        )
         places = ({"host": absent[n // ORPHANS_PER_HOST], "path": f"orphan-{n}"} for n in range(count))
         leases = await subject.acquire_leases_with_cleanups(ABSENT, HANDLER, {each["path"]: each for each in places})
         for number in range(max(NODES, round(WORKERS * share))):
@@ -113,7 +115,7 @@ async def measure_workers(subject: Subject, run: Run) -> list[Row]:
         falling = await _measure_delays_during_mass_expiry(hosts, run, leases, max(1.0, SHORTENING_S * share))
         facts = await _verify_worker_and_orphan_counts(hosts, orphans=count, absent_hosts=len(absent))
         rest = await _measure_idle_leaders([twin, subject], run, max(1.0, REST_S * share))
-        run.print_progress("releasing leases of the present hosts")
+        run.print_progress("releasing leases of the hosts that have a worker")
         with run.timed() as cost:
             async with _release_in_background(hosts) as samples:
                 await asyncio.sleep(max(1.0, RELEASING_S * share))
@@ -133,7 +135,7 @@ async def _measure_delays_during_mass_expiry(hosts: Hosts, run: Run, leases: Seq
     starts no cleanup while it is processing the expiries.
     """
     run.print_progress(
-        "letting the absent hosts' leases expire together, while leases of the present hosts are released"
+        "letting all leases of the hosts without a worker expire, while releasing leases of the other hosts"
     )
     subject = hosts.subject
     deadline_ns = time.perf_counter_ns() + round((1 + shortening_s) * NS_PER_S)
@@ -177,7 +179,7 @@ async def _measure_idle_leaders(pair: Sequence[Subject], run: Run, rest_s: float
 
 
 async def _measure_cleanups_after_host_returns(hosts: Hosts, run: Run, count: int) -> Row:
-    run.print_progress("starting the worker of an absent host")
+    run.print_progress("starting a worker for a host that had none")
     paths = [f"orphan-{number}" for number in range(min(count, ORPHANS_PER_HOST))]
     with run.timed() as cost:
         began_ns = time.perf_counter_ns()
@@ -186,7 +188,9 @@ async def _measure_cleanups_after_host_returns(hosts: Hosts, run: Run, count: in
             samples = Samples([await hosts.get_cleanup_start_future(path) - began_ns for path in paths])
     await _wait_until_orphans_are_due(hosts.subject, count - len(paths))
     if strays := {path for path in hosts.started_ns if path.startswith("orphan-")}.difference(paths):
-        raise BenchError(f"workers were given {len(strays)} cleanups of absent hosts, such as {min(strays)}")
+        raise BenchError(
+            f"workers were given {len(strays)} cleanups that belong to hosts without a worker, such as {min(strays)}"
+        )
     return run.make_row(samples, len(paths), cost) | _build_phase_result_fields("a host returns", samples)
 
 
@@ -224,7 +228,7 @@ async def _release_in_background(hosts: Hosts) -> AsyncIterator[Samples]:
     try:
         yield samples
         is_over.set()
-        async with fail_after(WAIT_S_MAX, lambda: "the cleanups of present hosts"):
+        async with fail_after(WAIT_S_MAX, lambda: "the cleanups of the hosts that have a worker"):
             await holding
     finally:
         holding.cancel()
@@ -245,7 +249,7 @@ async def _verify_worker_and_orphan_counts(hosts: Hosts, *, orphans: int, absent
     wanted: Row = {"workers": len(hosts.ids), "orphans": orphans, "absent_hosts": absent_hosts}
     found = (handler.worker_count, handler.waiting_for_worker, handler.absent_host_count)
     if found != tuple(wanted.values()):
-        raise BenchError(f"the leader reports {found} in place of {wanted}")
+        raise BenchError(f"expected the counts {wanted}, but the leader reports {found}")
     return wanted
 
 

@@ -75,7 +75,7 @@ class ProgramFaults:
 
     def inject(self, kind: str, program: Program, last_s: float) -> None:
         """Inject a fault of this kind into a program, and schedule its end after `last_s`."""
-        self._world.note(f"fault {kind} for {last_s:.1f} s, of {program.name}")
+        self._world.note(f"fault {kind} for {last_s:.1f} s, in the program {program.name}")
         self._application.bitten[kind] += 1
         self.troubled.add(program.name)
         program.troubled_until_ns = program.now_ns + last_s * NS_PER_S

@@ -230,7 +230,7 @@ async def lists(program: Program) -> None:
         program.forbid_cleanup_for(files[0], "its grace lasted", wait_s)
     else:
         late = chance.choice(files)
-        program.forbid_cleanup_for(late, "its store said not yet", wait_s)
+        program.forbid_cleanup_for(late, "its store was postponing the deletion", wait_s)
         program.store.not_yet.add(late)
         program.application.world.after(int(wait_s * NS_PER_S), partial(program.store.not_yet.remove, late))
     if chance.happens(2 / 3):  # Otherwise the lease stays, and `cleanup now` must not delete the files.
@@ -274,7 +274,7 @@ async def _acquire_and_write(program: Program, files: list[str], **terms: Any) -
     """Take a lease without a session, and write the files."""
     lease = await program.truck.acquire(files[0], holder=program.name, cleanup=program.build_cleanups(files), **terms)
     if not program.application.leases.is_protected(lease.id):
-        raise JobFailed("its lease is over already")
+        raise JobFailed("the job's lease may already have ended")
     for file in files:
         program.write(file, lease)
     return lease

@@ -137,9 +137,9 @@ class ApplicationOracle:
             if thing in block.things and not block.is_excused():
                 self.fail(f"I15: {thing} was deleted under a running block of {block.program}")
         if self._must_object_exist(thing) or self._must_survive_restore(thing):
-            self.fail(f"I14: {thing} was confirmed, and then deleted")
+            self.fail(f"I14: {thing} was confirmed as permanent, and then deleted")
         if any(_is_at_or_below(thing, [each.thing]) and self._is_ticket_valid(each) for each in self.tickets):
-            self.fail(f"I1: {thing} was deleted under a ticket")
+            self.fail(f"I1: {thing} was deleted while a ticket protected it")
 
     def check_block_start(self, block: Block, generation: int) -> None:
         """Check that the objects of a `with` block that is starting have not been deleted.
@@ -160,10 +160,10 @@ class ApplicationOracle:
         else:
             is_promised = self._is_ticket_valid(ticket)
         if is_promised and thing in self.existing:
-            self.fail(f"I14: {thing} is kept or has a ticket, and is called gone: {why}")
+            self.fail(f"I14: {thing} is kept or has a ticket, but was reported as gone: {why}")
         users = [each for each in self.blocks if thing in each.things and each.began_ns < asked_ns]
         if ticket is None and thing in self.existing and not all(each.is_excused() for each in users):
-            self.fail(f"I17: {thing} is in use, and is called gone: {why}")
+            self.fail(f"I17: {thing} is in use, but was reported as gone: {why}")
 
     def check_take_over_refusal(self, ticket: Ticket, why: str) -> None:
         """Fail if an alarm or quota refused the first `take_over` of a valid ticket (I12).
@@ -171,7 +171,10 @@ class ApplicationOracle:
         Only the first lease taken with a ticket is exempt from alarms and quotas, so later attempts may be refused.
         """
         if ticket.deliveries == 1 and self._is_ticket_valid(ticket):
-            self.fail(f"I12: {ticket.thing} may be deleted when its ticket expires, and its consumer is refused: {why}")
+            self.fail(
+                f"I12: {ticket.thing} may be deleted when its ticket expires,"
+                f" because the receiver's take_over was refused: {why}"
+            )
 
     def list_open_long_lived_tickets(self) -> list[Ticket]:
         """Return the long-lived tickets that were issued and have not been ended yet."""
@@ -206,7 +209,7 @@ class ApplicationOracle:
     def _check_still_exist(self, things: Sequence[str]) -> None:
         for thing in things:
             if thing not in self.existing and self._must_object_exist(thing):
-                self.fail(f"I14: {thing} was deleted, and then confirmed")
+                self.fail(f"I14: {thing} was deleted, and then confirmed as permanent")
 
     def check_read_refusal(self, name: str, asked_ns: int, why: str, repeated_ns: float = math.inf) -> None:
         """Fail if a reader of a kept resource was told that it is unknown or being cleaned (I14).
@@ -219,12 +222,12 @@ class ApplicationOracle:
         if any(
             _certainly_took_effect_after(each, _find_intents_covering_object(name, self.erasures)) for each in known
         ):
-            self.fail(f"I14: {name} is kept, and cannot be read: {why}")
+            self.fail(f"I14: {name} is kept, but cannot be read: {why}")
 
     def check_reported_cleaned(self, thing: str) -> None:
         """Fail if an object that the cluster reports as cleaned still exists (I13)."""
         if thing in self.existing:
-            self.fail(f"I13: {thing} was called cleaned, and is still in the application's store")
+            self.fail(f"I13: {thing} was reported as cleaned, but is still in the application's store")
 
     def check_reported_already_gone(self, thing: str, generation: int) -> None:
         """Fail if the cluster reports an object as already gone, although its own cleanup deleted it (I13)."""

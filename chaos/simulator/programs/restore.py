@@ -57,10 +57,10 @@ class Disaster:
         cluster = self._cluster
         storage = self._check.storage
         founder, *others = self._hosts
-        assert storage is not None, "a run with a restore has a storage"
+        assert storage is not None, "a simulation with a restore must have a storage"
         run_without_loop(storage.incarnations.reserve(RESTORED, by="a restore"))
         source = find_restore_source(storage, before=RESTORED.number)
-        assert source is not None, "the disaster has waited for a backup"
+        assert source is not None, "the storage must contain a backup before the restore"
         cluster.world.note(f"{founder.name} is restored at entry {source.last_index} of {self.applied_index}")
         cluster.incarnation = RESTORED.number
         for host in self._hosts:

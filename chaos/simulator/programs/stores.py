@@ -69,7 +69,7 @@ class Stores:
         self.world = world
         self.network = network
         self.own = own
-        other = ObjectStore(world, lambda thing, *_: world.fail(f"I16: {thing} was deleted in another store"))
+        other = ObjectStore(world, lambda thing, *_: world.fail(f"I16: {thing} was deleted in the wrong store"))
         other.objects = own.objects
         self.by_id = {OWN: own, OTHER: other, NONE: ObjectStore(world, lambda *_: None)}
         self.places = {STORE: "first", DATABASE: DATABASE}

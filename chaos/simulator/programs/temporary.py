@@ -51,7 +51,7 @@ async def temp(program: Program) -> None:
     folder = f"{BUCKET}/{TEMPORARY}{program.chance.choice(FOLDER_SUFFIXES)}"
     make_temporary = program.chance.choice((truck.temp_file, truck.temp_dir))
     async with make_temporary(folder, ttl=TTL_S) as held:
-        assert held.lease is not None, "a new thing has a lease"
+        assert held.lease is not None, "a new temporary object must have a lease"
         with _track_block(program, held, asked_ns) as block:
             for thing in block.things:
                 program.write(thing, held.lease)
@@ -169,7 +169,7 @@ async def _work_on_temporary_object(
     for _ in range(program.chance.randrange(3)):
         await asyncio.sleep(program.chance.choice(STEP_S))
         if block.things[0] not in program.store.objects:
-            raise JobFailed("it is not there")
+            raise JobFailed("the temporary object does not exist")
         if program.chance.happens(KEEP_SHARE):
             await _keep_and_report(program, held, block, is_maker=is_maker)
             continue

@@ -49,7 +49,7 @@ class WorkerOracle:
         for thing, written_token in self.objects.items():
             if written_token > token and f"{thing}/".startswith(f"{path}/"):
                 self.fail(
-                    f"I1: {thing} was made anew under {written_token}, and the delete of claim {token} removed it"
+                    f"I1: {thing} was recreated with token {written_token}, and then deleted by the older claim {token}"
                 )
 
     def on_event(self, event: Event, machine: Machine) -> None:
@@ -82,9 +82,12 @@ class WorkerOracle:
         report the claim's result.
         """
         if event.type in DONE and event.token not in self._arrived:
-            self.fail(f"I13: {event.resource} was called cleaned, and no delete of claim {event.token} has arrived")
+            self.fail(
+                f"I13: {event.resource} was reported as cleaned,"
+                f" but no delete request of claim {event.token} has reached the store"
+            )
         if used_an_attempt and event.token not in self.asked_to_begin and LAPSED not in event.detail:
-            self.fail(f"I4: {event.resource} lost an attempt that no worker began: {event.detail}")
+            self.fail(f"I4: {event.resource} used up a cleanup attempt that no worker began: {event.detail}")
 
 
 def _count_failures(machine: Machine, event: Event) -> int:

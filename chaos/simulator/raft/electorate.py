@@ -43,7 +43,9 @@ class Electorate:
         """
         former = self._at.setdefault(index, voters)
         if former != voters:
-            self._fail(f"I3: at index {index}, {name} has the voters {sorted(voters)}, but others {sorted(former)}")
+            self._fail(
+                f"I3: at index {index}, {name} has the voters {sorted(voters)}, but other nodes have {sorted(former)}"
+            )
 
     def check_new_leader(self, name: str, term: int, seen: VoterView) -> None:
         """Check that the majorities of a new leader's configuration overlap those of the newest configuration.

@@ -60,7 +60,7 @@ class Faults:
         self.calm = self._random.happens(0.34) and can_be_calm and not never_calm
         known = {kind.__name__: kind for kind in (*KINDS, *more)}
         if not known.keys() >= set(only):
-            raise ValueError(f"unknown kinds of faults in {', '.join(only)}; known are {', '.join(sorted(known))}")
+            raise ValueError(f"unknown kinds of faults in {', '.join(only)}; choose from {', '.join(sorted(known))}")
         kinds = _SINGLE_NODE_KINDS if self.calm else (*KINDS, *more)
         self._kinds = [kind for kind in kinds if not only or kind.__name__ in only]
         self.bitten: Counter[str] = Counter()

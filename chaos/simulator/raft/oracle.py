@@ -77,13 +77,16 @@ class RaftOracle:
         """
         payloads = {entry.index: entry.payload for entry in entries}
         if entries and (entries[0].index <= after or entries[-1].index > up_to):
-            self._fail(f"I3: {name} applied entries {entries[0].index} to {entries[-1].index} after {after}")
+            self._fail(
+                f"I3: {name} applied entries {entries[0].index} to {entries[-1].index},"
+                f" but the expected range was {after + 1} to {up_to}"
+            )
         for index in range(after + 1, up_to + 1):
             payload = payloads.get(index)
             if index == len(self._history):
                 self._append(index, payload)
             elif index > len(self._history):
-                self._fail(f"I3: {name} skipped entries before {index}, and nobody has them")
+                self._fail(f"I3: {name} skipped entries before {index}, which no node has applied")
                 return
             elif self._history[index] != payload:
                 expected = _format_payload(self._history[index])
@@ -120,7 +123,10 @@ class RaftOracle:
         """
         self.confirmations += 1
         if commit_index < before:
-            self._fail(f"I8: {name} was confirmed with commit index {commit_index}, after {before} was acknowledged")
+            self._fail(
+                f"I8: {name} was confirmed as leader with commit index {commit_index},"
+                f" although entry {before} was already acknowledged"
+            )
 
     # --- messages ----------------------------------------------------------------------------------------------------
 
@@ -141,7 +147,7 @@ class RaftOracle:
                     if command[0] == wire.MEMBERSHIP and term == message.term:
                         self._check_voter_change(source, term, index, message.commit_index)
                     if self._contents.setdefault((index, term), command) != command:
-                        self._fail(f"I3: entry {index} of term {term} has two contents")
+                        self._fail(f"I3: entry {index} of term {term} was sent with two different contents")
             case wire.RequestVote(term):
                 self._check_term_never_decreases(source, term)
                 self._check_single_vote(source, term, source)
@@ -167,7 +173,9 @@ class RaftOracle:
 
     def _check_single_vote(self, name: str, term: int, candidate: str) -> None:
         if self._votes.setdefault((name, term), candidate) != candidate:
-            self._fail(f"I2: {name} forgot its vote for {self._votes[name, term]} in {term}, and votes for {candidate}")
+            self._fail(
+                f"I2: {name} forgot its vote for {self._votes[name, term]} in term {term}, and votes for {candidate}"
+            )
 
     def _check_term_never_decreases(self, name: str, term: int) -> None:
         """Check that a node never sends a message with a lower term than it has sent before."""
