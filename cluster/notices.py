@@ -277,9 +277,12 @@ def warn_about_keep_retention(machine: Machine, clock_ms: int) -> Iterator[tuple
         if facts.forgotten:
             reach = format_remaining(reach_ms)
             state = f"has forgotten {counted(facts.forgotten, 'keep')}, and is complete only for the last {reach}"
-        risk = f"it should cover {format_remaining(KEEPS_REACH_MS_MIN)}, or a retried job could delete a kept thing"
+        risk = (
+            f"keeps should be remembered for {format_remaining(KEEPS_REACH_MS_MIN)},"
+            " or a retried job could delete a kept thing"
+        )
         advice = f"{SET_KEEPS} {2 * mib_max}"
-        text = f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise it with `garbagetruck {advice}`"
+        text = f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise the limit with `garbagetruck {advice}`"
         warning = Critical(text) if facts.forgotten else text
         yield warning, advice
 
@@ -353,7 +356,7 @@ def warn_about_store_space(statuses: Iterable[NodeStatus]) -> Iterator[str]:
         is_full = room < space.total_bytes * FREE_SHARE_MIN
         if _lacks_inodes(space):
             inodes = f"{title} has {space.free_inodes:,} of {space.total_inodes:,} inodes free"
-            yield Critical(f"{inodes}, so it can take hardly any more files; remove some, or enlarge its disk")
+            yield Critical(f"{inodes}, so it can take hardly any more files; remove some files, or enlarge its disk")
         if trash is not None and free + trash < floor:
             text = (
                 f"{left}, "
@@ -367,7 +370,8 @@ def warn_about_store_space(statuses: Iterable[NodeStatus]) -> Iterator[str]:
             yield Critical(f"{left}, so it is nearly full; {purge}{remedy}")
     for title, space in merge_space_reports(each for each in reports if each[1].purge_problem):
         yield (
-            f"purging the trash in {title} fails: {space.purge_problem}; fix that, and it is tried again automatically"
+            f"purging the trash in {title} fails: {space.purge_problem};"
+            " fix the cause, and the purge is retried automatically"
         )
 
 
@@ -570,7 +574,7 @@ def _build_locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Call
         more = f", and so are {len(others)} more" if others else ""
         text = (
             f"{subject} in namespace {name} is still locked,"
-            f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease{more};"
+            f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease ended{more};"
             " a program is still inside its `with` block, or its child process is still running; end that process;"
             f" cleaning the thing now deletes it, {IN_USE_RISK}"
         )
@@ -634,7 +638,10 @@ def _build_namespace_brake_notice(machine: Queries, namespace: Namespace, clock_
 
 
 def _build_missing_worker_notice(handler: str, number: int, *, discards: bool) -> Notice:
-    text = f"the handler {handler} has no worker for {counted(number, 'cleanup')}; they continue when one connects"
+    text = (
+        f"the handler {handler} has no worker for {counted(number, 'cleanup')};"
+        " its cleanups continue when a worker connects"
+    )
     if discards:
         text += ", or are discarded once their host has been absent for the handler's absent_max"
     severity = Severity.INFO if discards else Severity.WARNING
@@ -645,7 +652,7 @@ def _build_open_breaker_notices(machine: Queries, clock_ms: int) -> Iterator[Not
     for each in machine.breakers():
         text = f"the breaker of handler {each.handler} is open: {each.reason}; it closes when a trial cleanup succeeds"
         if each.trial_ms > clock_ms:
-            text += f", and the next one is in {format_remaining(each.trial_ms - clock_ms)}"
+            text += f", and the next trial is in {format_remaining(each.trial_ms - clock_ms)}"
         go_on = f"garbagetruck cleanup close-breaker {shlex.quote(each.handler)}"
         yield Notice(Wait.BREAKER, text, _format_list_cleanups_command(each.handler), go_on, handler=each.handler)
 
@@ -669,7 +676,7 @@ def _build_unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
         if summary.postponed_long:
             text += f", to {summary.postponed_long} of them for more than {format_remaining(LONG_MS)}"
         look = f"{LIST} -A --outcome not_yet"
-        yield Notice(Wait.NOT_YET, f"{text}; they are asked again automatically", look, severity=Severity.INFO)
+        yield Notice(Wait.NOT_YET, f"{text}; those cleanups are retried automatically", look, severity=Severity.INFO)
 
 
 def _build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Notice]:
@@ -684,7 +691,9 @@ def _build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceU
             f"hold {REFUSED_HOLD} once the holders have their leases back"
         )
         if machine.was_restored_recently:
-            text += "; if the restore lost a holder's ticket, it gets no lease back, so wait until it has finished"
+            text += (
+                "; if the restore lost a holder's ticket, that holder gets no lease back, so wait until it has finished"
+            )
         text += f"; {UNHOLD_RISK}"
         look = format_resource_command("list", REFUSED_HOLD)
         go_on = format_resource_command("unhold", REFUSED_HOLD)

@@ -304,7 +304,7 @@ def _parse_grant(name: str, table: object) -> Grant:
     }
     if role == "worker" and "cleanups" not in lists:
         if "handlers" not in lists:
-            raise GrantsError(f'{name}.handlers: is missing; name the handlers that it works for, as in ["carts"]')
+            raise GrantsError(f'{name}.handlers: is missing; list the handlers that the worker serves, as in ["carts"]')
         lists["cleanups"] = tuple(map(worker_prefix, lists["handlers"]))
     return Grant(name, role, requests_per_second=rate, longer=(), spelled=(), explained=(), **lists)
 

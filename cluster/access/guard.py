@@ -425,7 +425,7 @@ class Access:
         elif not found:
             problem = f"no grant lists this {kind}; ask the operator"
         elif any(each.grant is not found[0].grant for each in found):
-            problem = "the certificate's names belong to several grants; list them in one"
+            problem = "the certificate's names belong to several grants; list them in one grant only"
         else:
             if is_use:
                 proof = next(each for each in proofs if each in by_proof)

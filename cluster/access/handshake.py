@@ -23,7 +23,7 @@ def why_handshake_fails(chain: bytes, key: bytes, client_authority: bytes | None
         try:
             port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, chain)], client_authority))
         except RuntimeError:
-            return "gRPC cannot open a port with it"
+            return "gRPC cannot open a port with this certificate"
         server.start()
         options = [("grpc.ssl_target_name_override", host), ("grpc.enable_http_proxy", 0)]
         try:

@@ -143,7 +143,9 @@ def renew(folder: Path, name: str, *, now: dt.datetime, days: int) -> dt.datetim
     old = read_certificate(path)
     authority = _find_issuer(folder, old)
     if authority is None:
-        raise ValueError(f"no authority in {folder} has signed {path.name}; name only certificates of `tls init`")
+        raise ValueError(
+            f"no authority in {folder} has signed {path.name}; specify only certificates that `tls init` created"
+        )
     builder = _certificate_builder(old.subject, old.issuer, old.public_key(), now, days)
     for extension in old.extensions:
         builder = builder.add_extension(extension.value, extension.critical)

@@ -30,7 +30,7 @@ LINKS_MAX = 40
 """The most symlinks that are followed in one path. Linux has the same limit."""
 _FILE = "file:"
 _FILE_URL = "file:///"
-UNMATCHED = "matches no store of the grant's handlers; compare it with their names, roots and buckets"
+UNMATCHED = "matches no store of the grant's handlers; compare the entry with those handlers' names, roots and buckets"
 
 
 @dataclass(frozen=True)
@@ -125,7 +125,10 @@ class Spellings:
             return (), f"could mean {' or '.join(targets)}; write one of these, or name one handler in `handlers`"
         for other in (each for each in handler_stores if each.prefix and each.prefix not in found):
             if shared := next((each for each in targets if _overlaps_prefix(each, other.spelling)), ""):
-                return (), f'shares its targets with {other.place} since a move; write "{shared}" to allow both'
+                return (
+                    (),
+                    f'shares its targets with {other.place}, because a store has moved; write "{shared}" to allow both',
+                )
         return targets, ""
 
 

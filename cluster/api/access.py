@@ -262,7 +262,7 @@ async def wait_for_sign_of_life_commit(call: Call, sign: asyncio.Event) -> None:
         async with asyncio.timeout_at(call.deadline):
             await sign.wait()
     except TimeoutError:
-        raise NoLeader("no leader recorded the refused call in time; try another node") from None
+        raise NoLeader("the call was refused, and no leader recorded the refusal in time; try another node") from None
 
 
 def resolve_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec:
@@ -283,7 +283,7 @@ def resolve_cleanup(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSp
         may_reveal_places = ALL not in grant.cleanups and (not is_own or error.field in PLACE_FIELDS)
         if is_other_handler or may_reveal_places:
             # The message may list other handlers, or the roots, buckets and prefixes of other tenants.
-            problem = "is not registered" if unknown else "does not accept it"
+            problem = "is not registered" if unknown else "does not accept this cleanup"
             error.message = f"{error.field or 'cleanup'}: the handler {handler!r} {problem}; ask the operator"
         raise
 
@@ -421,7 +421,7 @@ async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> ac
     leases, resources = await _find_unrenewable_leases(call, old, new)
     changes = dict(_describe_changes(old, new))
     for name, by_holder in leases.items():
-        change = changes.get(name) or f"no grant has holders such as {min(by_holder)!r}"
+        change = changes.get(name) or f"no grant allows holder names such as {min(by_holder)!r}"
         changes[name] = (
             f"{change}: "
             f"{counted(by_holder.total(), 'lease')} of {counted(len(by_holder), 'holder')} cannot be renewed; "

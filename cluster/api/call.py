@@ -243,9 +243,9 @@ class Call:
         """Raise `CallError` if the request's list `name` is empty, or has too many items."""
         most = self.node.limits.items_per_request_max
         if count == 0:
-            raise errors.invalid(name, "is empty; name at least one")
+            raise errors.invalid(name, "is empty; specify at least one item")
         if count > most:
-            raise errors.invalid(name, f"has {count} items; at most {most} go into one request")
+            raise errors.invalid(name, f"has {count} items; at most {most} are allowed in one request")
 
     async def require_namespace(self) -> None:
         """Raise `CallError` if the call's namespace does not exist.

@@ -272,7 +272,7 @@ async def close_breaker(call: Call, request: cleanup_pb2.CloseBreakerRequest) ->
 async def set_fleet_brake(call: Call, request: cleanup_pb2.SetFleetBrakeRequest) -> cleanup_pb2.SetFleetBrakeResponse:
     settings = {field.name: value for field, value in request.ListFields() if field.name != "request_id"}
     if not settings:
-        raise errors.invalid("holders_min", "nothing is given; set at least one of enabled, holders_min, share")
+        raise errors.invalid("holders_min", "no setting is given; set at least one of enabled, holders_min, share")
     operation = SetFleetBrake(
         call.entered_ms, request.request_id, call.resolve_actor_name(), FleetSettings(**settings), tuple(settings)
     )

@@ -162,7 +162,7 @@ async def save_snapshot(
 async def set_limits(call: Call, request: cluster_pb2.SetLimitsRequest) -> cluster_pb2.SetLimitsResponse:
     limits = {field.name: value for field, value in request.ListFields() if field.name != "request_id"}
     if not limits:
-        raise invalid("namespaces_max", "nothing is given; set at least one limit")
+        raise invalid("namespaces_max", "no setting is given; set at least one limit")
     await call.submit(SetLimits(call.entered_ms, request.request_id, call.resolve_actor_name(), **limits), Acknowledged)
     return cluster_pb2.SetLimitsResponse()
 
@@ -206,7 +206,7 @@ async def _require_quorum_after_removal(call: Call, member_id: str, members: tup
         silent = ", ".join(member.id for member in remaining if member.id not in statuses)
         raise errors.from_reason(
             "QUORUM_AT_RISK",
-            f"without {member_id}, {len(reachable)} of {len(remaining)} members would answer, which is no majority:"
+            f"without {member_id}, {len(reachable)} of {len(remaining)} members would answer, which is not a majority:"
             f" bring back {silent} first",
             reachable=str(len(reachable)),
             remaining=str(len(remaining)),

@@ -59,7 +59,8 @@ async def watch(call: Call, request: event_pb2.WatchRequest) -> AsyncIterator[En
             except EventsGone as gone:
                 raise errors.from_reason(
                     "EVENT_INDEX_TOO_OLD",
-                    f"events before index {gone.oldest_index} are gone; read the state anew, then watch from there",
+                    f"events before index {gone.oldest_index} are no longer available;"
+                    " read the current state, then watch from there",
                     field="from_index",
                     oldest_index=str(gone.oldest_index),
                 ) from gone

@@ -51,7 +51,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
             seen, next_after = await _search_page(call, history, wanted, after, size)
             response = await history.coverage(wanted)
     except TimeoutError:
-        raise StorageAway("the storage did not answer in time; ask again, with a longer timeout") from None
+        raise StorageAway("the storage did not answer in time; retry with a longer timeout") from None
     await call.node.budget.wait("lists")
     rows, _ = pages.build_messages_within_size_limit(seen, lambda each: each[1], lambda _: 0, 0)
     if len(rows) < len(seen):
@@ -103,10 +103,12 @@ def _validate_filters(request: history_pb2.ListHistoryRequest) -> history_pb2.Li
         raise errors.invalid("since_wall_ms", "is later than until_wall_ms; swap them")
     for position, number in enumerate(request.outcomes):
         if not number or number not in history_pb2.HistoryOutcome.values():
-            raise errors.invalid(f"outcomes[{position}]", f"is {number}, which is no outcome that this version knows")
+            raise errors.invalid(
+                f"outcomes[{position}]", f"is {number}, which is not an outcome that this version knows"
+            )
     for position, cause in enumerate(request.causes):
         if cause not in history_pb2.HistoryCause.values():
-            raise errors.invalid(f"causes[{position}]", f"is {cause}, which is no cause that this version knows")
+            raise errors.invalid(f"causes[{position}]", f"is {cause}, which is not a cause that this version knows")
     wanted = _copy_request(request)
     if not request.all_namespaces:
         wanted.namespace = request.namespace or DEFAULT_NAMESPACE

@@ -607,7 +607,9 @@ def _acquired_lease_message(
             message = f"{outcome.message}; did you mean {other!a} in place of {operation.resource!a}?"
             outcome = replace(outcome, message=message, metadata=(*outcome.metadata, ("similar_resource", other)))
         elif "target" in metadata and not sees(metadata.get("owner_namespace", ""), metadata.get("owner", "")):
-            message = f"the cleanup's target {metadata['target']!r} overlaps that of another resource; choose another"
+            message = (
+                f"the cleanup's target {metadata['target']!r} overlaps that of another resource; choose another target"
+            )
             outcome = replace(outcome, message=message, metadata=(("target", metadata["target"]),))
         raise errors.from_refusal(outcome)
     assert isinstance(outcome, LeaseGranted), outcome

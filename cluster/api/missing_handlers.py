@@ -47,7 +47,7 @@ class MissingHandlers:
         if self._served & {(handler, host, resource.namespace), (handler, host, ALL)}:
             return None
         whose = f"the handler {handler!r}" + (f" on the host {host}" if host else "")
-        return Obstacle(Wait.NO_WORKER, f"no worker of {whose} is available; it is cleaned when one connects")
+        return Obstacle(Wait.NO_WORKER, f"no worker of {whose} is available; the cleanup waits until a worker connects")
 
 
 async def find_missing_handlers(call: Call) -> MissingHandlers:

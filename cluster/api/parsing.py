@@ -200,7 +200,7 @@ def malformed_request_error(descriptor: Descriptor, raw: bytes) -> CallError:
     if found.path:
         return invalid(found.path, f"{found.problem}; {found.remedy}")
     problem = f"the request is not a {descriptor.full_name}: {found.problem}"
-    return invalid("", f"{problem}; send it with the generated code")
+    return invalid("", f"{problem}; serialize the request with this API's generated code")
 
 
 def _find_first_encoding_error(descriptor: Descriptor, raw: bytes, nested_bytes_min: int = 0) -> _Fault | None:
@@ -282,7 +282,7 @@ def _read_varint(raw: bytes, at: int) -> tuple[int, int] | None:
 def _content_offset(raw: bytes, begin: int) -> int:
     """Return the offset of a length-delimited value's content, which follows its length at `begin`."""
     length = _read_varint(raw, begin)
-    assert length is not None, "its end was found"
+    assert length is not None, "the value's length must already have been validated"
     return length[1]
 
 
@@ -295,8 +295,8 @@ def _find_value_end(raw: bytes, begin: int, kind: int) -> int | str:
         return "ends in the middle of a number"
     sizes = {VARINT: 0, FIXED64: 8, DELIMITED: number[0], FIXED32: 4}
     if kind not in sizes:
-        return f"is of wire type {kind}, which no field has"
+        return f"has the unsupported protobuf wire type {kind}"
     left = len(raw) - number[1]
     if sizes[kind] > left:
-        return f"is announced as {sizes[kind]} bytes long, but only {left} are left"
+        return f"is truncated: it should be {sizes[kind]} bytes long, but only {left} are left"
     return number[1] + sizes[kind]

@@ -157,7 +157,9 @@ def roots_of_other_clusters(call: Call) -> dict[str, str]:
         if root.rival:
             taken[f"file:{root.real}/"] = root.rival
         elif conflict and conflict.kind is not Conflict.AHEAD:
-            taken[f"file:{root.real}/"] = f"the root belongs to incarnation {conflict.incarnation}; connect to that one"
+            taken[f"file:{root.real}/"] = (
+                f"the root belongs to incarnation {conflict.incarnation} of the cluster; connect to that incarnation"
+            )
     return taken
 
 
@@ -188,7 +190,9 @@ def missing_handler_error(handler: str) -> CallError:
 
     Clients respond to this error by trying another node.
     """
-    return errors.handler_disabled(handler, "the cluster uses it for this path, but this node's configuration lacks it")
+    return errors.handler_disabled(
+        handler, "the cluster uses that handler for this path, but this node's configuration lacks it"
+    )
 
 
 def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
@@ -224,8 +228,8 @@ def _refuse_unknown_key(call: Call, place: temporary_pb2.Place) -> None:
     bucket = place.root.removeprefix(BUCKET_SCHEME)
     key = posixpath.normpath(f"/{unquote(place.path)}".replace("\\", "/")).lstrip("/")
     if key != place.path.removesuffix("/") and any(_find_bucket_matches(call, place.root, key)):
-        problem = f"{full_path_or_url(place)} is another spelling of {place.root}/{key} in some stores"
-        raise errors.invalid("path", f"{problem}; write the key plainly, with one slash before it")
+        problem = f"{full_path_or_url(place)} refers to the same object as {place.root}/{key} in some stores"
+        raise errors.invalid("path", f"{problem}; use the normalized key, with one slash after the bucket name")
     for handler, row in machine.stores().items():
         stems = {each.spelling.rpartition("/")[0] for each in row.stores if each.spelling.startswith(BUCKET_TARGETS)}
         for stem in stems or {BUCKET_TARGETS + handler}:
@@ -355,7 +359,9 @@ async def prefetch_root_info(call: Call, root_id: str, machine: str) -> None:
             voter_stores = [(each or {}).get(handler, ()) for each in await _fetch_voter_stores(call)]
             places = [(each.name, each.place) for stores in voter_stores for each in stores]
             if 2 * places.count((root.name, root.location)) <= len(voter_stores):
-                raise errors.handler_disabled(handler, f"most nodes do not have its root at {root.location}")
+                raise errors.handler_disabled(
+                    handler, f"no majority of the nodes confirms that the handler's root is at {root.location}"
+                )
     return None
 
 

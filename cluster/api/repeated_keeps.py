@@ -40,7 +40,9 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
         return KeepResponse()
     record = call.node.machine.resource(call.namespace, request.resource)
     if isinstance(record, Tombstone) and _was_deleted_after_restore(call, record, request.earlier_token):
-        raise errors.from_reason("GONE", "it was cleaned after the restore, before the keep was repeated")
+        raise errors.from_reason(
+            "GONE", "the resource was cleaned after the restore, before the client could repeat its lost keep"
+        )
     try:
         return await _repeat_keep(call, copy(request))
     except errors.CallError:

@@ -60,4 +60,7 @@ def _untrusted_certificate_problems(own: RestartFacts, statuses: Mapping[str, No
         if peer.restart is None or not peer.restart.authorities:
             continue
         if any(issuer_validity(chain, peer.restart.authorities) is None for chain in own.chains):
-            yield f"{peer_id} does not trust its certificate; add its CA to the file raft.tls_authority on every node"
+            yield (
+                f"{peer_id} does not trust its certificate;"
+                " add the certificate's CA to the file raft.tls_authority on every node"
+            )

@@ -576,7 +576,7 @@ def _build_tls_server_credentials(guard: Access, *, clients: bool) -> grpc.Serve
         if served is guard.certificates:
             return None
         served = guard.certificates
-        assert served is not None, "certificates are replaced, never dropped"
+        assert served is not None, "a server that started with TLS must always have certificates"
         authority = served.client_authority if clients else None
         return grpc.ssl_server_certificate_configuration([(served.key, served.chain)], authority)
 

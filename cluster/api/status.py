@@ -31,7 +31,7 @@ ROLES: Mapping[NodeRole, cluster_pb2.NodeRole.ValueType] = {
 NOTICES_MAX = 250
 """The most notices in each list of a status, so that the status always fits into one gRPC message."""
 EMPTY_NODE = (
-    "has no state of a cluster yet, so ask another node. If it was started with --join, it waits for"
+    "has no cluster state yet, so ask another node. If it was started with --join, it waits for"
     " `garbagetruck member add`; otherwise it waits for a majority of its members"
 )
 
@@ -272,7 +272,8 @@ def status_warnings(
     found.extend(f"{status.node_id}: {status.archive_waits}" for status in statuses.values() if status.archive_waits)
     found.extend(
         f"{number} {'cleanup waits' if number == 1 else 'cleanups wait'} for the handler {handler!r}, which"
-        f" {status.node_id}, the leader, does not have: register it there, or let a node lead that has it"
+        f" {status.node_id}, the leader, does not have: register it there,"
+        " or transfer leadership to a node that has the handler"
         for status in statuses.values()
         for handler, number in status.unknown_handlers
     )
@@ -282,7 +283,7 @@ def status_warnings(
         if other.digest != status.digest:
             found.append(
                 f"{other.node_id} and {status.node_id} disagree about the state at index {status.applied_index}: "
-                "pause cleanups, and see the runbook for digests that differ"
+                "pause cleanups, and see docs/operations/node-failures.md"
             )
     return found
 

@@ -41,7 +41,7 @@ class StoreReport:
                     reason = WarningReason.STORE_CHANGED
                     then = f"put that back, or, if the data has moved there, run `garbagetruck {advice}`"
                 elif advice:
-                    then = f"meanwhile let another node clean, with `garbagetruck {advice}`"
+                    then = f"meanwhile let another node run the cleanups, with `garbagetruck {advice}`"
                 else:
                     waits = (
                         "its cleanups wait"

@@ -75,7 +75,7 @@ def _require_handler_access(rights: Rights, handler: str) -> None:
     if grant.handlers and handler not in grant.handlers:
         rights.deny(f"use the handler {handler[:HANDLER_BYTES_MAX]!r}", grant.handlers)
     if not (grant.cleanups or grant.covers("")):
-        rights.refuse(f'grant "{grant.name}" may not inspect targets; list them in its `cleanups`')
+        rights.refuse(f'grant "{grant.name}" may not inspect targets; add the targets to its `cleanups`')
 
 
 def _require_target_access(rights: Rights, cleanups: Sequence[CleanupSpec]) -> None:

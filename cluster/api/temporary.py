@@ -119,7 +119,7 @@ def _choose_handler(call: Call, place: temporary_pb2.Place, *, for_folders: bool
             places.invalid_place_error(call, f"{found[0].location} {problem}", for_folders=for_folders).message
         )
     elif len({cleanups[each.handler].target for each in allowed}) > 1:
-        problem = "is in the stores of several handlers; let your grant name one of them in `handlers`"
+        problem = "is in the stores of several handlers; list only one of those handlers in your grant's `handlers`"
     else:
         return next((each for each in allowed if each.root.is_default), allowed[0])
     raise places.invalid_place_error(call, f"{places.full_path_or_url(place)} {problem}", for_folders=for_folders)
@@ -213,7 +213,7 @@ def _explain_deletion_risk(call: Call, thing: _Thing) -> str:
     if is_waiting_after_restore:  # The program that created the file may still return and lease it again.
         if DRAWN_NAME.search(place.path):
             raise _owner_unknown_error(
-                place, "the cluster was restored; try again when its wait for heartbeats is over"
+                place, "the cluster was restored; try again when it has finished waiting for holders to come back"
             )
         if thing.cleanup is not None:
             return "the cluster was restored, and may have lost the lease of the program that created it"
@@ -250,7 +250,7 @@ def _warning_for_unverified_object(call: Call, place: temporary_pb2.Place) -> st
 
 def _deny_lease_without_ticket(call: Call, place: temporary_pb2.Place) -> None:
     call.rights.deny(
-        f"lease the owner of {places.full_path_or_url(place)} without a ticket", call.rights.grant.resources
+        f"lease the resource that owns {places.full_path_or_url(place)} without a ticket", call.rights.grant.resources
     )
 
 
@@ -260,7 +260,7 @@ async def _require_object_exists(call: Call, place: temporary_pb2.Place, cleanup
     The state cannot tell an object that was cleaned long ago from a permanent one, so the store must be asked.
     """
     if (is_there := await _exists_in_store(call, cleanup)) is None:
-        raise _owner_unknown_error(place, "this node gets no answer from its bucket; try again")
+        raise _owner_unknown_error(place, "this node gets no response from the bucket; try again")
     if not is_there:
         raise _gone_error(place, "is gone, or was never written")
 
@@ -371,7 +371,7 @@ async def _validate_and_catch_up(call: Call, request: PlaceOrTicketRequest) -> N
     """Check that the request has either a `place` or a `ticket`, and then catch up with the leader."""
     places.validate_string_fields("place", request.place)
     if request.HasField("place") == bool(request.ticket):
-        raise errors.invalid("place", "and ticket are both given, or both missing; give one of the two")
+        raise errors.invalid("place", "exactly one of place and ticket must be given")
     await call.require_namespace()
     await call.read()
 
@@ -452,7 +452,10 @@ def _require_file_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) 
     if found.owner is not None and found.owner.namespace != call.namespace:
         if found.is_kept:
             return _as_permanent_file(thing)
-        why = f"{location} belongs to another namespace than {call.namespace!r}; use it with a client of that one"
+        why = (
+            f"{location} belongs to another namespace, not to {call.namespace!r};"
+            " use a client of the namespace that owns it"
+        )
         raise errors.from_refusal(Refused(Reason.TARGET_IN_USE, why, "place"))
     if found.is_going:
         raise _gone_error(thing.place, "is gone, or is being cleaned")
@@ -487,7 +490,10 @@ def _refuse_generated_name(call: Call, place: temporary_pb2.Place, names: str) -
     """
     if drawn := DRAWN_NAME.search(names):
         problem = f"{places.full_path_or_url(place)} is temporary, or is in a temporary folder ({drawn[0]})"
-        remedy = "mount the whole root where the nodes have it, or if it is permanent, rename it without that part"
+        remedy = (
+            "mount the whole root at the same path as on the nodes,"
+            " or, if the file is permanent, remove the generated name from its path"
+        )
         raise places.invalid_place_error(call, f"{problem}, but this program sees no root above it; {remedy}")
 
 
@@ -535,7 +541,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
         assert isinstance(outcome, Refused), outcome
         if not tries_left or request.is_destination or outcome.reason is not Reason.TARGET_IN_USE:
             expect_outcome(reword_keep_refusal(call, outcome, location), TargetKept)
-    raise AssertionError("the last attempt always raises or returns")
+    raise AssertionError("the last attempt must raise or return")
 
 
 async def _look_up_file_to_keep(call: Call, request: temporary_pb2.KeepRequest) -> _Thing:
@@ -575,8 +581,10 @@ async def _require_outside_all_roots(
     if places.is_in_bucket(place):
         await places.require_no_missing_bucket_handler(call, place, to_keep=True)
     elif doubt := _hidden_root_warning(call, place):
-        what = "put anything there" if request.is_destination else "keep it"
-        remedy = f"mount the whole root where the nodes have it, or {what} from a program that sees it"
+        what = "put the file there" if request.is_destination else "keep the file"
+        remedy = (
+            f"mount the whole root at the same path as on the nodes, or {what} from a program that sees the whole root"
+        )
         details = {} if places.mounted_path_may_be_leased(call, place) else NOT_LEASED
         message = f"place: {place.path} cannot be kept: {doubt}; {remedy}"
         raise errors.from_reason("INVALID_ARGUMENT", message, field="place", **details)
@@ -607,7 +615,7 @@ def _lost_keep_hint(call: Call) -> str:
 
     A file whose keep was lost looks temporary again, and its application has no other way to find that out.
     """
-    hint = "; if it was kept before, a restore has lost that, and `garbagetruck status` shows how to keep it again"
+    hint = "; if it was kept before, a restore has lost that keep, and `garbagetruck status` shows how to keep it again"
     return hint if call.node.machine.count_in_doubt().get(call.namespace) else ""
 
 
@@ -650,7 +658,9 @@ def _find_resource_for_ticket(call: Call, request: temporary_pb2.HandOverRequest
     owner = thing.ownership.owner
     location = places.full_path_or_url(thing.place)
     if thing.cleanup is None:
-        raise places.invalid_place_error(call, f"{location} lies in no root, so it needs no ticket; pass on its name")
+        raise places.invalid_place_error(
+            call, f"{location} lies in no root, so it needs no ticket; pass on its path or URL instead"
+        )
     is_same = owner.generation == request.generation if owner else thing.ownership.is_kept
     if request.generation and not is_same:
         raise _gone_error(thing.place, "is gone")

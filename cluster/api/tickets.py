@@ -53,7 +53,7 @@ def decode_ticket_location(call: Call, text: str) -> temporary_pb2.Place:
     A ticket that is damaged or was sent to the wrong cluster deliberately does not get the error reason GONE. That
     reason would make the receiving program drop the message that carried the ticket.
     """
-    remedy = f"pass on exactly its text, which begins with {TICKET_PREFIX}"
+    remedy = f"pass the ticket's exact text, which begins with {TICKET_PREFIX}"
     if not TICKET_FORM.fullmatch(text):
         raise errors.invalid("ticket", f"is not a ticket, or has quotes or other text around it; {remedy}")
     try:
@@ -64,7 +64,9 @@ def decode_ticket_location(call: Call, text: str) -> temporary_pb2.Place:
     secret = fields.pop("secret")
     place = temporary_pb2.Place(**fields)
     if encode_ticket(call, secret, place) != text:
-        problem = f"was changed, or was made in another cluster or in another namespace than {call.namespace!r}"
+        problem = (
+            f"was changed, or was made in another cluster or another namespace (this call uses {call.namespace!r})"
+        )
         raise errors.invalid("ticket", f"{problem}; pass it on unchanged, and use the sender's cluster and namespace")
     return place
 

@@ -529,7 +529,7 @@ def _summarize_untracked_resource(story: Story, view: ReadView) -> str:
     if story.kept_ms is not None or (last and KEPT in last.outcomes):
         return _summarize_kept_resource(story, last, view)
     if last is None:
-        return "no longer tracked, and nothing more is remembered of it"
+        return "no longer tracked, and the cluster has no further record of it"
     ago = _format_age(last.at_ms, view)
     if last.type is EventType.CLEANUP_DONE:  # The cleaned resource's record is gone, but this event remains.
         outcome = last.outcome.replace("_", " ") or "cleaned"
@@ -657,7 +657,7 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
         since += f", with {resource.steps.done} of {len(resource.steps.cleanups)} cleanups done"
     if resource.interrupted is not None:
         done = counted(resource.interrupted.step, "cleanup")
-        since += f", with {done} done before a restore; the first one runs again"
+        since += f", with {done} done before a restore; the first cleanup runs again"
     progress = _describe_last_handler_result(resource, story.answer, clock_ms)
     deleted = _describe_partial_deletion(resource, view.machine)
     partly = f"; {deleted}" if deleted else ""

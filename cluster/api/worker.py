@@ -102,7 +102,9 @@ def _check_ids(worker_id: str, field: str, task_ids: Iterable[str]) -> None:
         raise errors.invalid("worker_id", "must be 16 to 64 random characters of 0-9 and a-z")
     for position, task_id in enumerate(task_ids):
         if not _TASK_ID.fullmatch(task_id):
-            raise errors.invalid(field.format(position), "is not the id of a task; give one that Poll has sent")
+            raise errors.invalid(
+                field.format(position), "is not the id of a task; use a task id that Poll has returned"
+            )
 
 
 def _validate_poll_request(call: Call, request: worker_pb2.PollRequest) -> None:

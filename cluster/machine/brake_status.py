@@ -32,9 +32,9 @@ class Missing(NamedTuple):
         """The text that is appended to the brake's reason for display. It is never stored in the replicated state."""
         if self.silent:
             others = f", and {self.exited} more exited" if self.exited else ""
-            return f"; it waits for {counted(self.silent, 'silent holder')} that may be cut off{others}"
+            return f"; the brake waits for {counted(self.silent, 'silent holder')} that may be cut off{others}"
         if self.exited:
-            return f"; {counted(self.exited, 'holder')} exited, and it waits for replacements"
+            return f"; {counted(self.exited, 'holder')} exited, and the brake waits for replacements"
         return ""
 
     @property

@@ -55,7 +55,7 @@ class FormatTooNew(Exception):
     """Raised when data was written in a newer format (a higher feature level) than this node can read."""
 
     def __init__(self, what: str, found: int, level: int) -> None:
-        super().__init__(f"{what} of format {found}, this node reads up to {level}")
+        super().__init__(f"{what} has format {found}, but this node reads formats up to {level}")
         self.found = found
         self.level = level
 

@@ -441,7 +441,7 @@ def _check_keeps_of_other_names(state: State, key: ResourceKey, cleanups: Iterab
         is_kept_itself = key[0] in _namespaces_with_fingerprint(state, itself)
         found = state.keeps.find_within(key[0], itself, as_folder) if is_kept_itself else ()
         if any(keep.name not in (name, _partly_unkept_fingerprint(name)) for keep in found):
-            why = f"the target {each.target!r}, or something within it, is kept under another name than {key[1]!r}"
+            why = f"the target {each.target!r}, or something within it, is kept under a name other than {key[1]!r}"
             remedy = 'leave it kept, or unkeep it under all of its names with unkeep="all" (`--unkeep-all`)'
             return Refused(Reason.KEPT_BY_OTHERS, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
     return None

@@ -138,7 +138,7 @@ def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) 
     if wanted.disk_id != existing.disk_id:
         pending = _refuse_if_change_pending(state)
         assert pending is not None, "a leaving member must count as a pending membership change"
-        remedy = f"name its data folder, {existing.disk_id}, as disk_id" if existing.disk_id else "name no disk_id"
+        remedy = f"set disk_id to {existing.disk_id}, the id of its data folder" if existing.disk_id else "omit disk_id"
         return replace(pending, message=f"{pending.message}; to cancel the removal, {remedy}")
     if refusal := _refuse_if_change_pending(state, except_member_id=existing.id):
         return refusal
@@ -172,7 +172,9 @@ def remove_member(state: State, operation: RemoveMember) -> MemberChanged | Refu
     if refusal := _refuse_if_change_pending(state, except_member_id=cancelled_member_id):
         return refusal
     if member.role is MemberRole.VOTER and _count_voters(state) == 1:
-        return Refused(Reason.LAST_VOTER, f"{member.id} is the only member that votes: add another first", "member_id")
+        return Refused(
+            Reason.LAST_VOTER, f"{member.id} is the only member that votes: add another member first", "member_id"
+        )
     if member.disk_id or member.role is MemberRole.VOTER:
         state.members.put(member.id, replace(member, role=MemberRole.LEAVING))
     else:

@@ -60,7 +60,7 @@ from garbagetruck.cluster.machine.state import State
 
 CLEANUP_NOW_COMMAND = "cleanup now"
 """The command that deletes a resource's target even though a program still has it locked."""
-_IN_DOUBT_MESSAGE = "it is in doubt, because a restore may have lost its keep"
+_IN_DOUBT_MESSAGE = "it is in doubt (it may be permanent), because a restore may have lost its keep"
 _RETIMING_MESSAGE = "the namespace's new minimum grace is still being applied"
 _UNSWEPT_MESSAGE = "many leases are still being expired, which may engage a brake"
 
@@ -409,7 +409,7 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
             next_step = (
                 "it is tried once more when its handler works" if awaits_handler else "an operator has to decide"
             )
-            yield Obstacle(Wait.DEAD_LETTER, f"its attempts are used up, {next_step}: {resource.last_error}")
+            yield Obstacle(Wait.DEAD_LETTER, f"its attempts are used up, and {next_step}: {resource.last_error}")
         case _ if sweep_behind:
             yield Obstacle(Wait.SWEEP, "the cluster is still processing leases that have ended")
         case _:

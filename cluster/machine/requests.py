@@ -166,8 +166,8 @@ def check_operation_age(state: State, operation: ClientOperation) -> Refused | N
         return None
     return Refused(
         Reason.REQUEST_TOO_OLD,
-        f"the operation entered the cluster {format_remaining(age_ms)} ago; after {format_remaining(age_ms_max)} it is "
-        "refused: send it again",
+        f"the operation entered the cluster {format_remaining(age_ms)} ago;"
+        f" the limit is {format_remaining(age_ms_max)}, so it was refused: send it again",
         retry_after_ms=0,
     )
 

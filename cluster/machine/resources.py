@@ -114,7 +114,7 @@ def _check_requested_cleanups(state: State, operation: AcquireLease, resource: R
         return Refused(
             Reason.CLEANUP_CONFLICT,
             f"resource {resource.name!r} became permanent: {kept.holder!r} kept it, so nobody will clean it; "
-            "lease it without a cleanup. It can have one again after its last lease and hold have ended",
+            "lease it without a cleanup. It can have a cleanup again after its last lease and hold have ended",
             "cleanup",
             metadata=(("kept_by", kept.holder),),
         )
@@ -135,8 +135,8 @@ def _check_requested_cleanups(state: State, operation: AcquireLease, resource: R
     description = ", then ".join(f"{each.handler!r} on {each.target!r}" for each in present)
     if [each.target for each in requested] == [each.target for each in present]:
         description += f", with the parameters {', then '.join(str(dict(each.parameters)) for each in present)}"
-    noun = "one" if resource.steps is None else "list"
-    why = f"resource {resource.name!r} already has the cleanup {description}; name the same {noun}, or none"
+    noun = "cleanup" if resource.steps is None else "list of cleanups"
+    why = f"resource {resource.name!r} already has the cleanup {description}; specify the same {noun}, or none"
     return Refused(Reason.CLEANUP_CONFLICT, why, "cleanup")
 
 
@@ -474,7 +474,7 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
         others = tuple(each for each in others if each.id not in REFUSAL_HOLDS)
         if operation.hold_id in REFUSAL_HOLDS:
             return Refused(
-                Reason.INVALID_ARGUMENT, f"hold_id: {operation.hold_id!r} is reserved; choose another", "hold_id"
+                Reason.INVALID_ARGUMENT, f"hold_id: {operation.hold_id!r} is reserved; choose another id", "hold_id"
             )
     placed = next((hold for hold in resource.holds if hold.id == operation.hold_id), None)
     if placed is not None:

@@ -232,7 +232,7 @@ def decode_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
         if kind == ChunkKind.HEADER:
             _require_supported_format(raw, level)
         if kind not in NAMES:
-            raise Unreadable(f"a chunk cannot be decoded: there is no kind {kind}")
+            raise Unreadable(f"a chunk cannot be decoded: its kind, {kind}, is unknown")
         return kind, _row_decoders[kind].decode(raw)
     except (_DecompressionError, msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise Unreadable(f"a chunk cannot be decoded: {error}") from error

@@ -307,7 +307,7 @@ def _check_acquire(operation: AcquireLease, bounds: Bounds) -> None:
     if operation.lost_generation:
         _check_range("lost_generation", operation.lost_generation, 0, TOKEN_LIMIT)
     if operation.unkeep and operation.cleanup is None:
-        raise _InvalidArgument("unkeep", "needs the cleanup whose target was kept; name it")
+        raise _InvalidArgument("unkeep", "requires a cleanup; specify the cleanup whose target was kept")
     if operation.unkeep and operation.generation:
         raise _InvalidArgument("unkeep", "is given together with generation; give one of the two")
 
@@ -343,7 +343,7 @@ def _check_cleanups(cleanups: tuple[CleanupSpec, ...]) -> None:
             raise _InvalidArgument(error.refusal.field.replace("cleanup", field, 1), str(error)) from None
         if earlier.owner(each.target) is not None or earlier.overlap(each.target) is not None:
             raise _InvalidArgument(
-                field, f"its target {each.target!r} overlaps that of an earlier cleanup; name each thing once"
+                field, f"its target {each.target!r} overlaps that of an earlier cleanup; list each target only once"
             )
         earlier.take(each.target, position)
         parameters_text = "".join(key + value for key, value in each.parameters)
@@ -436,7 +436,7 @@ def _check_ttl(ttl_ms: int, bounds: Bounds) -> None:
 def _check_ids(field: str, ids: tuple[str, ...]) -> None:
     """Validate that a list of ids is neither empty nor too long, and that no id is empty or too long."""
     if not ids:
-        raise _InvalidArgument(field, "is empty; name at least one")
+        raise _InvalidArgument(field, "is empty; specify at least one item")
     if len(ids) > ITEMS_PER_OPERATION_MAX:
         raise _InvalidArgument(
             field, f"has {len(ids)} items; at most {ITEMS_PER_OPERATION_MAX} are allowed in one request"
