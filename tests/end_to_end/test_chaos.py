@@ -114,7 +114,7 @@ def test_i1_i2_i3_i4_i5_i6_hold_when_all_nodes_die(folder: Path, seed: int) -> N
     assert report["faults"] == 2
     assert report["acquired"] > 10
     assert report["deleted"] > 0
-    assert report["count_compared_indexes"] > 0
+    assert report["indexes_compared"] > 0
     history = (folder / "kill-all-1/history.jsonl").read_text(encoding="utf-8")
     kinds = {json.loads(line)["kind"] for line in history.splitlines()}
     assert kinds >= {"attempt", "written", "gone", "left", "sight", "burden", "disturbance", "finding"}
