@@ -171,7 +171,7 @@ async def _finish_run_and_await_cleanups(
         COMPARISON_TIMEOUT_S, lambda: count_compared_indexes(context.history) >= INDEXES_COMPARED_MIN, poll_s=POLL_S
     )
     status = await cluster.status(await cluster.leader())
-    dead = status.cleanup.dead_letter if status is not None else -1
+    dead = status.cleanup.dead_letter if status is not None else "unknown, as the leader did not respond"
     context.history.add(
         Finding(what=f"I4: there must be no dead letters; found: {dead}", holds=dead == 0, at_ns=boottime_ns())
     )
