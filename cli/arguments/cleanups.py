@@ -80,7 +80,7 @@ def _cleanup_from_text(text: str) -> Cleanup:
         raise UsageError(
             f"--cleanup {text!r}: {parts[1]}= would be a part of {key}; for more than one parameter write "
             f"{shell_quote(format_cleanup_flag(Cleanup(cleanup.handler, **meant)))}; "
-            f"or, if the value of {key} is all of that: {shell_quote(format_cleanup_flag(cleanup))}"
+            f"or, if the whole text is the value of {key}, write {shell_quote(format_cleanup_flag(cleanup))}"
         )
     if lists.has_another_cleanup(value):
         lists.warn_about_list(text, "--cleanup", "cleanup", "repeat --cleanup for each")

@@ -218,10 +218,10 @@ class Invocation:
             min=1,
             max=1000000,
             metavar="N",
-            help=f"List at most N. Default: {DEFAULT_LIMIT} at a terminal, otherwise all.",
+            help=f"List at most N rows. Default: {DEFAULT_LIMIT} at a terminal, otherwise all.",
         ),
     ] = None
-    all: Annotated[bool, typer.Option("--all", help="List everything, without a terminal's default limit.")] = False
+    all: Annotated[bool, typer.Option("--all", help="List everything, even at a terminal.")] = False
     page_token: Annotated[
         str, typer.Option(metavar="TOKEN", help="Continue where an earlier list ended (next_page_token).")
     ] = ""

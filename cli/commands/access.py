@@ -47,7 +47,7 @@ def create_token(
         try:
             create_file(save, fields.pop("token") + "\n", mode=PRIVATE)
         except OSError as error:
-            fail(f"--save: {save}: {error.strerror}; name a new file in a folder that you may write to")
+            fail(f"--save: {save}: {error.strerror}; specify a new file in a writable folder")
     if invocation.output.is_structured:
         print_record(invocation.output, fields, (), "")
     else:
@@ -92,7 +92,7 @@ def check_grants(
         try:
             fields |= shapes.to_json(run_with_client(invocation, lambda truck: truck.access.check(content)))
         except typer.Exit:
-            print_note(f"{valid}. Its effect on leases was not checked; --offline skips that.")
+            print_note(f"{valid}. Its effect on leases was not checked; use --offline to skip that check.")
             raise
         for warning in fields["warnings"]:
             print_note(f"Warning: {warning}")
@@ -105,7 +105,10 @@ def check_grants(
     else:
         print_record(invocation.output, fields, (), "digest")
     if refused := fields.get("leases_refused"):
-        fail(f"no grant could renew {counted(refused, 'lease')}; add the holders to a grant", Exit.PRECONDITION)
+        fail(
+            f"with this file, no grant could renew {counted(refused, 'lease')}; add the holders to a grant",
+            Exit.PRECONDITION,
+        )
 
 
 @command(app, "who", examples=["garbagetruck access who --token-file resizer.token"])

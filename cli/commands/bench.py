@@ -65,7 +65,11 @@ def bench(
     ] = False,
     operations: Annotated[
         int | None,
-        typer.Option(min=1, max=OPERATIONS_MAX, help="Run this many operations for each row, not a duration."),
+        typer.Option(
+            min=1,
+            max=OPERATIONS_MAX,
+            help="Run this many operations for each row, instead of running for a fixed time.",
+        ),
     ] = None,
     duration: Annotated[
         int | None,
@@ -76,10 +80,12 @@ def bench(
     endpoints: Annotated[
         str | None,
         typer.Option(
-            metavar="HOST:PORT,...", help="Measure this cluster instead of a throw-away one. Name every node."
+            metavar="HOST:PORT,...", help="Measure this cluster instead of a temporary one. List every node's address."
         ),
     ] = None,
-    output: Annotated[Shape, typer.Option("--output", "-o", help="Output format. A table is Markdown.")] = Shape.TABLE,
+    output: Annotated[
+        Shape, typer.Option("--output", "-o", help="Output format. Tables are printed as Markdown.")
+    ] = Shape.TABLE,
 ) -> None:
     """Benchmark a cluster. By default, each scenario runs on a new, temporary cluster of three nodes.
 
@@ -87,7 +93,7 @@ def bench(
     """
     names = select_scenarios([*(scenario or []), *(["growth"] if growth else [])], target, endpoints)
     if growth and find_spec("matplotlib") is None:
-        raise typer.BadParameter("--growth draws with matplotlib; run `pip install matplotlib`")
+        raise typer.BadParameter("--growth needs matplotlib; run `pip install matplotlib`")
     if operations is not None and duration is not None:
         raise typer.BadParameter("give --operations or --duration, not both")
     duration_s = DURATION_S_DEFAULT if duration is None else duration / 1_000

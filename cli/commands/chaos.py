@@ -153,7 +153,7 @@ def check_mutants(
     name: Annotated[
         list[str] | None, typer.Argument(metavar="[NAME]...", help="Names from `--list`. Default: all.")
     ] = None,
-    list_: Annotated[bool, typer.Option("--list", help="List the mutants, and run none.")] = False,
+    list_: Annotated[bool, typer.Option("--list", help="List the mutants without running them.")] = False,
     jobs: Annotated[int, typer.Option(min=1, help="How many processes run at once.")] = 1,
     output: Output = Shape.TABLE,
 ) -> None:
@@ -165,7 +165,7 @@ def check_mutants(
     from garbagetruck.chaos.mutants.table import FORMER_NAMES, MUTANTS
 
     names = [FORMER_NAMES.get(each, each) for each in name or ()]
-    chosen = _select_by_name(names, MUTANTS, "`garbagetruck chaos mutants --list` has the names")
+    chosen = _select_by_name(names, MUTANTS, "`garbagetruck chaos mutants --list` shows the valid names")
     if list_:
         _print_mutant_list(chosen, output)
         return
@@ -292,7 +292,9 @@ Clients = Annotated[
 Nodes = Annotated[int | None, typer.Option(min=3, max=9, help="How many nodes. Default: the scenario's, 3 or 5.")]
 Size = Annotated[
     int | None,
-    typer.Option(min=1, max=SIZE_MAX, help="The scenario's size, as `chaos list` describes it. Default: its own."),
+    typer.Option(
+        min=1, max=SIZE_MAX, help="The scenario's size, as `chaos list` describes it. Default: set by the scenario."
+    ),
 ]
 
 
@@ -311,7 +313,10 @@ def list_scenarios(output: Output = Shape.TABLE) -> None:
     for each in SCENARIOS.values():
         numbers = f" [{', '.join(map(str, each.covers))}]" if each.covers else ""
         print_data(f"{each.name:<{width}}  {each.summary}{numbers}")
-    print_data("In brackets: the dangers tested; see `garbagetruck docs chaos`. Every run also checks 1, 8, 12 and 21.")
+    print_data(
+        "The numbers in brackets are the dangers that a scenario tests; see `garbagetruck docs chaos`."
+        " Every run also checks 1, 8, 12 and 21."
+    )
 
 
 @app.command(
@@ -335,7 +340,7 @@ def run(  # noqa: PLR0917  # typer reads flags from parameters
     seed: Annotated[int | None, typer.Option(help="Seed of all random choices. Default: a new one.")] = None,
     keep: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Keep histories and reports here, and the nodes of runs that did not pass."),
+        typer.Option(metavar="DIR", help="Keep histories and reports here, and node data if a run did not pass."),
     ] = None,
     output: Output = Shape.TABLE,
 ) -> None:

@@ -181,7 +181,7 @@ RECORD_COLUMNS = (
 )
 Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
 Reason = Annotated[str, typer.Option(help="The reason, which is recorded.")]
-EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", help="In the whole cluster.")]
+EveryNamespace = Annotated[bool, typer.Option("--all-namespaces", "-A", help="Apply to the whole cluster.")]
 
 
 @command(
@@ -209,9 +209,11 @@ def list_(
     ] = "",
     since: Annotated[
         Moment | None,
-        time_option("--since", help="Only cleanups done since then: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."),
+        time_option(
+            "--since", help="Only cleanups done since this time: 2h, 02:00, 'yesterday 23:00', 2026-12-23T01:00Z."
+        ),
     ] = None,
-    until: Annotated[Moment | None, time_option("--until", help="Only cleanups done until then.")] = None,
+    until: Annotated[Moment | None, time_option("--until", help="Only cleanups done up to this time.")] = None,
 ) -> None:
     """List pending cleanups, or the finished ones.
 
@@ -290,7 +292,7 @@ def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, i
         f"For earlier deletions, use {further}, or the nodes' logs if there is no storage.",
     )
     if not invocation.all_namespaces:
-        print_note(f"Only namespace {invocation.namespace} was searched; -A searches all.")
+        print_note(f"Only namespace {invocation.namespace} was searched; -A searches all namespaces.")
 
 
 @command(app, "get", examples=["garbagetruck cleanup get uploads/42 -o json"])
@@ -376,7 +378,7 @@ def resume(
     ] = False,
     end_wait: Annotated[
         bool,
-        typer.Option("--end-wait", help="Allow the cleanups that a restore has held back. It lifts no pause."),
+        typer.Option("--end-wait", help="Allow the cleanups that a restore has held back. This does not end a pause."),
     ] = False,
     reason: Reason = "",
 ) -> None:
@@ -438,7 +440,7 @@ def _confirm_ending_restore_wait(invocation: Invocation, *, everywhere: bool) ->
                 print_note(printable(name))
             if names or not everywhere:
                 due = counted(len(names), "thing")
-                print_note(f"{due} due now; `cleanup preview -n {namespace} --all` shows all to come")
+                print_note(f"{due} due now; `cleanup preview -n {namespace} --all` shows all upcoming cleanups")
 
     run_with_client(invocation, print_affected_resources)
     where = "any namespace" if everywhere else invocation.namespace
@@ -494,7 +496,9 @@ def configure_fleet_brake(
     `status -o json` shows them.
     """
     if enabled is None and holders_min is None and share is None:
-        raise typer.BadParameter("nothing is given; set at least one of --enabled, --disabled, --holders-min, --share")
+        raise typer.BadParameter(
+            "no setting was given; specify at least one of --enabled, --disabled, --holders-min, --share"
+        )
     if enabled is False:
         invocation.confirm("Without the cluster-wide brake, a network outage may cause resources in use to be deleted.")
     revision = run_with_client(
@@ -533,7 +537,7 @@ EFFECTS = {
     Verdict.RETRY: "retried, with the count of attempts reset",
     Verdict.ABANDONED: "forgotten, and never cleaned",
 }
-TO_PURGE = "`garbagetruck trash purge PATH --root DIR` erases it there."
+TO_PURGE = "`garbagetruck trash purge PATH --root DIR` erases it from the trash."
 ERASABLE = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER)
 SOON_S = 5
 OLD_STAYS = "Any data at the old target stays, and will never be cleaned."
@@ -542,7 +546,11 @@ MaybeName = Annotated[str, typer.Argument(metavar="[RESOURCE]", help="A resource
 Actor = Annotated[str, typer.Option(help="The name to record with the reason. Default: user@host.")]
 Retarget = Annotated[
     bool,
-    typer.Option("--retarget", help="Clean at a moved root's new location. Without filters: all that moved."),
+    typer.Option(
+        "--retarget",
+        help="Clean at a moved root's new location."
+        " Without RESOURCE or filters, this selects all dead letters that moved.",
+    ),
 ]
 BULK = (*FILTERS, "all", "limit", "dry_run")
 
@@ -560,7 +568,7 @@ class Bulk(Filtered):
             metavar="N",
             min=1,
             max=CHOSEN_MAX,
-            help=f"Act on at most N. Default: {CHOSEN_DEFAULT}, with --all {CHOSEN_MAX}.",
+            help=f"Act on at most N matches. Default: {CHOSEN_DEFAULT}, or {CHOSEN_MAX} with --all.",
         ),
     ] = None
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List the matches, and change nothing.")] = False
@@ -655,7 +663,7 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
             for each in (await truck.resources.explain(resource)).obstacles:
                 if each.kind not in ROUTINE:
                     print_note(
-                        "Warning: it is not cleaned yet:"
+                        "Warning: the resource is not cleaned yet:"
                         f" {expand_commands(with_resource, each.description, *each.advice)}"
                     )
 
@@ -705,9 +713,9 @@ async def _warn_about_blocked_cleanups(truck: Truck, invocation: Invocation, nam
         coming = truck.cleanups.preview(within=SOON_S, with_timers=False, page_size=PAGE_ITEMS_MAX)
         held = Counter([each.blocked_because async for each in coming if each.blocked_by and each.resource in names])
         for because, number in held.most_common(REFUSALS_SHOWN_MAX):
-            print_note(f"Warning: {number:,} of them cannot be cleaned yet: {because}")
+            print_note(f"Warning: {number:,} of the selected resources cannot be cleaned yet: {because}")
         if held:
-            print_note(f"{inline_command(invocation, 'cleanup preview')} shows which.")
+            print_note(f"{inline_command(invocation, 'cleanup preview')} shows which resources are waiting.")
 
 
 def _format_resource_list_command(invocation: Filtered) -> str:
@@ -768,7 +776,7 @@ def retry(
 def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str, actor: str) -> None:
     seen = run_with_client(invocation, lambda truck: truck.cleanups.get(resource))
     if not seen.new_target:
-        remedy = "if it has failed, retry without --retarget, or discard it"
+        remedy = "if the cleanup has failed, retry without --retarget, or discard it"
         fail(f"--retarget: the target of {resource} has not moved from {seen.target}; {remedy}", Exit.PRECONDITION)
     message = f"{_describe_target_change(_target_change_to_json(seen))}. {OLD_STAYS}"
     invocation.confirm(message)
@@ -826,7 +834,7 @@ def discard(
         if resource or any(getattr(invocation, flag) for flag in (*FILTERS, "limit", "request_id")):
             raise typer.BadParameter("cannot be combined with any filter but -n", param_hint="--host")
         if not reason.strip() and not invocation.dry_run:
-            raise typer.BadParameter("is required to give up a host; say why", param_hint="--reason")
+            raise typer.BadParameter("is required to discard a host's resources; say why", param_hint="--reason")
         has_explicit_namespace = getattr(context.get_parameter_source("namespace"), "name", "") == "COMMANDLINE"
         _discard_host(replace(invocation, all_namespaces=not has_explicit_namespace), host, reason, who)
     if _selects_cleanups_by_filter(invocation, resource):
@@ -834,7 +842,7 @@ def discard(
             raise typer.BadParameter("is required to discard several dead letters", param_hint="--reason")
         _apply_verdict_to_matching_cleanups(invocation, Verdict.ABANDONED, reason, who)
         return
-    invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
+    invocation.confirm(f"The cluster will forget {resource}, and will never clean it.")
     run_with_client(invocation, lambda truck: truck.cleanups.discard(resource, reason=reason, actor=who))
     print_result(invocation.output, {"resource": resource}, "resource", f"discarded the cleanup of {resource}")
 
@@ -898,7 +906,10 @@ def _selects_cleanups_by_filter(invocation: Bulk, resource: str, *, retarget: bo
             "name a RESOURCE, or choose several with --handler, --prefix, --error-contains, --older-than or --all"
         )
     if invocation.request_id:
-        raise typer.BadParameter("needs a RESOURCE; a bulk command is safe to repeat", param_hint="--request-id")
+        raise typer.BadParameter(
+            "needs a RESOURCE; leave this flag out for a bulk command, which is safe to repeat without it",
+            param_hint="--request-id",
+        )
     return True
 
 
@@ -922,7 +933,8 @@ def _apply_verdict_to_matching_cleanups(
         effect = f"retargeted; for example, {_describe_target_change(_target_change_to_json(found[0]))}. {OLD_STAYS.removesuffix('.')}"
     elif retarget:
         print_note(
-            f"No matching dead letter in namespace {invocation.namespace} has a new target; use -n for another one."
+            f"No matching dead letter in namespace {invocation.namespace} has a new target;"
+            " use -n to search another namespace."
         )
     elif not found:
         _explain_no_matches(invocation, verdict)
@@ -965,14 +977,15 @@ def _explain_no_matches(invocation: Bulk, verdict: Verdict) -> None:
     print_note(f"Nothing matches. This command looks only at {which} in namespace {invocation.namespace}.")
     print_note(f"{inline_command(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors.")
     if verdict is Verdict.ABANDONED and HOST_FORM.fullmatch(invocation.error_contains):
-        print_note(f"To give up everything on that host, write --host {invocation.error_contains} instead.")
+        print_note(f"To forget all resources on that host, use --host {invocation.error_contains} instead.")
 
 
 def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup], report: SettleReport) -> None:
     """After a bulk `cleanup now`, print what may still prevent the deletions, and how to check the result."""
     if report.changed:
         print_note(
-            f"Warning: {report.changed:,} resources changed meanwhile, and may go to a trash. Repeat the command."
+            f"Warning: {report.changed:,} resources changed while the command ran,"
+            " and may go to a trash instead of being erased. Repeat the command."
         )
     if not report.settled:
         return
@@ -984,7 +997,7 @@ def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup
             f"A dead letter is erased once it is retried, as with {inline_command(invocation, 'cleanup retry', dead)}."
         )
     done = inline_command(invocation, "cleanup list --state done")
-    print_note(f"{done} shows what is deleted, and {_format_resource_list_command(invocation)} what is left.")
+    print_note(f"{done} shows what is deleted, and {_format_resource_list_command(invocation)} shows what is left.")
 
 
 async def _find_matching_cleanups(
@@ -1010,7 +1023,8 @@ async def _find_matching_cleanups(
                 found[each.resource] = each
     if in_doubt:
         print_note(
-            f"Warning: this leaves out {counted(in_doubt, 'thing')} in doubt after a restore; name each to erase it"
+            f"Warning: this leaves out {counted(in_doubt, 'thing')} in doubt after a restore,"
+            " which a program may have kept; to erase such a resource, run the command with its name"
         )
     return [*found.values()], False
 
@@ -1027,7 +1041,7 @@ def _print_report(invocation: Invocation, report: SettleReport) -> None:
     if report.refused > len(report.refusals):
         print_note(f"and {report.refused - len(report.refusals):,} more")
     if report.more:
-        print_note("There are more: repeat the command, or raise --limit.")
+        print_note("There are more matches: repeat the command, or raise --limit.")
 
 
 # -- discard --host ----------------------------------------------------------------------------------------------------
@@ -1116,14 +1130,16 @@ def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str
     forget = inline_command(invocation, "resource forget --force --reason 'given up'", resource.name)
     if resource.holds:
         unhold = inline_command(invocation, "resource unhold", resource.name, resource.holds[0].id)
-        return "HOLD_CONFLICT", f"it stays, because it is held; run {unhold}, and repeat the command"
+        return "HOLD_CONFLICT", f"not discarded, because it is held; run {unhold}, and repeat the command"
     if get_cleanup_host_ids(resource) != {host}:
         return (
             "CLEANUP_CONFLICT",
-            f"it stays, because it has a cleanup elsewhere, too; {forget} discards all its cleanups",
+            f"not discarded, because it also has a cleanup outside this host; {forget} discards all its cleanups",
         )
     # An older node does not report a lease as a heartbeat until its first renewal, so check `expected_end` too.
     end = resource.expected_end
     is_renewed = (end and end.kind == Wait.LEASE) or any(each.kind == LeaseKind.HEARTBEAT for each in resource.leases)
+    if not is_renewed:
+        return None
     remedy = f"repeat the command when that lease has ended, or run {forget}"
-    return ("RESOURCE_IN_USE", f"it stays, because a program may still renew it; {remedy}") if is_renewed else None
+    return "RESOURCE_IN_USE", f"not discarded, because a program may still renew its lease; {remedy}"

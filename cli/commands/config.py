@@ -182,9 +182,11 @@ Days = Annotated[int, typer.Option("--days", min=1, max=DAYS_MAX, help="How many
     ),
 )
 def init_certificates(
-    cluster_id: Annotated[str, typer.Argument(metavar="CLUSTER_ID", help="As `cluster.id` in the configuration.")],
+    cluster_id: Annotated[
+        str, typer.Argument(metavar="CLUSTER_ID", help="The cluster's id (`cluster.id` in the configuration).")
+    ],
     folder: Annotated[
-        Path, typer.Option("--dir", envvar="GARBAGETRUCK_TLS_INIT_DIR", metavar="DIR", help="Where the files go.")
+        Path, typer.Option("--dir", envvar="GARBAGETRUCK_TLS_INIT_DIR", metavar="DIR", help="The folder to write to.")
     ] = Path("tls"),
     node: Annotated[
         list[str] | None,
@@ -269,7 +271,7 @@ def _issue_certificates(
 def renew_certificates(
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[NAME]...", help="Files in DIR, without .pem. Default: all but the authorities."),
+        typer.Argument(metavar="[NAME]...", help="Files in DIR, without .pem. Default: all except the CAs."),
     ] = None,
     folder: Annotated[
         Path,
@@ -282,7 +284,9 @@ def renew_certificates(
     """Renew certificates, keeping their keys and names. Nodes load the new files without a restart."""
     names = names or sorted(each.stem for each in folder.glob("*.pem") if each.stem not in _AUTHORITIES)
     if not names:
-        fail(f"{folder} holds no certificate; name the folder of `garbagetruck tls init` with --dir", Exit.NOT_FOUND)
+        fail(
+            f"{folder} holds no certificate; set --dir to the folder that `garbagetruck tls init` wrote", Exit.NOT_FOUND
+        )
     with _exit_on_certificate_error():
         from garbagetruck.cluster.access import issuing
 
@@ -303,7 +307,7 @@ def ensure_certificates(folder: Path, clients: list[str]) -> None:
 def _check_certificate_names(names: Iterable[str]) -> None:
     for name in names:
         if not _NAME.fullmatch(name):
-            problem = f"{name!r} is not a name: use letters, digits, dots, underscores and dashes"
+            problem = f"{name!r} is not a valid name: use letters, digits, dots, underscores and dashes"
             if is_list_of_words(name):
                 problem += ". It looks like a list; to give several names, repeat the option"
             raise typer.BadParameter(problem)
@@ -317,6 +321,9 @@ def _exit_on_certificate_error() -> Iterator[None]:
     except ImportError:
         fail("making certificates needs the package `cryptography`: pip install cryptography")
     except FileExistsError as error:
-        fail(f"{error.filename} exists, and nothing is overwritten; use `tls renew`, or move it away for a new key")
+        fail(
+            f"{error.filename} exists, and nothing is overwritten;"
+            " use `tls renew`, or move the file away to create a new key"
+        )
     except (OSError, ValueError) as error:
         fail(error)

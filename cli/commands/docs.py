@@ -32,7 +32,7 @@ README_PAGES = {
 )
 def docs(
     page: Annotated[str, typer.Argument(metavar="PAGE", help="A page, or a file of deploy/ or examples/.")] = "",
-    path: Annotated[bool, typer.Option("--path", help="Print its path instead of its content.")] = False,
+    path: Annotated[bool, typer.Option("--path", help="Print the page's path instead of its content.")] = False,
 ) -> None:
     """Print a page of the manual, or list the pages."""
     name = page.partition("#")[0]
@@ -48,7 +48,7 @@ def docs(
     found = pages[short][0] if short in pages else next(filter(Path.exists, _candidate_paths(name)), None)
     if found is None:
         similar = [each for each in pages if each.endswith(f"/{name}")] or get_close_matches(name, pages, n=1)
-        remedy = f"did you mean {similar[0]}?" if similar else "garbagetruck docs lists them"
+        remedy = f"did you mean {similar[0]}?" if similar else "`garbagetruck docs` lists all pages"
         fail(f"there is no page {page!r}; {remedy}", Exit.NOT_FOUND)
     if path:
         print_data(str(found))

@@ -75,7 +75,9 @@ def list_(invocation: Invocation) -> None:
             if row["waiting_for_worker"]:
                 list_command = inline_command(invocation, f"cleanup list -A --handler {shell_quote(row['name'])}")
                 waiting = counted(row["waiting_for_worker"], "cleanup")
-                print_note(f"{row['name']} has no worker for {waiting}; start one. {list_command} shows what waits")
+                print_note(
+                    f"{row['name']} has no worker for {waiting}; start one. {list_command} shows the waiting cleanups"
+                )
 
 
 @command(app, "accept", MUTATION, CONFIRMATION, examples=["garbagetruck handler accept file --yes"])
@@ -95,7 +97,8 @@ def accept_moved_stores(
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
     for place in (place for each in accepted for place in each.keeps_lost):
         print_note(
-            f"Warning: the keeps of {place} are lost; to protect what has moved from there, lease and keep it again."
+            f"Warning: the keeps of {place} are lost,"
+            " so kept things that moved from there are no longer protected; lease and keep them again."
         )
 
 

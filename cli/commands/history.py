@@ -83,9 +83,11 @@ def search_history(
     ] = "",
     since: Annotated[
         Moment | None,
-        time_option("--since", help="Only cleanups that ended since then: 30d, 02:00, 'yesterday 23:00', 2026-12-23."),
+        time_option(
+            "--since", help="Only cleanups that ended since this time: 30d, 02:00, 'yesterday 23:00', 2026-12-23."
+        ),
     ] = None,
-    until: Annotated[Moment | None, time_option("--until", help="Only cleanups that ended until then.")] = None,
+    until: Annotated[Moment | None, time_option("--until", help="Only cleanups that ended up to this time.")] = None,
     outcome: Annotated[list[str] | None, choice_option("outcome", OUTCOMES)] = None,
     cause: Annotated[list[str] | None, choice_option("cause", CAUSES)] = None,
 ) -> None:
@@ -95,7 +97,9 @@ def search_history(
     only if the nodes are configured with a storage.
     """
     if resource == "":  # an omitted argument is None, and is allowed
-        raise typer.BadParameter("is empty; name a resource, or leave it out to list all", param_hint="RESOURCE")
+        raise typer.BadParameter(
+            "is empty; specify a resource, or omit the argument to list all resources", param_hint="RESOURCE"
+        )
     printer = ListPrinter(
         invocation.output,
         "cleanups",
@@ -156,8 +160,8 @@ def _describe_history_coverage(invocation: Invocation, found: History) -> Iterat
     if not found.history_since_wall_ms:
         yield "The history has recorded nothing yet, so it cannot show what was deleted."
         yield (
-            "If it stays empty, storage.history_retention is 0,"
-            f" or {inline_command(invocation, 'status')} names the cause."
+            "If the history stays empty, either storage.history_retention is 0,"
+            f" or {inline_command(invocation, 'status')} shows the cause."
         )
         return
     yield words.describe_coverage(found.history_since_wall_ms, found.history_until_wall_ms, shapes.format_local)
@@ -177,8 +181,8 @@ def _suggest_wider_searches(
     if causes and HistoryCause.UNKNOWN not in causes:
         yield "Rows without a recorded cause (from before version 0.4) were left out; --cause unknown lists them."
     if not invocation.all_namespaces:
-        yield f"Only namespace {invocation.namespace} was searched; -A searches all."
+        yield f"Only namespace {invocation.namespace} was searched; -A searches all namespaces."
     if not has_rows:
         pending = inline_command(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
-        yield f"Cleanups that have deleted only a part are not listed here; {pending} shows them."
+        yield f"Cleanups that have deleted only part of their data are not listed here; {pending} shows them."
     yield from words.suggest_search_tips(target)

@@ -35,7 +35,7 @@ async def find_host(truck: Truck, invocation: Invocation, name: str) -> str:
         short = make_label_from_hostname(name)
         if similar := sorted(each for each in known if get_host_id_label(each) == short):
             fail_with_candidates(
-                f"no host id has the full name {name!r}, so a similar id may be another machine", similar
+                f"no host id has the full name {name!r}, and a similar id may belong to another machine", similar
             )
         fail_with_candidates(
             f"{name!r} is neither the id nor the name of a known host", sort_prefix_matches_first(known, short)

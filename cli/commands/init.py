@@ -66,7 +66,9 @@ class ReleaseOptions:
     ),
 )
 def init(
-    path: Annotated[Path, typer.Argument(metavar="FOLDER", help="Where the files go. It holds the cluster's keys.")],
+    path: Annotated[
+        Path, typer.Argument(metavar="FOLDER", help="The folder to write to. It will hold the cluster's keys.")
+    ],
     node: Annotated[
         list[str] | None, typer.Option(metavar="HOST", help="A machine's host name or address. May be repeated.")
     ] = None,
@@ -128,7 +130,7 @@ def _is_for_kubernetes(path: Path, given: ReleaseOptions) -> bool:
         return given.release is not None
     if given.release is not None and given.release.path != record.get(RECORD_KEY):
         purpose = f"the release {record[RECORD_KEY]}" if RECORD_KEY in record else "machines"
-        raise UsageError(f"{path} has the files for {purpose}; name a new folder", "--kubernetes")
+        raise UsageError(f"{path} already has the files for {purpose}; specify a new folder", "--kubernetes")
     return RECORD_KEY in record
 
 
@@ -160,7 +162,9 @@ def _print_result(folder: OperatorFolder, commands: Iterator[str]) -> None:
 
 def _init_helm_release(path: Path, given: ReleaseOptions, roots: Sequence[str], postgres: str | None) -> None:
     if {*str(path)} & {*',"'} or not str(path).isprintable():
-        raise UsageError(f'helm and kubectl cannot read files in {str(path)!r}; use a path without , and "', "FOLDER")
+        raise UsageError(
+            f"helm and kubectl cannot read files in {str(path)!r}; use a path without commas or double quotes", "FOLDER"
+        )
     folder = KubernetesFolder(path, SHARE / "deploy")
     with _exit_on_setup_error(path / VALUES):
         folder.load_saved_state()
@@ -179,12 +183,12 @@ def _init_helm_release(path: Path, given: ReleaseOptions, roots: Sequence[str], 
 
 
 def _create_helm_release(folder: KubernetesFolder, given: ReleaseOptions, roots: Sequence[str]) -> None:
-    assert given.release is not None, "only that option makes a new folder one for Kubernetes"
+    assert given.release is not None, "--kubernetes must be given to create a Helm release"
     if given.image is None:
         raise UsageError("a new release needs the GarbageTruck image; see `garbagetruck docs deploy/image`", "--image")
     if given.claim is None:
         raise UsageError(
-            "a new release needs a volume to clean; name a ReadWriteMany claim of its namespace", "--claim"
+            "a new release needs a volume to clean; specify a ReadWriteMany claim in the release's namespace", "--claim"
         )
     if len(roots) > 1:
         raise UsageError(f"is where the claim is mounted, so give it only once; add more roots in {VALUES}", "--root")
@@ -200,13 +204,15 @@ def _init_machines(path: Path, hosts: Sequence[str], roots: Sequence[str], scrat
     with _exit_on_setup_error(path / CLUSTER):
         folder.load_saved_state()
         if not (hosts or folder.hosts):
-            raise UsageError(f"{path} has no machine yet; name one", "--node")
+            raise UsageError(f"{path} has no machine yet; specify a host name or address", "--node")
         if not folder.is_new:
             folder.require_roots(roots)
         elif roots:
             folder.prepare_new_cluster(roots, scratch)
         else:
-            raise UsageError("a new cluster needs a folder to clean; name one, as the machines see it", "--root")
+            raise UsageError(
+                "a new cluster needs a folder to clean; specify the folder's path on the machines", "--root"
+            )
         adds_scratch = bool(scratch) and folder.add_scratch(scratch)
         adds_storage = postgres is not None and folder.add_storage(postgres)
         new = [each for each in hosts if each not in folder.hosts]

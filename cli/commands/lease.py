@@ -49,7 +49,7 @@ app = typer.Typer(name="lease", help="Acquire, renew, release and show leases.",
 
 CONCURRENT_READS_MAX = 32
 CONCURRENT_CLOSES_MAX = 32
-CLEANUP_WAITS = "the holder may still be running, so the cleanup waits for the rest of its TTL (--own skips that)"
+CLEANUP_WAITS = "the holder may still be running, so the cleanup waits for the rest of its TTL (--own skips that wait)"
 
 COLUMNS = (
     Column("ID"),
@@ -122,7 +122,9 @@ class Acquiring(Invocation):
         """Validate the flags, and return them as keyword arguments for `_acquire_lease_and_print_warnings`."""
         if (self.unkeep or self.unkeep_all) and not self.cleanup:
             flag = "--unkeep-all" if self.unkeep_all else "--unkeep"
-            raise typer.BadParameter("needs --cleanup, which names what is no longer kept", param_hint=flag)
+            raise typer.BadParameter(
+                "needs --cleanup, to specify which kept thing becomes temporary again", param_hint=flag
+            )
         return {
             "holder": self.holder,
             "ttl": ttl_ms / 1_000,
@@ -236,7 +238,7 @@ def renew(
     Each lease succeeds or fails independently. The exit code is that of the first failure.
     """
     if bool(lease_ids) == bool(holder):
-        raise typer.BadParameter("name lease ids, or --holder, and not both")
+        raise typer.BadParameter("specify either lease ids or --holder, but not both")
     ids = lease_ids or []
     ttl_s = 0.0 if ttl is None else ttl / 1_000
 
@@ -296,9 +298,9 @@ def release(
     A resource is cleaned after its last lease, unless a holder released it with --keep-resource.
     """
     if bool(lease_ids) == bool(holder):
-        raise typer.BadParameter("name lease ids, or --holder, and not both")
+        raise typer.BadParameter("specify either lease ids or --holder, but not both")
     if holder and keep_resource:
-        raise typer.BadParameter("--keep-resource goes with lease ids, not with --holder")
+        raise typer.BadParameter("--keep-resource can only be used with lease ids, not with --holder")
     if on_behalf is None and (holder or reason):
         on_behalf = True
     if holder:
@@ -341,7 +343,8 @@ def _warn_about_release_on_behalf(invocation: Invocation) -> None:
     print_note(CLEANUP_WAITS)
     sessions = inline_command(invocation, "session list")
     print_note(
-        f"a holder with an open session may not notice the release in time; to be safe, close it (see {sessions})"
+        "a holder with an open session may not notice the release in time;"
+        f" to be safe, close the session (see {sessions})"
     )
 
 
@@ -453,7 +456,10 @@ def exec_(  # noqa: PLR0917  # typer reads flags from parameters
     resource: Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource, or a ticket.")],
     argv: Annotated[list[str], typer.Argument(metavar="COMMAND", help="The program and its arguments, after --.")],
     ttl: Annotated[
-        int | None, duration_option(help="How long the lease lives without a renewal. Required, but 10s for a ticket.")
+        int | None,
+        duration_option(
+            help="How long the lease lives without a renewal. Required, except for a ticket (default: 10s)."
+        ),
     ] = None,
     keep_resource: Annotated[
         bool, typer.Option("--keep-resource", help="When COMMAND succeeds, keep the resource: it is never cleaned.")

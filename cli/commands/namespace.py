@@ -66,15 +66,15 @@ COLUMNS = (
 )
 Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
 ScratchGrace = Annotated[
-    int | None, duration_option(help="A shorter grace for released, never shared temporary files.")
+    int | None, duration_option(help="A shorter grace for temporary files that were released and never shared.")
 ]
 BrakeSwitch = Annotated[
     bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
 ]
 Revision = Annotated[
-    int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: at any.")
+    int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: any revision.")
 ]
-Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Default: that of --namespace.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The namespace. Default: the value of --namespace.")]
 
 
 @command(app, "list", PAGING, examples=["garbagetruck namespace list -o wide"])
@@ -200,13 +200,13 @@ def _confirm_and_describe_grace_change(
         if can_prompt():
             invocation.confirm(" ".join(effects))
     if (scratch_ms or 0) > new_ms:
-        effects.append(f"A scratch grace only shortens the grace, which is {format_duration(new_ms)}.")
+        effects.append(f"A scratch grace only shortens the normal grace, which is {format_duration(new_ms)}.")
     if old_scratch_ms is not None and scratch_ms is None and new_ms > old_ms:
         again = inline_command(
             invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name
         )
         effects.append(
-            f"This unsets the scratch grace, so scratch now waits for the full grace. {again} sets it again."
+            f"This unsets the scratch grace, so scratch files now wait for the full grace. {again} sets it again."
         )
     return effects
 

@@ -179,7 +179,7 @@ def hold(
         positive_duration_option(
             "--for",
             envvar="GARBAGETRUCK_RESOURCE_HOLD_FOR",
-            help="End the hold after this time. The resource's grace follows.",
+            help="End the hold after this time. The resource's grace still applies afterwards.",
         ),
     ] = None,
 ) -> None:
@@ -241,7 +241,9 @@ def unhold(
         _remove_holds_by_prefix(invocation, hold, prefix)
         return
     if hold or prefix or not (resource and hold_id):
-        raise typer.BadParameter("name RESOURCE and HOLD_ID; or, for many resources, only --hold and --prefix")
+        raise typer.BadParameter(
+            "specify either RESOURCE and HOLD_ID, or, for many resources, --hold with an optional --prefix"
+        )
     invocation.confirm(f"Without hold {hold_id} the cleanup of {resource} may begin at once.")
     run_with_client(invocation, lambda truck: truck.resources.unhold(resource, hold_id))
     print_result(
@@ -376,13 +378,15 @@ def forget(
     resource: Name,
     reason: Annotated[str, typer.Option(help="The reason, which is recorded.")],
     generation: Annotated[int, typer.Option(min=0, help="Only if the resource has this generation. 0: any.")] = 0,
-    force: Annotated[bool, typer.Option("--force", help="Forget it even if it is leased. Its leases end.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Forget the resource even if it is leased. Its leases end.")
+    ] = False,
 ) -> None:
     """Stop tracking a resource, without cleaning it.
 
     The file or other target is not deleted. The command is refused if the resource has a hold, or is being cleaned.
     """
-    invocation.confirm(f"The cluster forgets {resource}, and nobody will ever clean it.")
+    invocation.confirm(f"The cluster will forget {resource}, and will never clean it.")
     run_with_client(
         invocation, lambda truck: truck.resources.forget(resource, reason=reason, generation=generation, force=force)
     )

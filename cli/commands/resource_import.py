@@ -75,9 +75,10 @@ def import_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     format: FormatFlag = None,  # noqa: A002  # typer derives the flag and its variable from this name
     column: ColumnFlag = None,
     ttl: Annotated[
-        int, duration_option(help="How long each trial lease lasts. Nothing is cleaned before that.")
+        int,
+        duration_option(help="How long the lease on each imported resource lasts. Nothing is cleaned before it ends."),
     ] = "1d",  # type: ignore[assignment]  # typer parses it
-    holder: Annotated[str, typer.Option(help="Who holds the trial leases. Default: as for `lease acquire`.")] = "",
+    holder: Annotated[str, typer.Option(help="The holder of the new leases. Default: as for `lease acquire`.")] = "",
     grace: Annotated[int | None, duration_option(help="Time between the last lease and the cleanup.")] = None,
     from_line: Annotated[int, typer.Option(metavar="N", min=1, help="Begin with this line. The first line is 1.")] = 1,
     skip_bad: Annotated[bool, typer.Option("--skip-bad", help="Skip bad lines, and import the others.")] = False,

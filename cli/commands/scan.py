@@ -41,7 +41,7 @@ from garbagetruck.cli.scan.trials import Trial, keep_commands
 
 app = typer.Typer()
 
-GIVE_REFERENCES = "give --references FILE, or after -- a command that prints them"
+GIVE_REFERENCES = "give --references FILE, or, after --, a command that prints the names in use"
 
 CleanupTemplate = Annotated[
     list[str], typer.Option(metavar="TEMPLATE", help="Each file's cleanup, as in 'file:path={path}'.")
@@ -49,7 +49,9 @@ CleanupTemplate = Annotated[
 ReferencesCommand = Annotated[
     list[str] | None, typer.Argument(metavar="[COMMAND]", help="A program that prints the references, after --.")
 ]
-BucketAddress = Annotated[str, filter_option(metavar="s3://B/PREFIX", help="Scan these objects. Names are whole keys.")]
+BucketAddress = Annotated[
+    str, filter_option(metavar="s3://B/PREFIX", help="Scan this bucket. Names are full object keys.")
+]
 ReferenceFiles = Annotated[
     list[str] | None, typer.Option(metavar="FILE", help="The names in use; `-` is stdin. May be repeated.")
 ]
@@ -127,7 +129,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
 
 def _check_flags(invocation: Invocation, stores: list[str], references: list[str], cleanups: list[str]) -> None:
     if sum(map(bool, stores)) != 1:
-        raise typer.BadParameter("name one store, with --folder, --bucket or --listing")
+        raise typer.BadParameter("specify exactly one store, with --folder, --bucket or --listing")
     if [*references, stores[-1]].count("-") > 1:
         raise typer.BadParameter("only one list can come from stdin; save the others in files")
     if cleanups[1:]:
@@ -151,19 +153,23 @@ def _check_placeholders(placeholders: set[str], *, is_bucket: bool) -> None:
     if is_bucket:
         unknown -= {"bucket"}
     if unknown:
-        raise typer.BadParameter(f"only a listing has columns such as {{{min(unknown)}}}; write {{name}}")
+        raise typer.BadParameter(
+            f"only a listing has columns such as {{{min(unknown)}}}; for a folder or bucket, use {{name}}"
+        )
 
 
 def _check_import_file(file: str, read: list[str], *, has_references: bool) -> None:
     path = Path(file)
     if not has_references:
-        problem = f"needs references, because untracked does not mean unused; {GIVE_REFERENCES}"
+        problem = (
+            f"needs references, because things that the cluster does not track may still be in use; {GIVE_REFERENCES}"
+        )
     elif file == "-" or (os.path.lexists(path) and (path.is_symlink() or not path.is_file())):
-        problem = f"{file} is not a regular file; name one"
+        problem = f"{file} is not a regular file; specify another path"
     elif os.path.realpath(file) in [os.path.realpath(each) for each in read if each]:
-        problem = f"{file} is an input of this scan; name another file"
+        problem = f"{file} is an input of this scan; specify another file"
     elif not os.access(path.parent, os.W_OK):
-        problem = f"cannot be written in {path.parent}; name a folder in which you may write"
+        problem = f"cannot be written in {path.parent}; specify a path in a writable folder"
     else:
         return
     raise typer.BadParameter(problem, param_hint="--import-file")
@@ -273,7 +279,7 @@ def _generate_scan_result_notes(comparison: Comparison, used: list[References]) 
     inventory = comparison.inventory
     keeps = comparison.keeps
     if comparison.example is None:
-        yield "Note: the scan found no things; check the store's name and the prefix"
+        yield "Note: the scan found nothing; check the store's name and the prefix"
     elif origin := comparison.store.origin:
         name, target = comparison.example
         yield f"Note: check that {name!r} of {origin} is the same thing as {target}"
@@ -281,16 +287,22 @@ def _generate_scan_result_notes(comparison: Comparison, used: list[References]) 
     if isinstance(comparison.store, Folder) and ThingClass.YOUNG in kinds and ThingClass.UNEXPLAINED not in kinds:
         yield "Note: a file also counts as young if it was recently copied, moved, linked, or given a new owner or mode"
     if not used:
-        yield f"Note: without references, unexplained things may well be in use; {GIVE_REFERENCES}"
+        yield f"Note: without references, the things reported as unexplained may still be in use; {GIVE_REFERENCES}"
     if inventory.refused:
         example = f"{next(iter(inventory.refused))!r}: {inventory.refusal}"
         yield f"Warning: the handler refuses {counted(len(inventory.refused), 'reference')}, such as {example}"
     if not keeps.keeps_remembered:
-        yield "Warning: the cluster remembers no keeps, so only references protect kept things"
+        yield (
+            "Warning: the cluster remembers no keeps,"
+            " so the scan may report kept things as unexplained unless your references list them"
+        )
     elif keeps.keeps_since_ms:
         since = format_local_time(format_utc_or_none(keeps.keeps_since_wall_ms))
         when = f"before {since}" if since else "long ago"
-        yield f"Warning: only references protect what was kept {when}"
+        yield (
+            f"Warning: the cluster may not remember what was kept {when},"
+            " so the scan may report those things as unexplained unless your references list them"
+        )
 
 
 def _generate_lost_keep_warnings(invocation: Invocation, trials: list[Trial], keeps: list[str]) -> Iterator[str]:
@@ -316,11 +328,14 @@ def _generate_import_expiry_warnings(trials: list[Trial]) -> Iterator[str]:
     trials = [each for each in trials if not each.in_doubt]
     for each in trials[:SAMPLES_MAX]:
         yield (
-            f"Warning: {each.resource!r} is referenced, but on trial: it is deleted unless a program leases it. "
+            f"Warning: {each.resource!r} is referenced, but on trial: it will be deleted unless a program leases it. "
             f"To end the trial without a deletion, run `{each.command}`"
         )
     if trials[SAMPLES_MAX:]:
-        yield f"Warning: {len(trials) - SAMPLES_MAX:,} more are on trial; with -o json, `on_trial` has their commands"
+        yield (
+            f"Warning: {len(trials) - SAMPLES_MAX:,} more resources are on trial;"
+            " with -o json, `on_trial` lists the commands that end their trials"
+        )
 
 
 def _write_import_file(invocation: Invocation, comparison: Comparison, file: str) -> None:
@@ -328,11 +343,12 @@ def _write_import_file(invocation: Invocation, comparison: Comparison, file: str
         with open_replacement_file(Path(file), shared_folder=True) as written:
             written.writelines(islice(comparison.generate_import_lines(), LINES_MAX))
     except OSError as error:
-        fail(f"{file} was not written: {error.strerror}; name another place")
+        fail(f"{file} was not written: {error.strerror}; specify another path for --import-file")
     count = sum(1 for _ in comparison.inventory.unexplained_things())
     importing = inline_command(invocation, "resource import", file)
     print_note(
-        f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}. After {importing} they are deleted in a day."
+        f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}."
+        f" If you run {importing}, they will be deleted in a day."
     )
     if count > LINES_MAX:
         print_note(

@@ -70,7 +70,10 @@ BasePort = Annotated[
 ]
 FileRoots = Annotated[
     list[Path] | None,
-    typer.Option(metavar="DIR", help="Another folder to clean; may be repeated. `file` then removes only files."),
+    typer.Option(
+        metavar="DIR",
+        help="Another folder to clean; may be repeated. The handler `file` then deletes files, but no folders.",
+    ),
 ]
 Postgres = Annotated[
     str, typer.Option(metavar="embedded|DSN", help="The server for --storage postgres. Default: an embedded one.")
@@ -151,7 +154,9 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
         tls=tls or bool(tls_client),
     )
     if storage == "directory":
-        print_note("--storage directory is the same as none, and makes no backups; for those, say --storage folder")
+        print_note(
+            "--storage directory is the same as none, and makes no backups; to get backups, use --storage folder"
+        )
     if grants is not None:
         check_grants_file(grants)
     if options.tls:

@@ -124,7 +124,10 @@ def create(
 def save(
     invocation: Invocation,
     file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="The file to write. Only a complete snapshot replaces it.")
+        Path,
+        typer.Argument(
+            metavar="FILE", help="The file to write. An existing file is replaced only by a complete snapshot."
+        ),
     ],
 ) -> None:
     """Save the cluster's state into a file.
@@ -198,7 +201,7 @@ def verify(
         list[str] | None,
         typer.Argument(
             metavar="[FILE|ID]...",
-            help="Files of `snapshot save`, or ids of snapshots in the storage. Default: all in the storage.",
+            help="Files written by `snapshot save`, or ids of snapshots in the storage. Default: all in the storage.",
         ),
     ] = None,
     source: Annotated[str, _declare_snapshot_source_option("VERIFY")] = "",
@@ -275,12 +278,14 @@ def _paths_to_verify(names: list[str], place: "StorageLocation | Path | None") -
     if isinstance(place, Path):
         if names:
             raise typer.BadParameter(
-                "ids only work for a storage; to verify a snapshot on a node's disk, name only its file"
+                "ids only work for a storage; to verify a snapshot on a node's disk, specify only the path of its file"
             )
         return [place]
     if place is not None:
         if any("/" in each for each in names):
-            raise typer.BadParameter("--from names a storage, whose snapshots have ids; verify a file without --from")
+            raise typer.BadParameter(
+                "--from names a storage, so the arguments must be snapshot ids; to verify a file, omit --from"
+            )
         return []
     paths = [each for each in names if _is_path(each)]
     if not paths:
@@ -288,9 +293,9 @@ def _paths_to_verify(names: list[str], place: "StorageLocation | Path | None") -
     from garbagetruck.cluster.backup.recovery.restore import is_storage
 
     if any(map(is_storage, paths)):
-        raise typer.BadParameter("name a storage with --from")
+        raise typer.BadParameter("an argument is a storage, not a snapshot file; specify a storage with --from")
     if paths != names:
-        raise typer.BadParameter("name either files or ids, not both")
+        raise typer.BadParameter("specify either files or ids, not both")
     return list(map(Path, paths))
 
 
@@ -312,7 +317,7 @@ def _verify_through_node(invocation: Invocation, ids: list[str]) -> list[Fields]
         async for step in truck.snapshots.verify(snapshot_id):
             row = to_json(step) | {"leases": None, "resources": None}  # a node does not decode the snapshot
             progress.print_note(VERIFIED_SO_FAR.format_map(row))
-        assert row, "a node always sends the final step"
+        assert row, "the node ended the verification without sending a result"
         return row
 
     async def verify_all(truck: Truck) -> list[Fields]:
@@ -345,7 +350,7 @@ def _resolve_snapshot_source(
         raise typer.BadParameter("--from and --data-dir cannot be combined; give only one")
     if (config is not None or cluster) and not source:
         raise typer.BadParameter(
-            "--config and --cluster go with --from; without it, the cluster at --endpoints is asked"
+            "--config and --cluster require --from; without --from, the command asks the cluster at --endpoints"
         )
     if not source:
         return data_dir
@@ -459,7 +464,8 @@ From = Annotated[
         "--from",
         envvar="GARBAGETRUCK_SNAPSHOT_RESTORE_FROM",
         metavar="DATA_DIR|FILE|DSN|DIR",
-        help="A stopped node's data folder, a file of `snapshot save`, or the storage (postgresql://... or a folder)."
+        help="A stopped node's data folder, a file written by `snapshot save`,"
+        " or the storage (postgresql://... or a folder)."
         " The password comes from storage.password_file of --config.",
     ),
 ]
@@ -529,12 +535,12 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
 
     if not is_storage(source) and (at is not None or old_cluster_is_dead):
         raise typer.BadParameter(
-            "--at and --old-cluster-is-dead are for a storage, and --from is a data folder or file"
+            "--at and --old-cluster-is-dead are only for a storage, but --from is a data folder or file"
         )
     wanted = RestoreRequest(source, _parse_restore_point(at), old_cluster_is_dead, incarnation)
     if incarnation is None and not is_storage(source):
         print_note(
-            "If this cluster was restored since that copy was made, pass an --incarnation above all earlier ones."
+            "If this cluster was restored since this backup was made, pass an --incarnation above all earlier ones."
         )
     invocation.confirm(
         f"Cluster {settings.cluster.id} will be restored from {format_without_password(source)}."
@@ -645,7 +651,7 @@ def _build_post_restore_commands(restored: Fields, config: Path, settings: "Node
     check_commands = "; ".join(format_command(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
     return [
         serve,
-        f"{check_commands}  # {first}check that it is what you expect",
+        f"{check_commands}  # {first}check that the restored state is what you expect",
         f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
         last,
     ]

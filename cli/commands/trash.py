@@ -77,7 +77,7 @@ class Chosen(Invocation):
         Moment | None, time_option("--since", help="Only what was trashed at or after this time: 2h, 02:00, a date.")
     ] = None
     until: Annotated[Moment | None, time_option("--until", help="Only what was trashed at or before this time.")] = None
-    all: Annotated[bool, typer.Option("--all", help="Everything in the trash.")] = False
+    all: Annotated[bool, typer.Option("--all", help="Select everything in the trash.")] = False
     dry_run: Annotated[bool, typer.Option("--dry-run", help="List what would be done, and change nothing.")] = False
 
     def build_selection(self, paths: list[str] | None, *, everything: bool = False) -> Selection:
@@ -87,7 +87,7 @@ class Chosen(Invocation):
         """
         parse_time_range(self.since, self.until)
         if not (everything or self.all or paths or self.prefix or self.since or self.until):
-            raise typer.BadParameter("nothing is chosen; give a PATH, --prefix, --since, --until or --all")
+            raise typer.BadParameter("nothing is selected; give a PATH, --prefix, --since, --until or --all")
         since_ms = self.since.first_ms if self.since else None
         until_ms = self.until.last_ms if self.until else None
         return Selection(paths or (), self.prefix, since_ms, until_ms)
@@ -179,9 +179,8 @@ def purge(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
     if until and until.last_ms > until.first_ms + 999:
         selection = replace(selection, until_ms=until.first_ms)
         print_note(
-            "What was trashed on the day of --until stays, or in its week if you gave one. To purge that, too,"
-            " give the last"
-            " day with the time 23:59:59."
+            "--until has no time of day, so what was trashed on that day (or in that week) is not purged."
+            " To purge that too, give the last day with the time 23:59:59."
         )
     with _open_trash(root) as trash:
         # A purge must not appear to succeed when the path is wrong or the disk is not mounted.

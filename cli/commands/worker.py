@@ -155,7 +155,10 @@ def _check_command_arguments(argv: list[str]) -> None:
 
 def _check_trash_duration(trash_ms: int, *, has_command: bool) -> None:
     if has_command:
-        problem = "cannot bring back what COMMAND deletes; leave COMMAND out, and the worker removes the files itself"
+        problem = (
+            "cannot bring back what COMMAND deletes;"
+            " to use a trash, leave COMMAND out, so that the worker removes the files itself"
+        )
         raise typer.BadParameter(problem, param_hint="--trash")
     from garbagetruck.cluster.handlers.file.handler import TRASH_MS_MAX, TRASH_MS_MIN
 
@@ -166,7 +169,9 @@ def _check_trash_duration(trash_ms: int, *, has_command: bool) -> None:
 
 def _check_free_space_min(written: str, *, has_trash: bool) -> None:
     if not has_trash:
-        raise typer.BadParameter("purges only the trash; add --trash, or leave it out", param_hint="--free-space-min")
+        raise typer.BadParameter(
+            "only applies to a trash; add --trash, or leave this flag out", param_hint="--free-space-min"
+        )
     from garbagetruck.cluster.handlers.file.floor import parse_free_space_minimum
 
     try:

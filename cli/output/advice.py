@@ -104,7 +104,7 @@ def _expand_command(invocation: Invocation, words: str) -> str:
         words += " --ttl 1s" + "".join(f" --cleanup {shell_quote(each)}" for each in invocation.cleanups)
         if not invocation.cleanups:
             with_blank = inline_command(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
-            return f"{with_blank} (fill in the cleanup that it had)"
+            return f"{with_blank} (fill in the resource's original cleanup)"
     return inline_command(invocation, words, invocation.resource)
 
 

@@ -107,17 +107,19 @@ FLAG_OF_FIELD = {
 """Maps the API's field names to the flags or arguments that error messages show instead."""
 
 REMEDY_OF_REASON = {
-    "LEASE_NOT_FOUND": "`lease list` shows the existing ones",
-    "MEMBER_NOT_FOUND": "`member list` shows the existing ones",
+    "LEASE_NOT_FOUND": "`lease list` shows the existing leases",
+    "MEMBER_NOT_FOUND": "`member list` shows the existing members",
     "NAMESPACE_NOT_EMPTY": "`resource list` and `session list` show what is left",
     "NOT_PAUSED": "`status` shows what holds cleanups back, including cluster-wide pauses",
     "NO_LEADER": "is a majority of the nodes up? Check with `status`",
     "PERMISSION_DENIED": "`access who` shows your grant",
     "REQUEST_ID_REUSED": "or leave --request-id out",
-    "RESOURCE_NOT_FOUND": "`resource list` shows the existing ones",
-    "SESSION_NOT_FOUND": "`session list` shows the existing ones",
-    "SNAPSHOT_NOT_FOUND": "`snapshot list` shows the existing ones",
-    "STORAGE_ABSENT": "name a storage in its configuration, or try it with `garbagetruck up --storage postgres`",
+    "RESOURCE_NOT_FOUND": "`resource list` shows the existing resources",
+    "SESSION_NOT_FOUND": "`session list` shows the existing sessions",
+    "SNAPSHOT_NOT_FOUND": "`snapshot list` shows the existing snapshots",
+    "STORAGE_ABSENT": (
+        "add a storage to the nodes' configuration, or start a trial cluster with `garbagetruck up --storage postgres`"
+    ),
 }
 """The advice that is appended to an error message, by the error's reason.
 
@@ -189,14 +191,14 @@ def _suggest_remedy(error: errors.GarbageTruckError, invocation: Invocation, req
             return (
                 f"repeat the command with --request-id {shell_quote(request_id)} to find out"
                 if request_id
-                else "check whether it took effect before you repeat it"
+                else "check whether the command took effect before you repeat it"
             )
         case errors.EventsLost():
             oldest = error.metadata.get("oldest_index", "")
             resume_option = f"--from {oldest}, the oldest one available, or " if oldest else ""
             return f"events were missed: read the state again, then watch {resume_option}without --from"
         case errors.DeadlineExceeded():
-            return f"are the nodes at {invocation.endpoints} up? Otherwise raise --timeout"
+            return f"are the nodes at {invocation.endpoints} up? If they are, raise --timeout"
         case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.has_credentials:
             return f"use --token-file, {TOKEN_VARIABLE} or --tls-certificate"
     return "" if wording.SAYS_HOW in error.message else _suggest_diagnostic_command(error, invocation)
@@ -206,7 +208,9 @@ def _suggest_diagnostic_command(error: errors.GarbageTruckError, invocation: Inv
     """Suggest a command that helps to investigate the error, or return "" if there is none."""
     if error.reason == "NAMESPACE_CHANGED":
         namespace = error.metadata.get("namespace", invocation.namespace)
-        return f"read it again with {inline_command(invocation, 'namespace get', namespace)}, and decide again"
+        return (
+            f"check the current settings with {inline_command(invocation, 'namespace get', namespace)} before you retry"
+        )
     if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
         return f"{inline_command(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
     return expand_commands(invocation, REMEDY_OF_REASON.get(error.reason, ""))
