@@ -103,7 +103,8 @@ MAY_BE_IN_USE = (
 )
 SHORT_ATTEMPT_MS_MAX = Bounds().claim_ms_max - MARGIN_MS
 BEFORE_LONG_CLAIMS = (
-    "an attempt_timeout of 15 minutes or more needs version 0.4 on every member; finish the upgrade, or lower it"
+    "an attempt_timeout of 15 minutes or more needs version 0.4 on every member; "
+    "finish the upgrade, or lower the timeout"
 )
 STORES_CHANGED = "the handler was disabled, or its store has changed, since the target was observed"
 TIMED_OUT = TimeoutError()
@@ -307,8 +308,8 @@ class Attempt:
             self._observation = found
         elif isinstance(found, CleanupResult):
             because = (
-                "its target is kept, and its handler failed to check whether the resource's other targets should be "
-                f"kept too: {found.error}"
+                "this step's target is kept, and its handler failed to check whether the resource's other targets "
+                f"should be kept too: {found.error}"
             )
             self._postpone_cleanup(NotYet(because))
         elif was_target_found(found) and self._has_steps_left_to_delete():

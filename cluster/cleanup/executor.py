@@ -409,7 +409,10 @@ class CleanupExecutor:
                 "cleanup_handler_unknown",
                 handler=handler,
                 cleanups=found[handler],
-                remedy="configure the handler here, or transfer leadership to a node that has it; its cleanups wait",
+                remedy=(
+                    "configure the handler here, or transfer leadership to a node that has it; "
+                    "until then, the handler's cleanups wait"
+                ),
             )
 
     def _start_attempt(

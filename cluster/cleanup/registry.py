@@ -91,7 +91,7 @@ class UnknownHandlerError(LookupError):
     """No handler of this name is registered on this node, so the request is refused."""
 
     def __init__(self, handler: str, known: Sequence[str]) -> None:
-        super().__init__(f"no handler {handler!r} is registered; registered are {', '.join(known) or 'none'}")
+        super().__init__(f"no handler {handler!r} is registered; registered handlers: {', '.join(known) or 'none'}")
         self.handler = handler
         self.known = tuple(known)
 
@@ -402,9 +402,9 @@ class HandlerRegistry:
             async with asyncio.timeout(BEGIN_S_MAX):
                 await registered.handler.probe()
 
-        return await _run_and_describe_failure(start_and_probe(), "it took too long") or await self._poll_stores(
-            registered
-        )
+        return await _run_and_describe_failure(
+            start_and_probe(), "the handler timed out while starting or checking its store"
+        ) or await self._poll_stores(registered)
 
     def _has_started(self, registered: Registered) -> bool:
         return id(registered.handler) in self._started
@@ -558,7 +558,10 @@ class HandlerRegistry:
             was = before.get(name, NOT_STARTED)
             reason = self._disabled.get(name)
             if reason not in (None, was, NOT_STARTED):
-                remedy = "`garbagetruck status` says what to do; until then this node leaves its cleanups waiting"
+                remedy = (
+                    "`garbagetruck status` says what to do; "
+                    "until the problem is fixed, this node does not run the handler's cleanups"
+                )
                 _log.error("cleanup_handler_disabled", handler=name, reason=reason, remedy=remedy)
             elif reason is None and was != NOT_STARTED:
                 _log.info("cleanup_handler_enabled", handler=name)
@@ -617,9 +620,9 @@ class HandlerRegistry:
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
         if reason and (name not in self._unreachable or stops_deriving):
             problem = attach_warning_reason(
-                f"it does not work with the new settings: {reason}", get_warning_reason(reason)
+                f"the handler does not work with the new settings: {reason}", get_warning_reason(reason)
             )
-            raise HandlerSettingsError(name, "", problem, "correct that; the node retries automatically")
+            raise HandlerSettingsError(name, "", problem, "fix that problem; the node retries automatically")
 
     def _swap_handlers(
         self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]
@@ -813,7 +816,7 @@ def _check_environment(handler: Handler) -> Sequence[str]:
     try:
         return handler.check()
     except Exception as error:  # noqa: BLE001 - a plug-in may raise anything, and the others must still be checked
-        return [f"its own check raised {error!r}"]
+        return [f"the handler's check() raised {error!r}"]
 
 
 def _validate_target(name: str, handler: Handler, target: str) -> None:
@@ -824,5 +827,5 @@ def _validate_target(name: str, handler: Handler, target: str) -> None:
     if not _NO_SEGMENTS.isdisjoint(path.split("/")):
         raise HandlerFaultError(name, f"its target {target!r} has an empty segment, `.` or `..`")
     if len(target.encode("utf-8", "surrogatepass")) > TARGET_BYTES_MAX or target.count("/") > TARGET_SEGMENTS_MAX:
-        remedy = f"name something shorter: {TARGET_BYTES_MAX} bytes and {TARGET_SEGMENTS_MAX} segments at most"
-        raise InvalidParametersError("", "name a target that is too long", remedy)
+        remedy = f"shorten the target to at most {TARGET_BYTES_MAX} bytes and {TARGET_SEGMENTS_MAX} segments"
+        raise InvalidParametersError("", "the resulting target is too long", remedy)

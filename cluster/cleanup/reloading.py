@@ -47,6 +47,7 @@ READ_TIMEOUT_S = 5.0
 RESOURCES_PER_SLICE = 250
 
 _RELOADABLE_KEYS = ("handlers", "cleanup.handlers_file")
+# Keep the words "put it back", because the released `send` searches for them.
 _PUT_BACK = "put it back until no resource needs it, or restart the node to apply the change anyway"
 
 _log = structlog.get_logger(__name__)
@@ -255,7 +256,7 @@ def _describe_reload_error(error: Exception) -> str:
     if isinstance(error, OperatingError):
         # Keep the first three words of this message, because the `send` of version 0.6 searches for them.
         return "no leader confirms which resources still use the changed handlers; the node will try again"
-    return f"it cannot be read: {type(error).__name__}"
+    return f"the configuration cannot be read: {type(error).__name__}"
 
 
 def _warning_reason_for_error(error: Exception) -> WarningReason:
@@ -304,13 +305,13 @@ def _require_cleanup_unaffected(cleanup: CleanupSpec, old: Registered, new: Regi
     """Raise `InUseError` if replacing the handler `old` with `new` would break or redirect this cleanup."""
     name = cleanup.handler
     if new is None:
-        raise InUseError(name, "", "it was removed, and resources still name it", _PUT_BACK)
+        raise InUseError(name, "", "the handler was removed, but resources still name it", _PUT_BACK)
     if moved:
         raise InUseError(name, "", f"{moved}, but resources still use this handler", _PUT_BACK)
     if (target := _derive_target_or_none(old, cleanup)) is not None and _derive_target_or_none(new, cleanup) != target:
         problem = (
             "this change would break the cleanup of an existing resource, which names a removed entry (such as a root"
-            " or a statement), or names none because there was only one"
+            " or a statement), or relies on a default entry that has changed"
         )
         raise InUseError(name, "", problem, _PUT_BACK)
 

@@ -136,7 +136,7 @@ def build_keep_report(key: ResourceKey, token: int, answer: Keep) -> ReportClean
 
 def describe_unsupported_keep(answer: Keep) -> str:
     """Return the reason for postponing a cleanup whose handler raised `Keep` before every member supports keeps."""
-    return f"its handler says to keep it, which needs feature level 8 on every member: {answer}"
+    return f"the handler asked to keep the target, which needs feature level 8 on every member: {answer}"
 
 
 def _sanitize_text(text: str) -> str:

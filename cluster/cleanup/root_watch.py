@@ -265,7 +265,10 @@ class RootWatch:
         except (OSError, ValueError) as error:
             root.lacks_file = False
             why = error.strerror if isinstance(error, OSError) else "it is damaged"
-            failure = f"{root.file.path} cannot be read: {why}; remove it, unless the nodes started from older disks"
+            failure = (
+                f"{root.file.path} cannot be read: {why}; "
+                "remove the file, unless the nodes were started from older disk images"
+            )
         was_clear = root.clear_until_s > self._now_s()
         root.clear_until_s = root.check_began_s + STOPPED_AFTER_S if is_clear else 0
         root.failure = failure if self.leadership.leading else ""
@@ -338,7 +341,10 @@ class RootWatch:
             await self.run_blocking(partial(root.file.write, own))
         except OSError as error:
             if root.is_written:
-                risk = "a start from an older disk image, or a second incarnation, may go unnoticed"
+                risk = (
+                    "the cluster may not notice if it starts from an older disk image, "
+                    "or if a restored copy of it uses this root"
+                )
                 _log.warning("root_progress_not_written", file=str(root.file.path), error=error.strerror, risk=risk)
             root.is_written = False
         else:

@@ -133,7 +133,7 @@ class OnOwnLoop(_Wrapper):
         except BaseException as error:
             await self._stop_loop()
             if isinstance(error, TimeoutError) and limit.expired():
-                raise OSError(f"handlers.{self._name}: it did not start in {START_S_MAX:.0f} s") from error
+                raise OSError(f"handlers.{self._name}: the plug-in did not start in {START_S_MAX:.0f} s") from error
             raise
 
     @override

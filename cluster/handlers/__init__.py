@@ -36,7 +36,7 @@ class AttemptError(ObservationError):
 
 def build_identity_changed_error(was: str, now: str) -> AttemptError:
     """Build the error for a target that was modified or replaced after the handler inspected it for the claim."""
-    message = f"changed since it was observed: it was {was or 'absent'}, and is {now or 'absent'}"
+    message = f"the target has changed since it was observed: it was {was or 'absent'}, and is {now or 'absent'}"
     return AttemptError(message, of_target=True)
 
 

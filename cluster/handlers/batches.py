@@ -15,7 +15,7 @@ from typing import Any
 
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
 
-NOT_USED = "the claim could not be used: it was committed too late, or leadership could not be proved"
+NOT_USED = "the claim could not be used: it was committed too late, or this node could not confirm its leadership"
 OnAnswer = Callable[[int, object, BaseException | None], None]
 """A callback that receives a cleanup's position in its batch, the call's result, and its exception or None."""
 Call = Callable[[], Awaitable[object]]

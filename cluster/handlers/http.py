@@ -173,7 +173,7 @@ def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOption
 
 
 def _check_base_url(handler: str, base_url: str, allow_addresses: Sequence[str]) -> None:
-    remedy = "write https://host[:port][/path], and credentials as headers"
+    remedy = "write https://host[:port][/path], and put credentials in `headers`"
     parts = services.split_url(handler, "base_url", base_url, remedy)
     if parts.username is not None or parts.password is not None:
         raise HandlerSettingsError(handler, "base_url", "contains a user name or password", remedy)
@@ -259,7 +259,10 @@ def _describe_failure_status(status: int) -> str:
     if status == _MULTI_STATUS:
         return "the service removed only a part of the target"
     if status in _REDIRECTS:
-        return "the service redirects, which is not followed; correct `base_url`, or spell the path as the service does"
+        return (
+            "the service sent a redirect, which the handler does not follow; "
+            "correct `base_url`, or use the exact path that the service expects"
+        )
     if status in _REFUSALS:
         return _RETRYABLE_REFUSALS.get(status, "the service refuses the request")
     return "the service failed"
@@ -366,13 +369,16 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
                 again_in_s = services.retry_after_s(response.headers, self._clock_s())
             if not self._is_from_service(response):
                 # A load balancer may send 404 or a 200 maintenance page. Neither says anything about the target.
-                error = f"{status}: the answer lacks {self._options.answer_header}, so it did not come from the service"
+                error = (
+                    f"{status}: the response lacks the header {self._options.answer_header}, "
+                    "so it did not come from the service"
+                )
                 return CleanupResult.failed(
                     f"{error}{format_response_excerpt(text, self._sent_secrets)}", again_in_s=again_in_s
                 )
             if status == NOT_FOUND and method == "DELETE" and await self._exists_with_slash_toggled(path, call):
                 existing_path = _toggle_slash(call.parameters["path"])
-                error = f"{status}, but {existing_path} exists; spell the path as the service does"
+                error = f"{status}, but {existing_path} exists; use the exact path that the service expects"
                 return CleanupResult.failed(error, retryable=False, of_target=True)
             return response_to_result(status, text, self._sent_secrets, again_in_s)
         except (AddressRefusedError, aiohttp.ClientError, OSError) as error:
@@ -383,7 +389,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         if isinstance(error, AddressRefusedError):
             return str(error)
         if isinstance(error, TimeoutError):
-            detail = "no answer in time"
+            detail = "the request timed out"
         elif isinstance(error, aiohttp.ClientResponseError):
             # This error's text has the whole URL and a part of the response, and either may contain a secret.
             detail = "the response is not valid HTTP"
@@ -434,7 +440,7 @@ class HttpHandler(services.ServiceHandler[HttpOptions]):
         """Load the TLS context, and check the length of the signing secret. Blocks. Raises `HandlerSettingsError`."""
         context = services.load_tls_context(self._name, self._options.tls) if self._options.uses_tls else None
         if 0 < len(self._options.signing_secret) < SECRET_BYTES_MIN:
-            remedy = f"use at least {SECRET_BYTES_MIN} characters; `openssl rand -hex 32` makes them"
+            remedy = f"use at least {SECRET_BYTES_MIN} characters; `openssl rand -hex 32` generates a suitable secret"
             raise HandlerSettingsError(self._name, "signing_secret", "is too short", remedy)
         return context
 

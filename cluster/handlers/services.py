@@ -140,7 +140,7 @@ def _describe_if_not_public(address: Address) -> str | None:
         (address.is_link_local, "a link-local address"),
         (address.is_multicast, "a multicast address"),
         (address.is_unspecified, "the unspecified address"),
-        (is_shared, "a carrier's shared address"),
+        (is_shared, "a carrier-grade NAT address"),
         (address.is_private, "a private or reserved address"),
         (not address.is_global, "not a public address"),
         (address.version == 6 and address not in _GLOBAL_UNICAST, "not a public address"),  # noqa: PLR2004 - IPv6

@@ -165,7 +165,10 @@ def read_options(handler: str, options: Mapping[str, object], into: type[Options
         assert match is not None, "the pattern must match any error text"
         known = ", ".join(each.encode_name for each in msgspec.structs.fields(into))
         raise HandlerSettingsError(
-            handler, match["path"] or "", match["problem"], f"its options are {known}: see docs/operations/handlers.md"
+            handler,
+            match["path"] or "",
+            match["problem"],
+            f"the handler's options are {known}: see docs/operations/handlers.md",
         ) from None
 
 

@@ -129,7 +129,7 @@ class Assignment(StandIn):
             task.message.orphaned_for_ms = parameters.orphaned_for_ms
         time_s = self._observe_timeout_s * LEADER_SHARE
         answer = await self._send_task(task, time_s, time_s)
-        assert answer is not None, "observing is never begun"
+        assert answer is not None, "a task that only observes must end with an answer or an error"
         match answer.outcome:
             case worker_pb2.TASK_OUTCOME_OBSERVED:
                 is_sized = answer.HasField("size_bytes") and 0 <= answer.size_bytes <= BYTES_MAX
@@ -186,7 +186,7 @@ class Assignment(StandIn):
 
     def _build_task(self, kind: worker_pb2.TaskKind.ValueType, parameters: Mapping[str, str]) -> WorkerTask:
         resource = self._resource
-        assert resource.cleanup is not None, "a due resource has a cleanup"
+        assert resource.cleanup is not None, "a resource that is due must have a cleanup"
         message = worker_pb2.Task(
             kind=kind,
             path=parameters["path"],
@@ -219,7 +219,9 @@ class Assignment(StandIn):
 
     def _convert_answer(self, answer: worker_pb2.TaskAnswer, *, begun: bool) -> CleanupResult:
         if not begun:
-            return self._convert_failure(worker_pb2.TaskAnswer(reason="it answered a task that it had not begun"))
+            return self._convert_failure(
+                worker_pb2.TaskAnswer(reason="the worker reported a result for a task that it had not begun")
+            )
         return convert_worker_answer(answer, self._format_reason(answer))
 
     def _convert_failure(self, answer: worker_pb2.TaskAnswer) -> CleanupResult:

@@ -90,7 +90,9 @@ class NodeWorkerCalls(WorkerCalls):
             self._executor.roster.hang_up(worker_pb2.PollRequest.FromString(relayed.body), relayed.grant)
             return WorkResponse(relayed.id)
         if relayed.method not in _MESSAGES:
-            raise FeatureNotEnabled(f"the leader's version has no call {relayed.method}; upgrade it")
+            raise FeatureNotEnabled(
+                f"the leader's version does not support the call {relayed.method}; upgrade the leader"
+            )
         request_type, _ = _MESSAGES[relayed.method]
         request = request_type.FromString(relayed.body)
         try:
@@ -101,7 +103,7 @@ class NodeWorkerCalls(WorkerCalls):
 
     async def _serve_as_leader(self, request: Message, grant: Grant, timeout_s: float) -> Message:
         if not self._leadership.leading:
-            raise NotLeader("this node does not lead")
+            raise NotLeader("this node is not the leader")
         roster = self._executor.roster
         match request:
             case worker_pb2.PollRequest():
@@ -141,7 +143,9 @@ class NodeWorkerCalls(WorkerCalls):
     async def _relay_to_leader(self, leader_id: str, request: Message, grant: Grant, timeout_s: float) -> Message:
         self._check_leader_supports_relaying(leader_id)
         if self._relayed >= RELAYED_MAX:
-            raise Overloaded(f"this node relays {RELAYED_MAX} calls of workers already; ask another one")
+            raise Overloaded(
+                f"this node is already relaying {RELAYED_MAX} worker requests to the leader; try another node"
+            )
         method = _METHODS[type(request)]
         relayed = partial(WorkRequest, body=request.SerializeToString(), grant=replace(grant, longer=()))
         self._relayed += 1
@@ -171,7 +175,9 @@ class NodeWorkerCalls(WorkerCalls):
         try:
             await asyncio.wait((response, deposed), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
             if not response.done():
-                raise PeerUnreachable("it no longer leads" if deposed.done() else "the request timed out")
+                raise PeerUnreachable(
+                    "that node is no longer the leader" if deposed.done() else "the request timed out"
+                )
             return expect_response(WorkResponse, response.result())
         finally:
             response.cancel()
@@ -188,6 +194,6 @@ class NodeWorkerCalls(WorkerCalls):
         """
         leader = self._machine.member(leader_id)
         if leader is None or not leader.feature_level:
-            raise Starting(f"this node does not know the version of the leader, {leader_id}, yet")
+            raise Starting(f"this node does not yet know the version of the leader, {leader_id}")
         if leader.feature_level < Features.relayed_workers.level:
             raise FeatureNotEnabled(f"workers and `handler list` need version 0.3 on the leader, {leader_id}")

@@ -47,7 +47,7 @@ The check reads the host's cleanups in search of one that cannot be discarded au
 """
 WITHOUT_WORKER_MAX = 16
 """The most concurrent attempts that have no worker, and so only postpone or fail their cleanup."""
-NOT_COVERED = "no available worker has a grant that covers it"
+NOT_COVERED = "no available worker has a grant that covers this cleanup"
 
 Choose = Callable[[Mapping[str, Iterator[Resource]], Callable[[], bool]], Iterator[Resource]]
 """A function that yields resources fairly from per-namespace queues.
@@ -241,8 +241,8 @@ class Dispatcher:
             return
         whose = f"the host {line.host}" if line.host else f"the handler {line.handler}"
         error = (
-            f"it has waited {format_duration(absent_ms_max)}, and no worker of {whose} is available; start one and "
-            "retry the cleanup, or discard it if its data is gone for good"
+            f"the cleanup has waited {format_duration(absent_ms_max)}, and no worker of {whose} is available; "
+            "start a worker and retry the cleanup, or discard it if its data is gone for good"
         )
         lines = {line.namespace: itertools.chain((first,), overdue)}
         for resource in choose(lines, lambda: self._without_worker < WITHOUT_WORKER_MAX):
@@ -301,7 +301,7 @@ def _build_match(resource: Resource, registered: Registered, stand_in: StandIn, 
 
 def grant_covers_cleanup(grant: Grant, resource: Resource) -> bool:
     """Return True if a worker with this grant may clean the resource and its target."""
-    assert resource.cleanup is not None, "a due resource has a cleanup"
+    assert resource.cleanup is not None, "a resource that is due must have a cleanup"
     return grant.covers(resource.namespace, resource.name) and grant.may_clean(resource.cleanup.target)
 
 

@@ -80,7 +80,7 @@ class WorkerHandler(Handler):
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
-        raise AssertionError("only a worker cleans")
+        raise AssertionError("this handler's cleanups must run on a worker, not on a node")
 
 
 def _check_when_absent(name: str, options: WorkerOptions) -> None:
@@ -108,5 +108,7 @@ def _get_validated_path(parameters: Mapping[str, str]) -> str:
     if len(path.encode()) > PATH_BYTES_MAX:
         raise InvalidParametersError("path", "is too long", f"use at most {PATH_BYTES_MAX} bytes")
     if any(segment in ("", ".", "..") for segment in path.split("/")):
-        raise InvalidParametersError("path", "has an empty segment, `.` or `..`", "write it plainly, as in carts/42")
+        raise InvalidParametersError(
+            "path", "has an empty segment, `.` or `..`", "write the path without such segments, as in carts/42"
+        )
     return path

@@ -39,8 +39,8 @@ def build_inherited_report(machine: Queries, answer: worker_pb2.TaskAnswer, gran
     for resource in machine.cleanups(None, [ResourceState.CLAIMED], generation - 1, 1).items:
         claim = resource.claim
         cleanup = resource.cleanup
-        assert claim is not None, "a claimed resource has its claim"
-        assert cleanup is not None, "what is claimed has a cleanup"
+        assert claim is not None, "a claimed resource must have a claim"
+        assert cleanup is not None, "a claimed resource must have a cleanup"
         key = idempotency_key(machine.cluster_id, *resource.key, resource.generation, resource.step)
         is_same_claim = answer.task_id == claim_task_id(resource.generation, claim.token, key)
         is_inherited = claim.epoch != machine.epoch and cleanup.target.startswith(f"{WORKER_SCHEME}:")
@@ -54,7 +54,7 @@ def _convert_answer_to_report(
 ) -> ReportCleanup:
     reason = format_worker_reason(answer, "a worker of an earlier leader")
     if answer.outcome == worker_pb2.TASK_OUTCOME_NOT_STARTED:
-        return build_not_attempted_report(key, token, "its worker did not begin the cleanup")
+        return build_not_attempted_report(key, token, "the worker did not begin the cleanup")
     if answer.outcome == worker_pb2.TASK_OUTCOME_KEEP:
         return build_keep_report(key, token, Keep(reason))
     result = convert_worker_answer(answer, reason)

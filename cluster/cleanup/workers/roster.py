@@ -200,7 +200,7 @@ class Roster:
         self._registry = registry
         self._on_room = on_room
         self._id_prefix = ""
-        """The prefix of the task ids in this term as leader. It is empty while this node does not lead."""
+        """The prefix of the task ids in this term as leader. It is empty while this node is not the leader."""
         self._numbers = itertools.count(1)
         self._workers: dict[WorkerKey, Worker] = {}
         self._by_host: dict[str, dict[str, list[Worker]]] = {}
@@ -322,7 +322,7 @@ class Roster:
 
     def _require_accepting_workers(self) -> None:
         if not self._id_prefix:
-            raise NotLeader("this node does not lead")
+            raise NotLeader("this node is not the leader")
 
     def _find_open_task(self, key: WorkerKey, task_id: str, grant: Grant) -> WorkerTask | None:
         task = self._tasks.get((key, task_id))
@@ -347,12 +347,17 @@ class Roster:
             remedy = f'add [handlers.{name}] with kind = "worker" to the configuration of each node'
             raise WorkerRefused("UNKNOWN_HANDLER", "handler", f"the leader has no handler {name!r}; {remedy}")
         if not isinstance(registered.handler, WorkerHandler):
-            problem = f'{name!r} is of the kind {registered.settings.kind!r}; name one with kind = "worker"'
+            problem = f'{name!r} is of the kind {registered.settings.kind!r}; specify a handler with kind = "worker"'
             raise WorkerRefused("INVALID_ARGUMENT", "handler", problem)
         if registered.handler.per_host and not request.host:
-            raise WorkerRefused("INVALID_ARGUMENT", "host", f"{name!r} is `per_host`; give the worker a root folder")
+            raise WorkerRefused(
+                "INVALID_ARGUMENT", "host", f"the handler {name!r} has `per_host = true`; give the worker a root folder"
+            )
         if request.host and not registered.handler.per_host:
-            problem = f"{name!r} is not `per_host`, so its leases name no root; use a handler with `per_host = true`"
+            problem = (
+                f"{name!r} is not `per_host`, so its workers cannot have a root folder; "
+                "use a handler with `per_host = true`"
+            )
             raise WorkerRefused("INVALID_ARGUMENT", "host", problem)
 
     def _register_worker(self, request: worker_pb2.PollRequest, grant: Grant) -> Worker:

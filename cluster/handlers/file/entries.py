@@ -149,9 +149,9 @@ class RootTrash:
             if shard.lstat(entry.name) is None:
                 raise TrashError("another process has just purged or restored this entry")
             if shard.is_partly_purged(entry.key):
-                raise TrashError("it is partly purged")
+                raise TrashError("this entry is already partly purged")
             with self._open_parent_folder(parents, note, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
-                assert parent is not None, "missing folders were created"
+                assert parent is not None, "the missing parent folders must have been created"
                 if lstat_at(parent, name) is not None:
                     raise FileExistsError
                 # Mark the entry as restored before moving it, so that a retried cleanup never deletes it again.
@@ -175,7 +175,7 @@ class RootTrash:
         if entry.note is None:
             raise TrashError("this entry's metadata is damaged, so its original path is unknown")
         if entry.is_purging:
-            raise TrashError("it is partly purged")
+            raise TrashError("this entry is already partly purged")
         *parents, name = (each.encode() for each in self.to_relative_path(entry.path).split("/"))
         if len(parents) != len(entry.note.parents):
             raise TrashError("this entry's metadata is damaged")
@@ -273,7 +273,7 @@ def _create_folder(above: int, name: bytes, temporary_name: bytes, mode: int, us
     os.mkdir(temporary_name, stat.S_IRWXU, dir_fd=above)
     with closing(open_directory(above, temporary_name, to_list=True)) as folder:
         if os.listdir(folder):  # noqa: PTH208 - by descriptor
-            raise TrashError(f"the new folder {name.decode()!r} was replaced by another one; repeat this")
+            raise TrashError(f"the new folder {name.decode()!r} was replaced by another one; try again")
         for owners in ((-1, group), (user, -1)):
             with contextlib.suppress(PermissionError):  # Only the superuser may change a folder's owner.
                 os.fchown(folder, *owners)
@@ -292,7 +292,7 @@ def _convert_to_trash_error(subject: str = "") -> Iterator[None]:
     except FileExistsError as error:
         raise TrashError("something else is at its path; move that away, and repeat this") from error
     except OSError as error:
-        remedy = "; free some space, and repeat this" if error.errno in NO_ROOM else ""
+        remedy = "; free some space, and try again" if error.errno in NO_ROOM else ""
         if error.errno == errno.EACCES and is_root():
             remedy = "; NFS may deny root access, so run this as the nodes' user, as with `sudo -u garbagetruck`"
         raise TrashError(f"{subject}{error.strerror or error}{remedy}") from error

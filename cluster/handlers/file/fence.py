@@ -93,7 +93,10 @@ class OvertakenError(AttemptError):
     """Raised when a claim with a higher token has, or may have, reached the target first. The attempt must stop."""
 
     def __init__(self, token: int, seen: int) -> None:
-        super().__init__(f"claim {token} was overtaken: token {seen} has been seen", of_target=True)
+        super().__init__(
+            f"claim {token} was overtaken: token {seen} is newer, and has already been used in this root",
+            of_target=True,
+        )
 
 
 def try_lock(descriptor: int, device: int) -> bool:
@@ -129,8 +132,8 @@ def require_unlocked(path: str) -> None:
     with contextlib.suppress(OSError), closing(open_regular_file(path, os.O_RDWR)) as file:
         if not try_lock(file, os.fstat(file).st_dev):
             problem = (
-                "a node that is stopped or dead holds a lock; continue it, or end it. NFS 3 keeps the lock until a dead"
-                f" machine boots; if that is off, run `rm {shlex.quote(path)}` as the nodes' user"
+                "a node that is stopped or dead holds a lock; resume or kill its process. NFS 3 keeps the lock until "
+                f"a dead machine boots; if that machine is off, run `rm {shlex.quote(path)}` as the nodes' user"
             )
             raise RootChangedError(attach_warning_reason(problem, WarningReason.ROOT_LOCKED))
 

@@ -63,7 +63,7 @@ def parse_free_space_minimum(written: str) -> Floor | None:
         return Floor(size_bytes=int(float(found["number"]) * unit))
     if found and float(found["number"]) < 100:  # noqa: PLR2004 - per cent
         return Floor(share=float(found["number"]) / 100)
-    raise ValueError("write a size with its unit, as in 20GiB or 500MB, or a share below 100%, as in 5%")
+    raise ValueError("write a size with its unit, as in 20GiB or 500MB, or a percentage below 100%, as in 5%")
 
 
 def is_below_free_space_minimum(space: Space) -> bool:

@@ -578,7 +578,9 @@ class FileHandler(BatchHandler):
         """Return a root's device and inode. Raises `RootChangedError` if the root is unusable or its id has changed."""
         state = self._require_usable_root(name)
         if self._ids is not None and state.id != self._ids.get(name, ""):
-            raise RootChangedError(f"the root {state.root.configured} has another id now; was another disk mounted?")
+            raise RootChangedError(
+                f"the root {state.root.configured} has a different id now; was another disk mounted?"
+            )
         assert state.identity is not None, "a usable root must have an identity"
         return state.identity
 
@@ -751,7 +753,10 @@ def _read_roots(handler: str, given: list[str] | dict[str, str]) -> tuple[Root, 
         is_below_slash = normal.startswith("/") and normal.strip("/") != ""
         if not is_below_slash or "\0" in path or ".." in path.split("/"):
             raise HandlerSettingsError(
-                handler, "roots", f"{path!r} is not an absolute folder below /", "write its path in full, without `..`"
+                handler,
+                "roots",
+                f"{path!r} is not the absolute path of a folder below /",
+                "write its path in full, without `..`",
             )
         if any(root.name == name for root in roots):
             remedy = 'give each root its own name: roots = { one = "/srv/one", two = "/mnt/one" }'

@@ -117,7 +117,8 @@ def find_cluster_conflict(real: str, own: str, folders: Iterable[Path], owners: 
         if is_running and cluster not in ("", own):
             return (
                 f"another cluster, {cluster!r}, cleans {folder} now, so either cluster could delete files in {real} "
-                "that the other protects; use separate folders, or first take that root out of the other cluster"
+                "that the other protects; use separate folders, "
+                "or first remove that root from the other cluster's configuration"
             )
     return None
 

@@ -101,7 +101,7 @@ def _split_root(path: str, wanted: str | None, roots: Sequence[Root]) -> tuple[R
             if collapsed == prefix or collapsed.startswith(f"{prefix}/"):
                 return root, collapsed[len(prefix) + 1 :]
     raise InvalidParametersError(
-        "path", "lies outside the handler's roots", "name a path below a root, or a relative one"
+        "path", "lies outside the handler's roots", "specify an absolute path inside a root, or a relative path"
     )
 
 

@@ -606,7 +606,10 @@ class Removal:
         try:
             rename_no_replace(parent, self._tombstone, self.place.name)
         except FileExistsError:
-            message = f"{reason}; its name is taken again, so it was left as {self._tombstone.decode()} beside it"
+            message = (
+                f"{reason}; its original name is in use again, "
+                f"so it was left as {self._tombstone.decode()} in the same folder"
+            )
             raise AttemptError(message, retryable=False, of_target=True) from None
         raise AttemptError(f"{reason}; it was put back", of_target=True)
 
@@ -768,7 +771,10 @@ class Removal:
         try:
             move(shard.descriptor, trash_entry_name(key, note).encode(), parent, self.place.name, by_link=True)
         except FileExistsError:
-            message = f"{reason}; its name is taken again, so it was left in the trash: restore it before it is purged"
+            message = (
+                f"{reason}; its original name is in use again, "
+                "so it was left in the trash: restore it before it is purged"
+            )
             raise AttemptError(message, retryable=False, of_target=True) from None
         shard.remove_unused_metadata(key)
         raise AttemptError(f"{reason}; it was put back", of_target=True)

@@ -159,7 +159,7 @@ class Markers:
             return None
         digest = hash_root_path(real)
         command = shlex.join(["touch", f"{real}/{MARKER_PREFIX}{digest}"])
-        remedy = f"Mount its disk, or, if this is the right folder, go on with `{command}`"
+        remedy = f"Mount its disk, or, if this is the right folder, confirm it with `{command}`"
         if digest in self._seen or self._read_recorded_id(digest) is not None:
             return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
         if self._joined and _has_only_internal_files(real):

@@ -201,7 +201,7 @@ def _explain_if_untrusted(status: os.stat_result, owner: int, device: int) -> st
 
 
 def _format_untrusted_error(name: str, problem: str) -> str:
-    remedy = "run every node of this root under one user id; if no node made it, move it away"
+    remedy = "run every node of this root under one user id; if no node created this path, move it away"
     return f"{name} {problem}, so it is not used as a trash; {remedy}"
 
 

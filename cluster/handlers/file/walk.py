@@ -425,7 +425,9 @@ def check_removable(status: os.stat_result, parent: int, name: bytes, device: in
         raise ForbiddenError(format_mount_error(name))
     if stat.S_ISDIR(status.st_mode):
         if not directories:
-            remedy = "to remove directories with all that is in them, set its option `directories` to true, and retry"
+            remedy = (
+                "to remove directories and their contents, set the handler's option `directories` to true, and retry"
+            )
             message = f"{_quote_name(name)} is a directory, and this handler removes files only; {remedy}"
             raise ForbiddenError(message)
     elif not (stat.S_ISREG(status.st_mode) or DRAWN_NAME.search(os.fsdecode(name))):
@@ -650,7 +652,7 @@ def _open_folder_for_emptying(folder: int) -> int:
 def format_mount_error(name: bytes) -> str:
     """Format the error for a path that is a mount point, or is on a different device than its root."""
     remedy = "a cleanup never enters another file system, so unmount it, or remove it yourself if it is a subvolume"
-    return f"{_quote_name(name)} lies on another device than its root, or is a mount point; {remedy}"
+    return f"{_quote_name(name)} is on a different device from its root, or is a mount point; {remedy}"
 
 
 def _quote_name(name: bytes) -> str:

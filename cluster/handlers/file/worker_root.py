@@ -233,7 +233,7 @@ class HostRoot(Markers):
     @override
     def find_problem(self, real: str, folder: int) -> str | None:
         if real != self.real or read_descriptor_path(folder) != real:
-            return f"the root is another folder now: {self.real} leads through a link; start the worker again"
+            return f"the root is another folder now: {self.real} leads through a symbolic link; start the worker again"
         try:
             self.verify()
         except HostError as error:

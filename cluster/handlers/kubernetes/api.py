@@ -206,7 +206,7 @@ class Api:
             for each in _decode_or_raise(response, _Resources).resources:
                 if each.name == plural and each.namespaced:
                     return self._bases.setdefault(kind, base)
-        remedy = "install it, or write it in `kinds` as `kubectl api-resources --namespaced -o name` does"
+        remedy = "install that kind, or write it in `kinds` as `kubectl api-resources --namespaced -o name` prints it"
         raise ApiError(f"the server has no namespaced kind {kind}; {remedy}")
 
     async def _list_version_paths(self, group: str) -> list[str]:

@@ -125,7 +125,7 @@ class ApiConnection:
                     if len(content) > ANSWER_BYTES_MAX:
                         raise ApiError(f"{server} sent more than {ANSWER_BYTES_MAX} bytes", untouched=False)
         except (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout) as error:
-            raise ApiError(f"cannot connect to {server}: {str(error) or 'it took too long'}") from None
+            raise ApiError(f"cannot connect to {server}: {str(error) or 'the connection timed out'}") from None
         except httpx2.LocalProtocolError:
             raise ApiError("the token cannot be sent; use one line of printable characters", untouched=False) from None
         except httpx2.HTTPError as error:
@@ -133,7 +133,9 @@ class ApiConnection:
         except FileError as error:
             raise ApiError(f"the token's file {error}") from None
         except (ConfigError, OSError, UnicodeError):
-            raise ApiError("the token's file cannot be read; put it there, readable for the node") from None
+            raise ApiError(
+                "the token's file cannot be read; check that the file exists, and that the node may read it"
+            ) from None
         date_s = None
         with suppress(ValueError):
             date_s = parsedate_to_datetime(response.headers.get("Date", "")).timestamp()

@@ -196,7 +196,7 @@ def parse_location(parameters: Mapping[str, str], options: KubernetesOptions) ->
     kind = _resolve_kind(parameters.get("kind", ""), options.kinds)
     name = parameters.get("name", "")
     if not _NAME.fullmatch(name):
-        remedy = "give the object's metadata.name: 1 to 253 of a-z, 0-9, `-`, `.` and `:`"
+        remedy = "give the object's metadata.name: 1 to 253 characters from a-z, 0-9, `-`, `.` and `:`"
         raise InvalidParametersError("name", "is missing, or not the name of an object", remedy)
     if "uid" in parameters and not _UID.fullmatch(parameters["uid"]):
         raise InvalidParametersError("uid", "is not a UID", "give the object's metadata.uid, or leave it out")

@@ -151,7 +151,7 @@ def describe_stores(handler: str, options: S3Options) -> tuple[Store, ...]:
 
 
 def _check_endpoint(handler: str, options: S3Options) -> None:
-    remedy = "write https://HOST[:PORT], and credentials in their own table"
+    remedy = "write https://HOST[:PORT], and put credentials in the table `credentials`"
     if not options.endpoint_url:
         if options.fence == "gcs":
             problem = 'is missing, and fence = "gcs" does not work at AWS'
@@ -173,7 +173,7 @@ def _check_buckets(handler: str, buckets: Mapping[str, list[str]]) -> None:
         option = f"buckets.{bucket}"
         if not _BUCKET.fullmatch(bucket) or ".." in bucket:
             raise HandlerSettingsError(
-                handler, option, "is not the name of a bucket", "use 3 to 63 of a-z, 0-9, ., _ and -"
+                handler, option, "is not the name of a bucket", "use 3 to 63 characters from a-z, 0-9, ., _ and -"
             )
         if not 1 <= len(prefixes) <= PREFIXES_MAX:
             remedy = f'name 1 to {PREFIXES_MAX} prefixes, as in ["tmp/"], or ["*"] for all of the bucket'
@@ -182,7 +182,7 @@ def _check_buckets(handler: str, buckets: Mapping[str, list[str]]) -> None:
             if prefix == EVERY_KEY:
                 continue
             if not prefix.endswith("/") or any(part in ("", ".", "..") for part in prefix[:-1].split("/")):
-                remedy = "write it in full with a slash at its end, as in tmp/"
+                remedy = "end the prefix with a slash, as in tmp/, and use no empty, `.` or `..` segments"
                 raise HandlerSettingsError(handler, option, f"{prefix!r} is not a plain prefix", remedy)
 
 

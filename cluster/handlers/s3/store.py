@@ -250,11 +250,15 @@ class Store:
             for each in objects:
                 left = each.key[:-1]
                 if each.key != prefix and self._is_object_turned_folder(each, left):
-                    problem = f"the object {left!r} is left: it has become a folder, and has no version to delete"
+                    problem = (
+                        f"the object {left!r} was not deleted: it has become a folder, and has no version to delete"
+                    )
                     raise StoreError(f"{problem}; remove it with `weed shell`", of_target=True)
         if self.is_minio and confirm and await self._key_hides_nested_keys(bucket, key):
             problem = f"the store lists nothing below {prefix!r} while {key!r} is an object, or has versions"
-            raise StoreError(f"{problem}, so objects may be left there; delete or move it", of_target=True)
+            raise StoreError(
+                f"{problem}, so objects may be left under that prefix; delete or move that object", of_target=True
+            )
         return [], more
 
     def _is_object_turned_folder(self, listed: ObjectVersion, key: str) -> bool:
@@ -377,7 +381,9 @@ class Store:
             return await self.list_uploads(bucket, prefix, limit)
         everywhere, more = await self.list_uploads(bucket, "", BUCKET_UPLOADS_MAX)
         if more:
-            problem = f"{bucket} has over {BUCKET_UPLOADS_MAX} unfinished uploads, and cannot list them by prefix"
+            problem = (
+                f"{bucket} has over {BUCKET_UPLOADS_MAX} unfinished uploads, and the store cannot list them by prefix"
+            )
             raise StoreError(f"{problem}; abort them, or set uploads = false")
         below = sorted(each for each in everywhere if each.key.startswith(prefix))
         return below[:limit], len(below) > limit
@@ -642,7 +648,7 @@ def _parse_batch_outcomes(
             return replace(error, lock=None)
         if (found.key, found.version_id) in deleted:
             return True
-        return UnlistedError("delete_objects: the answer omits the object")
+        return UnlistedError("delete_objects: the response omits the object")
 
     return {each: find_outcome(each) for each in batch}
 
@@ -655,7 +661,7 @@ def _require_bucket_name_in_listing(operation: str, answer: Answer) -> None:
     name.
     """
     if not answer.fields.get("Name") and not answer.fields.get("Bucket"):
-        raise StoreError(f"{operation}: the answer is not a bucket listing; correct endpoint_url or path_style")
+        raise StoreError(f"{operation}: the response is not a bucket listing; correct endpoint_url or path_style")
 
 
 def _find_garbled_next_key(page: Answer) -> str:

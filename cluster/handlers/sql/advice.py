@@ -2,7 +2,7 @@
 
 COUNT_IS_NO_IDENTITY = "selects only a count, which cannot tell the original rows from re-created ones"
 OBSERVE_ONE_ROW = "select the token or xmin of the parent's row, or of the last row with ORDER BY … DESC LIMIT 1"
-REPEAT_IT = "give it `batches_max`, so that it repeats until no row is left"
+REPEAT_IT = "give the step `batches_max`, so that it repeats until no row is left"
 LIMIT_THE_BATCH = "give the step a LIMIT, and a `rows_max` that is at least as high"
 ALLOW_MORE_ROWS = "if that many rows are expected, raise `rows_max`, or give the step a LIMIT and `batches_max`"
 ALLOW_MORE_BATCHES = (
@@ -10,8 +10,8 @@ ALLOW_MORE_BATCHES = (
 )
 SELECT_WHAT_GOES = "put every condition before the LIMIT, and write a soft delete as an UPDATE"
 RUN_IT_ONCE = (
-    "if it copies or counts the deleted rows, join it to their step: WITH gone AS (DELETE … RETURNING *) INSERT …; "
-    "otherwise move it after the batched steps, where those rows are gone"
+    "if this step copies or counts the deleted rows, merge it into the step that deletes them: WITH gone AS (DELETE … "
+    "RETURNING *) INSERT …; otherwise move it after the batched steps, where those rows are gone"
 )
 SHARE_THE_NAME = "set `database` in the new handler to that of the old one, which by default is the old handler's name"
 LOCK_FIRST = (
@@ -26,6 +26,6 @@ ADD_AN_INDEX = (
 def format_foreign_key_advice(table: str, columns: str) -> str:
     """Return the advice for a timeout in a foreign key check, which is to index the referencing columns."""
     return (
-        f"the likely cause is a foreign key or cascade without an index: CREATE INDEX ON {table} ({columns}); if it has"
-        " one, delete those rows in an earlier step with `batches_max`"
+        f"the likely cause is a foreign key or cascade without an index: CREATE INDEX ON {table} ({columns}); if that"
+        " index exists, delete the referencing rows in an earlier step with `batches_max`"
     )

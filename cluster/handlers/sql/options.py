@@ -169,7 +169,7 @@ def _check_address(handler: str, options: SqlOptions) -> None:
     hosts = [host.name or "" for host in address.hosts]
     if not address.user or not address.database or not all(hosts):
         # The driver would take a missing part from environment variables, which can differ between nodes.
-        raise build_dsn_error("names no user, no host or no database")
+        raise build_dsn_error("is missing the user, the host or the database")
     mode = address.for_driver.get("sslmode")
     if mode not in (None, *_TLS_MODES):
         raise build_dsn_error("has an sslmode that is unknown or falls back to plain text", _TLS_REMEDY)
@@ -178,7 +178,7 @@ def _check_address(handler: str, options: SqlOptions) -> None:
         raise build_dsn_error("connects to another machine and has no sslmode", _TLS_REMEDY)
     if address.password is not None and options.password_file:
         raise HandlerSettingsError(
-            handler, "password_file", "is set, but the dsn has a password, too", "remove it from the dsn"
+            handler, "password_file", "is set, but the dsn has a password, too", "remove the password from the dsn"
         )
 
 
@@ -381,7 +381,7 @@ class _StatementParser:
         for each in options.parameters:
             if not _NAME.fullmatch(each):
                 raise self._build_option_error(
-                    f"parameters.{each}", "is not a plain name", "write a-z, 0-9 and _, a letter first"
+                    f"parameters.{each}", "is not a plain name", "use only a-z, 0-9 and _, and begin with a letter"
                 )
             if each in BUILT_IN or each == STATEMENT:
                 raise self._build_option_error(f"parameters.{each}", "is a reserved name", "rename it")
@@ -424,7 +424,9 @@ class _StatementParser:
 
     def _parse_step(self, option: str, step: StepOptions) -> Step:
         if not 0 <= step.rows_min <= step.rows_max <= ROWS_MAX:
-            remedy = f"0 <= rows_min <= rows_max <= {ROWS_MAX}; more rows need a LIMIT and `batches_max`"
+            remedy = (
+                f"use values with 0 <= rows_min <= rows_max <= {ROWS_MAX}; more rows need a LIMIT and `batches_max`"
+            )
             raise self._build_option_error(option, "has invalid row bounds", remedy)
         sql = self._parse_sql(option, step.sql, _CHANGING, tuple(BUILT_IN))
         if step.batches_max is not None:
@@ -436,7 +438,7 @@ class _StatementParser:
             if not syntax.changes_rows(sql):
                 problem = "is set for a plain SELECT, whose rows do not show whether anything is left"
                 raise self._build_option_error(
-                    f"{option}.batches_max", problem, "give it to the step that deletes the rows"
+                    f"{option}.batches_max", problem, "move `batches_max` to the step that deletes the rows"
                 )
         return Step(option, sql, step.rows_min, step.rows_max, step.batches_max)
 

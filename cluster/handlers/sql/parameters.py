@@ -97,7 +97,7 @@ def normalize_value(kind: ParameterKind, name: str, given: str) -> str:
             return _validate_text(name, given)
         case ParameterKind.INTEGER:
             if not _INTEGER.fullmatch(given) or not INTEGER_MIN <= int(given) <= INTEGER_MAX:
-                raise InvalidParametersError(name, "is not an integer of 64 bits", "write it in decimal digits")
+                raise InvalidParametersError(name, "is not a 64-bit integer", "write it in decimal digits")
             return str(int(given))
         case ParameterKind.UUID:
             if not _UUID.fullmatch(given):
@@ -213,7 +213,7 @@ def read_sql(written: str) -> SqlText:
         code.append(part if is_code else _mask_non_code(part))
     statement, semicolon, rest = "".join(code).partition(";")
     if semicolon and rest.strip(" \t\r\n;"):
-        raise SqlTextError("contains more than one statement", "write each as a step of its own")
+        raise SqlTextError("contains more than one statement", "write each statement as a separate step")
     if not statement.strip():
         raise SqlTextError("contains no statement", "write one")
     first = _FIRST_WORD.match(statement)
@@ -262,7 +262,7 @@ def _tokenize(written: str, names: dict[str, int]) -> Iterator[tuple[str, bool]]
                 at = _find_block_comment_end(written, token.start())
                 yield written[token.start() : at], False
             case "numbered":
-                raise SqlTextError(f"contains {token.group()}", "name its parameters, as in :id")
+                raise SqlTextError(f"contains {token.group()}", "use named parameters, as in :id")
             case "open":
                 raise SqlTextError(f"contains an opening {token.group()} that is never closed", "close it")
             case _:

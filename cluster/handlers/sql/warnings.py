@@ -28,8 +28,8 @@ def find_statement_warnings(handler: str, options: Mapping[str, object]) -> Iter
 def _find_observe_warnings(statement: Statement) -> Iterator[str]:
     if statement.observe is None:
         yield (
-            "it has no `observe`, so a row that its steps fail to delete (because of a NULL token or a trigger) is"
-            " reported as gone; add an `observe` query that selects the row"
+            "this statement has no `observe`, so a row that its steps fail to delete (because of a NULL token or a "
+            "trigger) is reported as gone; add an `observe` query that selects the row"
         )
     elif syntax.selects_only_counts(statement.observe):
         yield f"its `observe` {advice.COUNT_IS_NO_IDENTITY}; {advice.OBSERVE_ONE_ROW}"
@@ -39,16 +39,22 @@ def _find_observe_warnings(statement: Statement) -> Iterator[str]:
 
 def _find_step_warnings(statement: Statement, step: Step) -> Iterator[str]:
     if step.unbatched_limit is not None:
-        yield f"it has a LIMIT, but runs only once; {advice.REPEAT_IT}"
+        yield f"this step has a LIMIT, but runs only once; {advice.REPEAT_IT}"
     later = statement.steps[statement.steps.index(step) + 1 :]
     if step.batches_max is None:
         if syntax.calls_function(step.sql) and any(each.batches_max for each in later):
-            yield f"it calls a function in every batch, which is wrong if that changes rows; {advice.RUN_IT_ONCE}"
+            yield (
+                "this step calls a function in every batch, which is wrong if the function changes rows; "
+                f"{advice.RUN_IT_ONCE}"
+            )
         return
     limits = syntax.find_limits(step.sql)
     if not limits or min(limits) > step.rows_max:
         yield f"a batch may touch more rows than its rows_max of {step.rows_max}; {advice.LIMIT_THE_BATCH}"
     if syntax.skips_locked_rows(step.sql):
-        yield "with SKIP LOCKED, a batch can be empty while rows are left; remove these words"
+        yield "with SKIP LOCKED, a batch can be empty while rows are left; remove SKIP LOCKED"
     if not step.compares_token and any(each.compares_token for each in later):
-        yield "its batches commit before a later step compares :fencing_token; compare the token in this step, too"
+        yield (
+            "this step's batches commit before a later step compares :fencing_token; "
+            "compare the token in this step, too"
+        )
