@@ -67,7 +67,7 @@ class Promise:
         return self.lifetime.until_ns
 
     @property
-    def given_up_ns(self) -> int:
+    def release_or_close_sent_ns(self) -> int:
         """When the holder first sent a request to release the lease or to close its session."""
         return min(self.released_ns, self.lifetime.closed_ns)
 
@@ -77,7 +77,7 @@ class Promise:
 
     def is_relied_on_at(self, at_ns: int) -> bool:
         """Return True if, at `at_ns`, the lease has been acknowledged and has neither expired nor been released."""
-        return self.acked_ns <= at_ns < min(self.until_ns, self.given_up_ns)
+        return self.acked_ns <= at_ns < min(self.until_ns, self.release_or_close_sent_ns)
 
 
 @dataclass(slots=True)
@@ -107,7 +107,11 @@ class LeaseModel:
         Their holders are known to be alive, so the cluster must put a hold on the resource, and must not clean it even
         after the leases expire (I12). Call `release` on these leases when that hold is removed.
         """
-        return [each for each in self.by_key.get(key, ()) if each.lifetime.denied and each.given_up_ns == NEVER_NS]
+        return [
+            each
+            for each in self.by_key.get(key, ())
+            if each.lifetime.denied and each.release_or_close_sent_ns == NEVER_NS
+        ]
 
 
 @dataclass(slots=True)

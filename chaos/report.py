@@ -7,7 +7,7 @@ from typing import Any
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.checkers.linearizability import count_reads_with_several_leases
 from garbagetruck.chaos.checkers.nodes import count_compared_indexes
-from garbagetruck.chaos.checkers.objects import lateness_ms
+from garbagetruck.chaos.checkers.objects import list_deletion_delays_ms
 from garbagetruck.chaos.history import (
     Attempt,
     Disturbance,
@@ -76,7 +76,7 @@ def build_undecided_report(scenario: str, seed: int, why: str, repeat: str) -> R
 def compute_statistics(history: History) -> dict[str, Any]:
     """Return the statistics of a run: how much work it did, and the worst delays and resource usage that it saw."""
     attempts = list(history.records_of(Attempt))
-    late = lateness_ms(history)
+    late = list_deletion_delays_ms(history)
     samples = list(history.records_of(StatusSample))
     usages = list(history.records_of(UsageSample))
     p99_index = min(len(late) - 1, len(late) * 99 // 100)

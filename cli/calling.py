@@ -21,7 +21,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import inline_command
+from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, Fields, ListPrinter, fail, print_note
 from garbagetruck.client import Listing, Page, Story, Tls, Truck, World, connect, errors, real_world
@@ -131,7 +131,7 @@ def is_cleaned_or_untracked(story: Story) -> bool:
 
 def describe_resource_location(there: Invocation, verb: str) -> str:
     """Return a sentence that says where `locate_resource` found the resource, and how to inspect it."""
-    explain = inline_command(there, "resource explain", there.resource)
+    explain = format_inline_command(there, "resource explain", there.resource)
     return f"Namespace {there.namespace} {verb} {printable(there.resource)}; see {explain}."
 
 

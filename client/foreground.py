@@ -15,7 +15,7 @@ from contextvars import copy_context
 from typing import Any, Concatenate, ParamSpec
 
 from garbagetruck.base.forking import ForkStep, at_fork
-from garbagetruck.client.connection.portal import SyncMethod, sync_method
+from garbagetruck.client.connection.portal import SyncMethod, make_sync_method
 
 P = ParamSpec("P")
 
@@ -29,7 +29,7 @@ class _Terminated(BaseException):
 
 def make_blocking_until_signal(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, None]]) -> SyncMethod[P, None]:
     """Wrap an asynchronous method in a synchronous one that blocks until it ends, or until Ctrl-C or SIGTERM."""
-    return sync_method(method, lambda _, coroutine: _run_until_interrupted(coroutine))
+    return make_sync_method(method, lambda _, coroutine: _run_until_interrupted(coroutine))
 
 
 def _run_until_interrupted(coroutine: Coroutine[Any, Any, None]) -> None:
@@ -85,20 +85,20 @@ def _delayed_sigterm() -> Iterator[None]:
         return
     pid = os.getpid()
 
-    def interrupt(*_: object) -> None:
+    def on_sigterm(*_: object) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         if os.getpid() != pid:  # this is a forked child in which the fork hooks did not run
             signal.raise_signal(signal.SIGTERM)
         raise _Terminated
 
     def restore_default_action() -> None:
-        if signal.getsignal(signal.SIGTERM) is interrupt:
+        if signal.getsignal(signal.SIGTERM) is on_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     # Restore SIGTERM's default action in a forked child. With a Python handler, the child would react to the signal
     # only after a blocking call returns.
     at_fork(ForkStep.SIGTERM, in_child=restore_default_action)
-    signal.signal(signal.SIGTERM, interrupt)
+    signal.signal(signal.SIGTERM, on_sigterm)
     try:
         yield
     except _Terminated:

@@ -19,7 +19,7 @@ from typing_extensions import override
 from garbagetruck.client.calls.leases import One
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.calls.snapshots import Snapshots
-from garbagetruck.client.connection.caller import Listing, Page, declare_attribute, hide_attributes
+from garbagetruck.client.connection.caller import Listing, Page, attribute_placeholder, hide_attributes
 from garbagetruck.client.connection.credentials import Tls, Token
 from garbagetruck.client.connection.portal import (
     Portal,
@@ -407,17 +407,17 @@ class SyncTruck(SyncWrapper[Truck]):
 
     # `__init__` sets these six attributes. They are declared here so that `create_autospec` finds them on the class.
     # Both places have the docstring, because Pyright reads this one and Jedi the other.
-    sessions = declare_attribute(SyncSessions)
+    sessions = attribute_placeholder(SyncSessions)
     """Calls that look up sessions, or manage them by hand. For a session that renews itself, use `session`."""
-    resources = declare_attribute(SyncResources)
+    resources = attribute_placeholder(SyncResources)
     """Calls that look up resources, put holds on them, or stop tracking them."""
-    cleanups = declare_attribute(SyncCleanups)
+    cleanups = attribute_placeholder(SyncCleanups)
     """Calls that look up, retry, pause and resume cleanups."""
-    namespaces = declare_attribute(SyncNamespaces)
+    namespaces = attribute_placeholder(SyncNamespaces)
     """Calls that look up, create, configure and delete namespaces."""
-    snapshots = declare_attribute(SyncSnapshots)
+    snapshots = attribute_placeholder(SyncSnapshots)
     """Calls that create, list, verify and download the cluster's backups."""
-    access = declare_attribute(SyncAccess)
+    access = attribute_placeholder(SyncAccess)
     """Calls that show this client's permissions, and check a grants file."""
 
     def __init__(self, portal: Portal, truck: Truck) -> None:
@@ -584,7 +584,7 @@ class SyncTruck(SyncWrapper[Truck]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        async def leave(given: BaseException | None) -> None:
+        async def run_async_exit(given: BaseException | None) -> None:
             try:
                 await self.wrapped.__aexit__(kind, given, traceback)
             finally:
@@ -594,7 +594,7 @@ class SyncTruck(SyncWrapper[Truck]):
         waits = may_wait_for_block_exit(error)
         try:
             if self.portal.is_open:
-                self.portal.run_exit(leave, error)
+                self.portal.run_block_exit(run_async_exit, error)
         finally:
             if waits:
                 self.portal.__exit__(kind, error, traceback)

@@ -27,14 +27,14 @@ from garbagetruck.client.connection.caller import (
     Caller,
     Listing,
     Openable,
-    declare_attribute,
+    attribute_placeholder,
     hide_attributes,
     to_read_consistency,
     to_seconds,
 )
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import parse_endpoints
-from garbagetruck.client.connection.outage import Outage, get_shared_outage_tracker, read_fail_fast
+from garbagetruck.client.connection.outage import Outage, get_shared_outage_tracker, resolve_fail_fast_setting
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration, OneCleanup
@@ -76,17 +76,17 @@ class Truck(Leases, TemporaryCalls, Openable):
 
     # `__init__` sets these six attributes. They are declared here so that `create_autospec` finds them on the class.
     # Both places have the docstring, because Pyright reads this one and Jedi the other.
-    sessions = declare_attribute(Sessions)
+    sessions = attribute_placeholder(Sessions)
     """Calls that look up sessions, or manage them by hand. For a session that renews itself, use `session`."""
-    resources = declare_attribute(Resources)
+    resources = attribute_placeholder(Resources)
     """Calls that look up resources, put holds on them, or stop tracking them."""
-    cleanups = declare_attribute(Cleanups)
+    cleanups = attribute_placeholder(Cleanups)
     """Calls that look up, retry, pause and resume cleanups."""
-    namespaces = declare_attribute(Namespaces)
+    namespaces = attribute_placeholder(Namespaces)
     """Calls that look up, create, configure and delete namespaces."""
-    snapshots = declare_attribute(Snapshots)
+    snapshots = attribute_placeholder(Snapshots)
     """Calls that create, list, verify and download the cluster's backups."""
-    access = declare_attribute(Access)
+    access = attribute_placeholder(Access)
     """Calls that show this client's permissions, and check a grants file."""
 
     def __init__(self, caller: Caller) -> None:
@@ -546,7 +546,7 @@ def connect(
     credentials = Credentials(token=token, tls=tls)
     addresses = parse_endpoints(endpoints)
     timeout_s = to_seconds(timeout, "timeout")
-    fail_fast = read_fail_fast(fail_fast)
+    fail_fast = resolve_fail_fast_setting(fail_fast)
     world = world or real_world()
     if world.own_thread:
         outage = get_shared_outage_tracker((addresses, credentials.sources), timeout_s, fail_fast=fail_fast)

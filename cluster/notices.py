@@ -242,7 +242,7 @@ def build_missing_target_notices(machine: Queries, *, with_names: bool) -> Itera
     """
     for name in (each.name for each in machine.namespaces()):
         cleaned = machine.cleanup_counts(name)
-        if not cleaned.mostly_finds_nothing:
+        if not cleaned.are_most_targets_already_gone:
             continue
         example = machine.resource(name, cleaned.example)
         where = f" at {example.cleanup.target}" if isinstance(example, Tombstone) and not example.steps else ""
@@ -259,7 +259,7 @@ def warn_about_keep_retention(machine: Machine, clock_ms: int) -> Iterator[tuple
 
     There is no warning if the operator has explicitly set the memory budget for those records to 0.
     """
-    facts = machine.keep_statistics()
+    facts = machine.get_keep_statistics()
     if not facts.budget_is_set and machine.level_to_adopt is None:
         risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
         if machine.features.remembered_keeps:
@@ -337,7 +337,7 @@ def digest_mismatch_warnings(noted: DigestNote | None, statuses: Mapping[str, No
     }
 
 
-def warn_about_store_space(statuses: Iterable[NodeStatus]) -> Iterator[str]:
+def store_space_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
     """Yield warnings about stores that are unsafe or nearly full, and about trash purges that fail.
 
     A store's *floor* is the free space below which its trash is purged early. While that purging works, the trash
@@ -380,7 +380,7 @@ def _lacks_inodes(space: Space) -> bool:
     return space.free_inodes < space.total_inodes * (PURGED_INODES_SHARE_MIN if is_purged else FREE_SHARE_MIN)
 
 
-def warn_about_slow_cluster_time(statuses: Iterable[NodeStatus]) -> Iterator[str]:
+def slow_cluster_time_warnings(statuses: Iterable[NodeStatus]) -> Iterator[str]:
     """Yield a warning if cluster time runs noticeably slower than real time."""
     for each in statuses:
         if each.clock_speed < CLOCK_SPEED_MIN:
@@ -396,14 +396,14 @@ def _build_pause_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         reason = sentences.format_pause_reason(machine.cleanups_pause_reason)
         text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
         yield Notice(Wait.PAUSED, text, f"{LIST} -A", f"{RESUME} -A")
-    yield from _restore_wait_notices(machine, clock_ms)
+    yield from _build_restore_wait_notices(machine, clock_ms)
     for each in machine.namespaces():
         if each.paused:
             text = f"cleanups are paused in namespace {each.name}: {each.pause_reason or 'no reason given'}"
             yield Notice(Wait.PAUSED, text, f"{LIST} -n {each.name}", f"{RESUME} -n {each.name}", each.name)
 
 
-def _restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
+def _build_restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     """Yield notices about cleanups that wait after a restore, because leases may have been lost.
 
     These waits end by themselves, so the notices are informational.
@@ -497,7 +497,7 @@ def _build_silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[No
     """
     silences = _group_by_namespace(machine.silent_sessions())
     idle = _group_by_namespace(machine.silent_idle_holders())
-    together = machine.count_silent_together()
+    together = machine.count_holders_silent_together()
     for name in sorted({*silences, *idle}):
         look = f"garbagetruck session list -n {name}"
         machines = group_by_host(silences[name])

@@ -83,7 +83,7 @@ class Comparison:
             else target
         )
 
-    def needs_id(self, target: str) -> bool:
+    def is_in_unidentified_store(self, target: str) -> bool:
         """Return True if the target is in a store whose id is not known yet.
 
         Such a target cannot be converted to the form in which the cluster records it.

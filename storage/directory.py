@@ -141,7 +141,7 @@ class ClusterFolder:
     def list_complete(self) -> Sequence[StoredSnapshot]:
         """List the complete snapshots, newest first, skipping any whose header or trailer is damaged."""
         found = [_read_snapshot_metadata(path) for path in list_folder(self.snapshots, f"*{COMPLETE_SUFFIX}")]
-        return sorted((each for each in found if each is not None), key=lambda each: each.age_key, reverse=True)
+        return sorted((each for each in found if each is not None), key=lambda each: each.age_sort_key, reverse=True)
 
     def read_reservations(self) -> Sequence[Reservation]:
         paths = sorted(path for path in list_folder(self.folder / "incarnations") if path.name.isdigit())

@@ -91,7 +91,7 @@ class KeptCluster:
     def list_complete(self) -> list[StoredSnapshot]:
         """List the complete snapshots, newest first."""
         found = [kept.whole[0] for kept in self.snapshots.values() if kept.whole is not None]
-        return sorted(found, key=lambda snapshot: snapshot.age_key, reverse=True)
+        return sorted(found, key=lambda snapshot: snapshot.age_sort_key, reverse=True)
 
 
 class Vault:

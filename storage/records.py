@@ -97,7 +97,7 @@ class StoredSnapshot:
     size_bytes: int
 
     @property
-    def age_key(self) -> tuple[int, int, str]:
+    def age_sort_key(self) -> tuple[int, int, str]:
         """A key that sorts snapshots from oldest to newest."""
         return self.header.incarnation.number, self.header.index, self.header.snapshot_id
 

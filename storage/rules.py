@@ -328,7 +328,7 @@ def find_obsolete_cutoff(newest_first: Sequence[StoredSnapshot], retention: Rete
     """
     if len(newest_first) < retention.count_min:
         return 0, 0
-    return newest_first[retention.count_min - 1].age_key[:2]
+    return newest_first[retention.count_min - 1].age_sort_key[:2]
 
 
 def is_snapshot_obsolete(header: SnapshotHeader, below: tuple[int, int]) -> bool:

@@ -375,14 +375,14 @@ def _override_variable(name: str, value: str | None) -> Iterator[None]:
     """Set the environment variable GARBAGETRUCK_<name> while the body runs, or unset it if `value` is None."""
     key = f"GARBAGETRUCK_{name}"
 
-    def store(stored: str | None) -> None:
+    def set_or_unset_variable(stored: str | None) -> None:
         os.environ.pop(key, None)
         if stored is not None:
             os.environ[key] = stored
 
     before = os.environ.get(key)
-    store(value)
+    set_or_unset_variable(value)
     try:
         yield
     finally:
-        store(before)
+        set_or_unset_variable(before)

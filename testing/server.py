@@ -115,13 +115,13 @@ class Server:
         The exchange is shielded from cancellation, so that a late response is not mistaken for the next request.
         """
 
-        async def exchange() -> bytes:
+        async def send_call_and_await_response() -> bytes:
             async with self._calling:
                 self._pipe.send(call)
                 answer: bytes = await self._received.get()
                 return answer
 
-        return await asyncio.shield(exchange())
+        return await asyncio.shield(send_call_and_await_response())
 
 
 def _drop_operator_call_logs(_logger: object, _method: str, event: EventDict) -> EventDict:

@@ -44,7 +44,7 @@ def check_nothing_in_use_is_deleted(history: History) -> Iterator[str]:
             yield f"I1: {gone.key}, which no lease ever named, was deleted"
         for promise in promises.find_protecting_leases(gone.key, gone.absent_ns):
             if promise.acked_ns <= gone.present_ns:
-                left_ms = (min(promise.until_ns, promise.given_up_ns) - gone.absent_ns) / NS_PER_MS
+                left_ms = (min(promise.until_ns, promise.release_or_close_sent_ns) - gone.absent_ns) / NS_PER_MS
                 yield (
                     f"I1: {gone.key} ({gone.object_id}) was deleted while lease {promise.lease_id} of {promise.client}"
                     f" (token {promise.token}) had at least {left_ms:.0f} ms left"
@@ -108,7 +108,7 @@ def find_kept_keys(history: History) -> set[str]:
     return {each.key for each in attempts if each.verb is Verb.ACQUIRE and each.lease_id in leases}
 
 
-def lateness_ms(history: History) -> list[float]:
+def list_deletion_delays_ms(history: History) -> list[float]:
     """Return, in ascending order, how late each object was deleted, leaving out those that a fault may have delayed.
 
     Lateness is measured from the latest possible end of the object's leases, plus the grace.

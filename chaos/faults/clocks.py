@@ -44,7 +44,7 @@ class _ClockFault(Fault, ABC):
 
     @override
     async def heal(self, cluster: Cluster) -> None:
-        effects = {node_id: cluster.nodes[node_id].clocks.remove_order() for node_id in self._nodes}
+        effects = {node_id: cluster.nodes[node_id].clocks.end_fault_and_read_effects() for node_id in self._nodes}
         readings = {node_id: [each for each in own if each != FOLLOWED] for node_id, own in effects.items()}
         if all(readings.values()):
             proofs = (

@@ -189,7 +189,7 @@ class DatabaseFull(DatabaseFault):
             return
         if (failed := _count_log_lines(database, "No space left on device") - self._before) > 0:
             self.proof = f"{failed} statements failed for lack of disk space"
-        disk.free_space()
+        disk.delete_ballast_file()
         await database.execute_sql(*_build_move_tables_sql("pg_default"), f"DROP TABLESPACE {SPACE}")
         disk.unmount()
 

@@ -24,7 +24,7 @@ class DiskFault(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        if effects := node.disk.remove_order():
+        if effects := node.disk.end_fault_and_read_effects():
             self.proof = f"{len(effects)} disk operations were affected; the first was {effects[0]}"
         exited_as_expected = not node.alive and not node.exited_unexpectedly
         if exited_as_expected:

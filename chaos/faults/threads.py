@@ -28,7 +28,7 @@ class Stall(Fault):
     @override
     async def heal(self, cluster: Cluster) -> None:
         node = cluster.nodes[self._node_id]
-        if node.threads.remove_order():
+        if node.threads.end_fault_and_read_effects():
             await self._wait_for_stall_reports(node, 2)
         self.proof = "; ".join(each for each in node.threads.read_effects() if each != HELD)
 

@@ -66,16 +66,16 @@ class HitWorkers(Fault):
 
     @override
     async def inject(self, cluster: Cluster) -> None:
-        await asyncio.gather(*map(self._hit_worker, self._victims))
+        await asyncio.gather(*map(self._inject_worker_fault, self._victims))
 
-    async def _hit_worker(self, victim: Victim) -> None:
+    async def _inject_worker_fault(self, victim: Victim) -> None:
         worker = victim.worker
         is_idle = self._step is Step.IDLE
         worker.orders.write_order(self._step if is_idle else f"{self._step} {victim.path}")
         if not is_idle:
             await victim.release()
         await poll_until(REACHED_S_MAX, lambda: worker.is_stopped)
-        victim.has_reached = worker.orders.remove_order() == [self._step]
+        victim.has_reached = worker.orders.end_fault_and_read_effects() == [self._step]
         match victim.mishap:
             case Mishap.KILLED:
                 await worker.kill()

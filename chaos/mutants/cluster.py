@@ -76,9 +76,9 @@ def election_adds_cluster_time(patch: Patch) -> None:
 def clock_probe_skips_commit_queue(patch: Patch) -> None:
     """Cluster time advances even while the commit queue is too blocked to accept renewals."""
 
-    async def probe(self: CommitQueue) -> None: ...
+    async def skip_probe(self: CommitQueue) -> None: ...
 
-    patch.setattr(CommitQueue, "probe", probe)
+    patch.setattr(CommitQueue, "probe", skip_probe)
 
 
 @mutant(guard="timers: nothing ends before its deadline", breaks="I7", catcher=make_cluster_catcher(names="I7"))
@@ -120,7 +120,7 @@ def idle_leader_logs_no_time(patch: Patch) -> None:
 def leader_serves_before_catching_up(patch: Patch) -> None:
     """A newly elected leader serves requests before it has applied the entries of earlier leaders."""
 
-    def enter(self: Leadership, term: int) -> None:
+    def enter_epoch_without_waiting(self: Leadership, term: int) -> None:
         operations = (EnterEpoch(self._node_id), *self._collect_first_operations())
         sequence = self._proposer.propose(epoch=term, at_ms=self._machine.clock_ms, operations=operations)
         self._entering = (term, sequence)
@@ -128,7 +128,7 @@ def leader_serves_before_catching_up(patch: Patch) -> None:
             applied: Any = SimpleNamespace(epoch=term, refused=None)
             self._start_leading(applied)
 
-    patch.setattr(Leadership, "_propose_enter_epoch", enter)
+    patch.setattr(Leadership, "_propose_enter_epoch", enter_epoch_without_waiting)
 
 
 @mutant(
@@ -281,13 +281,13 @@ def breaker_never_opens(patch: Patch) -> None:
 def the_store_does_not_fence(patch: Patch) -> None:
     """The store ignores fencing tokens, and deletes an object whose token is higher than the claim's."""
 
-    def delete(self: ObjectStore, key: str, token: int, asked_ns: int) -> str:
+    def delete_without_fencing(self: ObjectStore, key: str, token: int, asked_ns: int) -> str:
         found = [each for each in self.objects if each == key or each.startswith(f"{key}/")]
         for each in found:
             self._on_removed(each, self.objects.pop(each), token, asked_ns)
         return "removed" if found else "absent"
 
-    patch.setattr(ObjectStore, "delete", delete)
+    patch.setattr(ObjectStore, "delete", delete_without_fencing)
 
 
 @mutant(

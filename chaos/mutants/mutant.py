@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from garbagetruck.chaos.mutants.patch import Patch, patching
+from garbagetruck.chaos.mutants.patch import Patch, temporary_patch
 
 Plant = Callable[[Patch], None]
 """A function that plants a deliberate bug by patching the product's code."""
@@ -73,7 +73,7 @@ class Mutant:
     @contextmanager
     def planted(self) -> Iterator[Patch]:
         """Patch this deliberate bug into the current process's code for the duration of the `with` block."""
-        with patching() as patch:
+        with temporary_patch() as patch:
             self.plant(patch)
             yield patch
 

@@ -42,7 +42,7 @@ class Patch:
 
 
 @contextmanager
-def patching() -> Iterator[Patch]:
+def temporary_patch() -> Iterator[Patch]:
     """Yield a patch that is undone when the block ends."""
     patch = Patch()
     try:

@@ -135,11 +135,11 @@ def the_journal_does_not_sync(patch: Patch) -> None:
     """Entries are reported as durable while they are only in the kernel's memory."""
     original = SimulatedFile._sync
 
-    def sync(self: SimulatedFile, operation: str) -> None:
+    def sync_unless_journal(self: SimulatedFile, operation: str) -> None:
         if self.path.parent.name != "journal":
             original(self, operation)
 
-    patch.setattr(SimulatedFile, "_sync", sync)
+    patch.setattr(SimulatedFile, "_sync", sync_unless_journal)
 
 
 @mutant(
@@ -150,11 +150,11 @@ def the_journal_does_not_sync(patch: Patch) -> None:
 def restart_trusts_unsynced_entries(patch: Patch) -> None:
     """A restarted node trusts entries that were never synced, and then loses power."""
 
-    def cut(found: Any, end: Any, *_: Any) -> None:
+    def truncate_and_sync(found: Any, end: Any, *_: Any) -> None:
         found.file.truncate(end.offset)
         found.file.sync_all()
 
-    patch.setattr(recovery, "_truncate_torn_tail", cut)
+    patch.setattr(recovery, "_truncate_torn_tail", truncate_and_sync)
 
 
 @mutant(
@@ -206,7 +206,7 @@ def founder_bootstraps_twice(patch: Patch) -> None:
 def leader_skips_quorum_check(patch: Patch) -> None:
     """A leader assumes that it is still the leader, without confirming that with a majority."""
 
-    async def confirm(self: SimulatedReplica) -> Confirmation:
+    async def confirm_without_quorum(self: SimulatedReplica) -> Confirmation:
         return Confirmation(self.status.term, self.status.commit_index)
 
-    patch.setattr(SimulatedReplica, "confirm", confirm)
+    patch.setattr(SimulatedReplica, "confirm", confirm_without_quorum)

@@ -90,14 +90,14 @@ async def measure_worst_lag(cluster: Cluster, seconds: float) -> Lag:
 
 async def fetch_gauge(cluster: Cluster, node_id: str, name: str) -> float | None:
     """Return the value of a metric without labels, or None if the node does not report it."""
-    for line in (await fetch_page(cluster, node_id, "/metrics")).splitlines():
+    for line in (await fetch_http_body(cluster, node_id, "/metrics")).splitlines():
         found, _, value = line.partition(" ")
         if found == name:
             return float(value)
     return None
 
 
-async def fetch_page(cluster: Cluster, node_id: str, path: str) -> str:
+async def fetch_http_body(cluster: Cluster, node_id: str, path: str) -> str:
     """Return the body that a node serves at an HTTP path, or an empty string if the node does not respond."""
     url = f"http://{cluster.nodes[node_id].places.http}{path}"
     try:

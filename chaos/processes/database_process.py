@@ -44,7 +44,7 @@ def main() -> int:
             server_info = {"folder": str(folder), "dsn": server.dsn, "password_file": str(server.password_file)}
             print(json.dumps(server_info), flush=True)
     finally:
-        SmallDisk(folder).free_space()
+        SmallDisk(folder).delete_ballast_file()
         if server is not None:
             resume_server_processes(server.pid)
             server.stop()

@@ -22,7 +22,7 @@ def end_with_parent(number: signal.Signals = signal.SIGTERM) -> None:
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, number)
 
 
-def killed_with_parent(command: Sequence[str], variables: Mapping[str, object]) -> list[str]:
+def wrap_command_to_die_with_parent(command: Sequence[str], variables: Mapping[str, object]) -> list[str]:
     """Wrap a command so that it runs with only these environment variables, and is killed when this process exits."""
     assignments = [f"{name}={value}" for name, value in variables.items()]
     return [*python(), "-c", LAUNCHER, str(os.getpid()), "env", *assignments, *command]

@@ -45,7 +45,7 @@ class Orders:
         unfinished.write_text(order, encoding="utf-8")
         unfinished.replace(self._path)
 
-    def remove_order(self) -> list[str]:
+    def end_fault_and_read_effects(self) -> list[str]:
         """End the fault by deleting the file that requests it, and return the effects that the process logged."""
         self._path.unlink(missing_ok=True)
         return self.read_effects()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from garbagetruck.chaos.processes import proc
 from garbagetruck.chaos.processes.cluster import Cluster
-from garbagetruck.chaos.processes.copies import fetch_page
+from garbagetruck.chaos.processes.copies import fetch_http_body
 
 PAGES = ("/metrics", "/", "/readyz", "/livez")
 BLOCK_BYTES = 1 << 20
@@ -23,7 +23,7 @@ async def find_secret(cluster: Cluster, secret: str) -> list[str]:
     found = await asyncio.to_thread(lambda: list(find_files_containing(cluster.folder, sought)))
     for node in cluster.nodes.values():
         status = await cluster.status(node.id) if node.running else None
-        texts = {"its status": str(status), **{path: await fetch_page(cluster, node.id, path) for path in PAGES}}
+        texts = {"its status": str(status), **{path: await fetch_http_body(cluster, node.id, path) for path in PAGES}}
         if node.alive:
             texts |= {
                 f"its {name}": str(value)

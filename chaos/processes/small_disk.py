@@ -56,7 +56,7 @@ class SmallDisk:
                 except OSError:
                     continue
 
-    def free_space(self) -> None:
+    def delete_ballast_file(self) -> None:
         """Free the space that `fill_free_space` used up."""
         (self.path / BALLAST).unlink(missing_ok=True)
 

@@ -51,7 +51,7 @@ def _define_scenario(
     `danger` is the failure mode's number in chaos/README.md. If `exits` is true, the node must exit with a disk error.
     """
 
-    async def play(stage: Stage) -> None:
+    async def inject_faults_and_check_reports(stage: Stage) -> None:
         for _, sickness, pick_node in product(range(stage.plan.times), sicknesses, (stage.pick_follower, stage.leader)):
             await stage.run_workload(LOAD_S)
             sick = await pick_node()
@@ -61,8 +61,12 @@ def _define_scenario(
                 must_answer = not exits and not isinstance(fault, Starve)
                 await _check_sick_node_is_reported(stage, sick, witness, exits=exits, must_answer=must_answer)
 
-    play.__doc__ = f"{summary}, at a follower and at the leader: status and metrics report it, and no lease is lost."
-    return scenario(name, covers=(danger,), times=1, outage_s=3.0, nodes=nodes, settings=SETTINGS)(play)
+    inject_faults_and_check_reports.__doc__ = (
+        f"{summary}, at a follower and at the leader: status and metrics report it, and no lease is lost."
+    )
+    return scenario(name, covers=(danger,), times=1, outage_s=3.0, nodes=nodes, settings=SETTINGS)(
+        inject_faults_and_check_reports
+    )
 
 
 async def _check_sick_node_is_reported(

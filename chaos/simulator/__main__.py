@@ -12,7 +12,7 @@ import time
 from pathlib import Path
 
 from garbagetruck.chaos.simulator.result import RunOutcome
-from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command, silence_logs
+from garbagetruck.chaos.simulator.worlds import WORLDS, format_rerun_command, silence_logs
 
 EXIT_PASSED = 0
 EXIT_VIOLATED = 1
@@ -44,7 +44,7 @@ def main(arguments: list[str] | None = None) -> int:
         if result.verdict is RunOutcome.VIOLATED:
             for violation in result.violations:
                 print(f"  {violation}")
-            print(f"  repeat it: {repeat_command(options.world, seed, options.faults)}", flush=True)
+            print(f"  repeat it: {format_rerun_command(options.world, seed, options.faults)}", flush=True)
             if not options.keep_going:
                 break
     print(", ".join(f"{count} {verdict.value}" for verdict, count in counts.items()))

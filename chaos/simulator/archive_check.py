@@ -102,7 +102,7 @@ class ArchiveCheck:
         Return the state, and the record that describes the restored cluster.
         """
         wanted = Succession(source.incarnation + 1, (FOUNDER,), "the depot", "5f0c" * 8)
-        state, succession = restoring.read_without_succession(
+        state, succession = restoring.read_without_finishing_restore(
             reassemble_chunks(build_restored_snapshot(self.storage, source, wanted))
         )
         assert succession is not None, "a restored snapshot must contain a Succession record"

@@ -60,12 +60,15 @@ class Ending:
             world.fail("I4: the simulated operator has not finished, long after the last fault")
         if not self.wait(lambda: all(each.is_idle for each in programs)):
             world.fail("I15: a job hangs, long after the last fault")
-        if not self.wait(lambda: not left_over(operator.named), operator.start_tidy_up):
+        if not self.wait(lambda: not left_over(operator.named), operator.start_removing_cleanup_obstacles):
             world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, or be reported by `status`")
         for each in programs:
             each.terminate()
         operator.is_settled = False
-        self.wait(lambda: operator.is_settled and not self._store.requests_in_flight, operator.start_tidy_up)
+        self.wait(
+            lambda: operator.is_settled and not self._store.requests_in_flight,
+            operator.start_removing_cleanup_obstacles,
+        )
         operator.write_object_with_timer_lease("last")  # This timer must expire even though no client writes any more.
         world.run_until(world.now_ns + NS_PER_S)
         if not self.wait(lambda: not left_over(operator.named)):

@@ -74,7 +74,7 @@ class Fleet:
         for name in MEMBERS:
             process = Process(self._world, name, ProcessClock(self._world, offset_ns=NS_PER_S, drift_ppm=0))
             process.loop.start(self._run(process))
-        self._call_later(self._chance.uniform(*BEGINS_S), self._cut_off_all)
+        self._call_later(self._chance.uniform(*BEGINS_S), self._disconnect_all)
 
     async def _run(self, process: Process) -> None:
         async with connect(process, self._transport.addresses) as truck:
@@ -107,14 +107,14 @@ class Fleet:
             self._world.now_ns + int((TTL_S - HEARTBEAT_AGE_S_MAX) * NS_PER_S)
         )
 
-    def _cut_off_all(self) -> None:
+    def _disconnect_all(self) -> None:
         """Disconnect all holders from the cluster if each has had a recent heartbeat.
 
         Otherwise try again shortly, unless the simulated time has reached `LATEST_S`.
         """
         if not all(map(self._has_recent_heartbeat, MEMBERS)):
             if self._world.now_ns < LATEST_S * NS_PER_S:
-                self._call_later(POLL_S, self._cut_off_all)
+                self._call_later(POLL_S, self._disconnect_all)
             return
         last_s = self._chance.uniform(*CUT_S)
         self._world.note(f"the fleet is cut off for {last_s:.1f} s")

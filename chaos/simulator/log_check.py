@@ -80,7 +80,7 @@ class LogCheck:
         """
         cluster = self.cluster
         now_ns = self._world.now_ns
-        lost_tokens = range(state.next_token(), cluster.incarnation << TOKEN_COUNTER_BITS)
+        lost_tokens = range(state.issue_fencing_token(), cluster.incarnation << TOKEN_COUNTER_BITS)
         lost_from_ns = min((at_ns for each, at_ns in self._applied_at.items() if each > index), default=now_ns)
         self._application.on_cluster_restored(lost_from_ns, lost_tokens)
         self._leases.on_cluster_restored(lost_tokens)

@@ -227,7 +227,7 @@ class Oracle:
         late: list[float] = []
         for removal in self.removals:
             leases = [each for each in self.model.by_key.get(removal.key, ()) if each.token < removal.token]
-            if leases and all(each.given_up_ns == NEVER_NS for each in leases):
+            if leases and all(each.release_or_close_sent_ns == NEVER_NS for each in leases):
                 late.append((removal.at_ns - max(each.until_ns for each in leases)) / NS_PER_MS)
         return late
 

@@ -33,7 +33,7 @@ class RestoreCheck:
 
     def __init__(self, state: State, succession: Succession, fail: Callable[[str], None]) -> None:
         self._fail = fail
-        self._keeps = Machine(state, level=LEVEL_NEWEST).keep_statistics().count
+        self._keeps = Machine(state, level=LEVEL_NEWEST).get_keep_statistics().count
         begin_incarnation(state, succession)
         self._machine = Machine(state, level=LEVEL_NEWEST)
         self._at_ms = state.clock_ms
@@ -44,7 +44,7 @@ class RestoreCheck:
         """Run the restored state machine, and check its keeps, its TTLs, and that no cleanup becomes ready."""
         self._epoch += 1
         self._apply_batch(EnterEpoch(FOUNDER.id))
-        if (keeps := self._machine.keep_statistics().count) != self._keeps:
+        if (keeps := self._machine.get_keep_statistics().count) != self._keeps:
             self._fail(f"I14: {keeps} of {self._keeps} keeps are remembered after a restore")
         leases = [each for each in self._list_leases() if each.state is LeaseState.ACTIVE]
         short = [each.id for each in leases if each.remaining_ms != each.ttl_ms and not each.session_id]

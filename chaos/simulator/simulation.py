@@ -172,7 +172,7 @@ class Simulation:
             self._programs[name].start()
         self._program_faults.start()
         self._operator.run(self._episodes.run)
-        self._operator.read_leases()
+        self._operator.start_reading_leases()
         if self._worker_oracle is not None:
             Workers(self._application, self._worker_oracle, self._transport, self._hosts).start()
         if self._fleet is not None:

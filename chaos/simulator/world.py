@@ -49,7 +49,7 @@ class ProcessClock:
     def monotonic_s(self) -> float:
         return (self._offset_ns + self._world.now_ns * self._rate_ppm // PPM) / NS_PER_S
 
-    def real_ns(self, monotonic_s: float) -> int:
+    def to_simulated_time_ns(self, monotonic_s: float) -> int:
         """Convert a reading of this clock to simulated time, adding a microsecond so that timers never fire early."""
         return int((monotonic_s * NS_PER_S - self._offset_ns) * PPM / self._rate_ppm) + 1_000
 
@@ -101,7 +101,8 @@ class Process:
         if timer_s < self._alarm_s:
             self._alarm_s = timer_s
             self.world.after(
-                max(0, self.clock.real_ns(timer_s) - self.world.now_ns), partial(self._wake_for_timer, timer_s)
+                max(0, self.clock.to_simulated_time_ns(timer_s) - self.world.now_ns),
+                partial(self._wake_for_timer, timer_s),
             )
         if self.on_turned is not None:
             self.on_turned()

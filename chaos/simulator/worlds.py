@@ -24,7 +24,7 @@ def silence_logs() -> None:
     )
 
 
-def repeat_command(world: str, seed: int, faults: str = "") -> str:
+def format_rerun_command(world: str, seed: int, faults: str = "") -> str:
     """Return the command that repeats a run and writes its history."""
     command = f"python -m garbagetruck.chaos.simulator --seeds 1 --start {seed} --history history.txt"
     if world != "cluster":

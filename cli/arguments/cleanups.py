@@ -82,7 +82,7 @@ def _cleanup_from_text(text: str) -> Cleanup:
             f"{shell_quote(format_cleanup_flag(Cleanup(cleanup.handler, **meant)))}; "
             f"or, if the whole text is the value of {key}, write {shell_quote(format_cleanup_flag(cleanup))}"
         )
-    if lists.has_another_cleanup(value):
+    if lists.contains_second_cleanup(value):
         lists.warn_about_list(text, "--cleanup", "cleanup", "repeat --cleanup for each")
     return cleanup
 

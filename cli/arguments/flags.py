@@ -124,7 +124,7 @@ def read_labels(texts: Sequence[str] | None, *, flag: str = "--label") -> dict[s
             raise typer.BadParameter(f"{flag} {text!r}: write key=value")
         if key in labels:
             raise typer.BadParameter(f"{flag} {key!r} is given twice")
-        if lists.has_another_label(value):
+        if lists.contains_second_label(value):
             lists.warn_about_list(text, flag, "label", "repeat --label for each")
         labels[key] = value
     return labels
@@ -272,7 +272,7 @@ class Invocation:
             )
         if self.limit:
             return self.limit
-        return DEFAULT_LIMIT if prints_to_terminal() and not self.all else None
+        return DEFAULT_LIMIT if is_stdout_terminal() and not self.all else None
 
     def confirm(self, danger: str) -> None:
         """Ask the user to confirm an irreversible action, unless `--yes` was given. Exit if the user declines."""
@@ -305,7 +305,7 @@ def can_prompt() -> bool:
     return sys.stdin is not None and sys.stdin.isatty()
 
 
-def prints_to_terminal() -> bool:
+def is_stdout_terminal() -> bool:
     return sys.stdout is not None and sys.stdout.isatty()
 
 

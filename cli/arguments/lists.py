@@ -29,11 +29,11 @@ def is_list_of_folders(text: str) -> bool:
     return ("," in text or bool(_PATHS.search(text))) and not _is_folder(text)
 
 
-def has_another_label(value: str) -> bool:
+def contains_second_label(value: str) -> bool:
     return bool(_ANOTHER_LABEL.search(value))
 
 
-def has_another_cleanup(value: str) -> bool:
+def contains_second_cleanup(value: str) -> bool:
     return bool(_ANOTHER_CLEANUP.search(value))
 
 

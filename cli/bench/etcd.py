@@ -19,7 +19,7 @@ from typing import Any
 import grpc.aio
 from google.protobuf import descriptor_pb2, message_factory
 
-from garbagetruck.chaos.processes.lifetime import killed_with_parent
+from garbagetruck.chaos.processes.lifetime import wrap_command_to_die_with_parent
 from garbagetruck.cli.bench import scenarios
 from garbagetruck.cli.bench.load import (
     BenchError,
@@ -123,7 +123,7 @@ class Etcd:
         }
         command = [self._program, *(f"--{flag}={value}" for flag, value in flags.items())]
         self.processes[name] = subprocess.Popen(  # noqa: S603 - the program on the user's PATH
-            killed_with_parent(command, {}), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            wrap_command_to_die_with_parent(command, {}), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
 
     def kill(self, name: str) -> None:

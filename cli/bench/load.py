@@ -171,11 +171,15 @@ class Probe:
         If `within` is False, return those of all other calls instead.
         """
 
-        def matches_span_filter(sent_ns: int, answered_ns: int) -> bool:
+        def is_call_selected_by_time_spans(sent_ns: int, answered_ns: int) -> bool:
             return any(answered_ns >= begin and sent_ns <= end for begin, end in spans) is within
 
-        latencies_ns = [answered - sent for sent, answered in self.calls if matches_span_filter(sent, answered)]
-        return Samples(latencies_ns, Counter(kind for sent, kind in self.failures if matches_span_filter(sent, sent)))
+        latencies_ns = [
+            answered - sent for sent, answered in self.calls if is_call_selected_by_time_spans(sent, answered)
+        ]
+        return Samples(
+            latencies_ns, Counter(kind for sent, kind in self.failures if is_call_selected_by_time_spans(sent, sent))
+        )
 
 
 @contextlib.asynccontextmanager

@@ -19,7 +19,7 @@ from http import HTTPStatus
 from pathlib import Path
 
 from garbagetruck.base.batching import batched
-from garbagetruck.chaos.processes.lifetime import killed_with_parent
+from garbagetruck.chaos.processes.lifetime import wrap_command_to_die_with_parent
 from garbagetruck.cli.bench.load import BenchError
 from garbagetruck.cluster.local.ports import free_base_port
 
@@ -72,7 +72,7 @@ class Minio:
         command = [shutil.which("minio") or "minio", "server", f"--address={self._address}", str(self._bucket.parent)]
         with (self._folder / "log").open("wb") as log:
             self._process = subprocess.Popen(  # noqa: S603  # the program on the user's PATH
-                killed_with_parent(command, variables), stdout=log, stderr=log, start_new_session=True
+                wrap_command_to_die_with_parent(command, variables), stdout=log, stderr=log, start_new_session=True
             )
         deadline_s = time.monotonic() + TIMEOUT_S
         while not self._is_ready():

@@ -75,7 +75,7 @@ def check_grants(
     some leases could no longer be renewed.
     """
     try:
-        content = grants.read_grants(file)
+        content = grants.read_grants_file(file)
         parsed = grants.parse_grants(content)
     except FileError as error:
         if error.is_content_error:

@@ -126,7 +126,7 @@ def _simulate_seeds(seeds: range, world: SimulatedWorld, jobs: int) -> Iterator[
 
 def simulate_one_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
     """Run the simulator with one seed, and return the result without its long history, which the seed can reproduce."""
-    from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command, silence_logs
+    from garbagetruck.chaos.simulator.worlds import WORLDS, format_rerun_command, silence_logs
 
     silence_logs()
     result = WORLDS[world](seed, ())
@@ -134,7 +134,7 @@ def simulate_one_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
         "seed": seed,
         "verdict": result.verdict.value,
         "violations": list(result.violations),
-        "repeat": repeat_command(world, seed),
+        "repeat": format_rerun_command(world, seed),
     }
 
 

@@ -61,7 +61,7 @@ from garbagetruck.cli.commands.host_names import (
 )
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import ERASING, TO_ERASE, expand_commands, inline_command, shell_quote
+from garbagetruck.cli.output.advice import ERASING, TO_ERASE, expand_commands, format_inline_command, shell_quote
 from garbagetruck.cli.output.events import format_local_or_cluster_time
 from garbagetruck.cli.output.render import (
     Column,
@@ -286,7 +286,9 @@ def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, i
         return
     since = format_local_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
     extent = f"reaches back to {since}" if reach["record_since_ms"] else "is empty"
-    further = inline_command(invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history")
+    further = format_inline_command(
+        invocation, "cleanup history -A" if invocation.all_namespaces else "cleanup history"
+    )
     print_note(
         f"The record of deletions {extent}.",
         f"For earlier deletions, use {further}, or the nodes' logs if there is no storage.",
@@ -669,7 +671,7 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
 
     run_with_client(with_resource, end_grace)
     if seen.state is ResourceState.DEAD_LETTER:
-        print_note(f"{inline_command(invocation, 'cleanup retry', resource)} erases it.")
+        print_note(f"{format_inline_command(invocation, 'cleanup retry', resource)} erases it.")
     fields = {"resource": resource, "verdict": Verdict.NOW.value}
     print_result(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
@@ -715,11 +717,11 @@ async def _warn_about_blocked_cleanups(truck: Truck, invocation: Invocation, nam
         for because, number in held.most_common(REFUSALS_SHOWN_MAX):
             print_note(f"Warning: {number:,} of the selected resources cannot be cleaned yet: {because}")
         if held:
-            print_note(f"{inline_command(invocation, 'cleanup preview')} shows which resources are waiting.")
+            print_note(f"{format_inline_command(invocation, 'cleanup preview')} shows which resources are waiting.")
 
 
 def _format_resource_list_command(invocation: Filtered) -> str:
-    return inline_command(
+    return format_inline_command(
         invocation, f"resource list --prefix={shell_quote(invocation.prefix)}" if invocation.prefix else "resource list"
     )
 
@@ -885,7 +887,7 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     message = f"{resource} is {verdict}"
     if waits:
         message += " as soon as the running attempt can no longer delete anything; until then its name cannot be leased"
-        message += f" ({inline_command(invocation, 'resource explain', resource)} shows how long)"
+        message += f" ({format_inline_command(invocation, 'resource explain', resource)} shows how long)"
     print_result(
         invocation.output, {"resource": resource, "verdict": verdict.value, "waits": waits}, "resource", message
     )
@@ -975,7 +977,9 @@ def _apply_verdict_to_matching_cleanups(
 def _explain_no_matches(invocation: Bulk, verdict: Verdict) -> None:
     which = "resources without a lease" if verdict is Verdict.NOW else "dead letters"
     print_note(f"Nothing matches. This command looks only at {which} in namespace {invocation.namespace}.")
-    print_note(f"{inline_command(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors.")
+    print_note(
+        f"{format_inline_command(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors."
+    )
     if verdict is Verdict.ABANDONED and HOST_FORM.fullmatch(invocation.error_contains):
         print_note(f"To forget all resources on that host, use --host {invocation.error_contains} instead.")
 
@@ -994,9 +998,9 @@ def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup
     )
     if dead := next((each.resource for each in found if each.state is ResourceState.DEAD_LETTER), None):
         print_note(
-            f"A dead letter is erased once it is retried, as with {inline_command(invocation, 'cleanup retry', dead)}."
+            f"A dead letter is erased once it is retried, as with {format_inline_command(invocation, 'cleanup retry', dead)}."
         )
-    done = inline_command(invocation, "cleanup list --state done")
+    done = format_inline_command(invocation, "cleanup list --state done")
     print_note(f"{done} shows what is deleted, and {_format_resource_list_command(invocation)} shows what is left.")
 
 
@@ -1127,9 +1131,9 @@ async def _find_resources_on_host(truck: Truck, invocation: Bulk, host: str) -> 
 
 def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str) -> tuple[str, str] | None:
     """Return the error reason and message if `discard --host` must skip this resource, and otherwise None."""
-    forget = inline_command(invocation, "resource forget --force --reason 'given up'", resource.name)
+    forget = format_inline_command(invocation, "resource forget --force --reason 'given up'", resource.name)
     if resource.holds:
-        unhold = inline_command(invocation, "resource unhold", resource.name, resource.holds[0].id)
+        unhold = format_inline_command(invocation, "resource unhold", resource.name, resource.holds[0].id)
         return "HOLD_CONFLICT", f"not discarded, because it is held; run {unhold}, and repeat the command"
     if get_cleanup_host_ids(resource) != {host}:
         return (

@@ -8,7 +8,7 @@ import typer
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command
 from garbagetruck.cli.calling import run_with_client
-from garbagetruck.cli.output.advice import inline_command, shell_quote
+from garbagetruck.cli.output.advice import format_inline_command, shell_quote
 from garbagetruck.cli.output.render import Column, Fields, print_data, print_list, print_note, print_rows
 from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import Handler, Truck
@@ -73,7 +73,9 @@ def list_(invocation: Invocation) -> None:
         _print_detail_table(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
         for row in rows:
             if row["waiting_for_worker"]:
-                list_command = inline_command(invocation, f"cleanup list -A --handler {shell_quote(row['name'])}")
+                list_command = format_inline_command(
+                    invocation, f"cleanup list -A --handler {shell_quote(row['name'])}"
+                )
                 waiting = counted(row["waiting_for_worker"], "cleanup")
                 print_note(
                     f"{row['name']} has no worker for {waiting}; start one. {list_command} shows the waiting cleanups"

@@ -28,7 +28,7 @@ from garbagetruck.cli.arguments.flags import (
 )
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_with_client, with_namespace_column
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import inline_command
+from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, ListPrinter, format_local_time, print_note
 from garbagetruck.client import History, HistoryCause, HistoryOutcome, Truck
 from garbagetruck.client.errors import GarbageTruckError
@@ -161,14 +161,16 @@ def _describe_history_coverage(invocation: Invocation, found: History) -> Iterat
         yield "The history has recorded nothing yet, so it cannot show what was deleted."
         yield (
             "If the history stays empty, either storage.history_retention is 0,"
-            f" or {inline_command(invocation, 'status')} shows the cause."
+            f" or {format_inline_command(invocation, 'status')} shows the cause."
         )
         return
-    yield words.describe_coverage(found.history_since_wall_ms, found.history_until_wall_ms, shapes.format_local)
+    yield words.describe_coverage(
+        found.history_since_wall_ms, found.history_until_wall_ms, shapes.format_unix_ms_as_local_time
+    )
     for gap in found.gaps:
         yield (
             "Warning: the history"
-            f" {words.describe_gap(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_local)}"
+            f" {words.describe_gap(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_unix_ms_as_local_time)}"
         )
     if found.limited_by_grant:
         yield words.LIMITED_BY_GRANT
@@ -183,6 +185,6 @@ def _suggest_wider_searches(
     if not invocation.all_namespaces:
         yield f"Only namespace {invocation.namespace} was searched; -A searches all namespaces."
     if not has_rows:
-        pending = inline_command(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
+        pending = format_inline_command(invocation, "cleanup list -A" if invocation.all_namespaces else "cleanup list")
         yield f"Cleanups that have deleted only part of their data are not listed here; {pending} shows them."
     yield from words.suggest_search_tips(target)

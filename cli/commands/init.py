@@ -102,7 +102,7 @@ def init(
     given = ReleaseOptions(
         release=None if kubernetes is None else options.parse_release(kubernetes),
         image=None if image is None else options.parse_image(image),
-        claim=None if claim is None else options.parse_claim(claim),
+        claim=None if claim is None else options.parse_pvc_name(claim),
         user=None if user is None else options.parse_user(user),
     )
     if _is_for_kubernetes(path, given):

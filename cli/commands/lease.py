@@ -36,7 +36,7 @@ from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import allow_unusable_token, list_across_namespaces, print_listing, run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import ERASING, expand_commands, inline_command
+from garbagetruck.cli.output.advice import ERASING, expand_commands, format_inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, print_note, print_record, print_result, print_rows
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
@@ -252,7 +252,7 @@ def renew(
     results = run_with_client(allow_unusable_token(invocation), renew_leases)
     if not results:
         fail(
-            f"{holder} has no lease; {inline_command(invocation, 'lease list')} shows all holders",
+            f"{holder} has no lease; {format_inline_command(invocation, 'lease list')} shows all holders",
             Exit.NOT_FOUND,
         )
     for lease_id, result in results:
@@ -341,7 +341,7 @@ def release(
 
 def _warn_about_release_on_behalf(invocation: Invocation) -> None:
     print_note(CLEANUP_WAITS)
-    sessions = inline_command(invocation, "session list")
+    sessions = format_inline_command(invocation, "session list")
     print_note(
         "a holder with an open session may not notice the release in time;"
         f" to be safe, close the session (see {sessions})"

@@ -11,7 +11,7 @@ from garbagetruck.cli.arguments.flags import MUTATION, Invocation, command, dura
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import expand_commands, inline_command
+from garbagetruck.cli.output.advice import expand_commands, format_inline_command
 from garbagetruck.cli.output.render import Column, fail, print_list, print_note, print_record, print_result
 from garbagetruck.client import DeadlineExceeded, Member, MemberRole, Truck, Unavailable, connect
 
@@ -186,7 +186,7 @@ def get_leader(invocation: Invocation) -> None:
     status = run_with_client(invocation, lambda truck: truck.status())
     if not status.leader_id:
         fail(
-            f"there is no leader; {inline_command(invocation, 'status')} shows which nodes are up",
+            f"there is no leader; {format_inline_command(invocation, 'status')} shows which nodes are up",
             Exit.UNREACHABLE,
         )
     api = next((each.api for each in status.nodes if each.id == status.leader_id), None)

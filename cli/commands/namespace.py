@@ -20,7 +20,7 @@ from garbagetruck.cli.arguments.flags import (
 )
 from garbagetruck.cli.calling import print_listing, run_with_client
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import inline_command
+from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, Fields, print_note, print_record, print_result
 from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespace, NotFound, Truck
 
@@ -202,7 +202,7 @@ def _confirm_and_describe_grace_change(
     if (scratch_ms or 0) > new_ms:
         effects.append(f"A scratch grace only shortens the normal grace, which is {format_duration(new_ms)}.")
     if old_scratch_ms is not None and scratch_ms is None and new_ms > old_ms:
-        again = inline_command(
+        again = format_inline_command(
             invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name
         )
         effects.append(

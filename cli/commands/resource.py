@@ -42,7 +42,7 @@ from garbagetruck.cli.calling import (
 from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
-from garbagetruck.cli.output.advice import ERASING, expand_commands, format_command, inline_command
+from garbagetruck.cli.output.advice import ERASING, expand_commands, format_command, format_inline_command
 from garbagetruck.cli.output.render import (
     Column,
     fail,
@@ -200,7 +200,7 @@ def hold(
     for each in story.obstacles if story else ():
         if each.kind == Wait.STRAGGLER:
             print_note(
-                f"Warning: {each.description} ({inline_command(invocation, 'resource explain', resource)} shows"
+                f"Warning: {each.description} ({format_inline_command(invocation, 'resource explain', resource)} shows"
                 " until when)"
             )
     fields: shapes.Fields = {"resource": resource, "hold_id": placed_id, "reason": reason}
@@ -458,7 +458,7 @@ def format_explanation_lines(name: str, story: Story) -> list[str]:
     if trash_times:
         lines.append(TRASH_MAY_DIFFER)
     if story.kept:
-        when = f" on {shapes.format_local(story.kept_wall_ms)}" if story.kept_wall_ms else ""
+        when = f" on {shapes.format_unix_ms_as_local_time(story.kept_wall_ms)}" if story.kept_wall_ms else ""
         lines += ["", f"A thing of this name was kept{when}, and is not cleaned. {ERASING}"]
     resource = story.resource
     if resource is not None:
@@ -516,7 +516,7 @@ def _describe_expected_deletion(resource: Resource) -> str:
         return f"not by itself{reason}"
     if end.kind == Wait.LEASE:
         return f"after its use ({end.description})"
-    day = f", on {shapes.format_local(end.at_wall_ms)}" if end.at_wall_ms else ""
+    day = f", on {shapes.format_unix_ms_as_local_time(end.at_wall_ms)}" if end.at_wall_ms else ""
     return f"in {format_remaining(end.in_ms)}{day} ({end.description})" if end.in_ms else f"now ({end.description})"
 
 
@@ -528,7 +528,10 @@ def _describe_ended_lease(lease: LeaseSummary, clock_ms: int) -> str:
     lived_ms = lease.created_wall_ms and lease.ended_wall_ms - lease.created_wall_ms
     lived_ms = lived_ms or lease.ended_ms - lease.created_ms
     lived = f", {_format_whole_seconds(lived_ms)} after it was acquired" if lease.created_ms else ""
-    when = shapes.format_local(lease.ended_wall_ms) or f"{_format_whole_seconds(clock_ms - lease.ended_ms)} ago"
+    when = (
+        shapes.format_unix_ms_as_local_time(lease.ended_wall_ms)
+        or f"{_format_whole_seconds(clock_ms - lease.ended_ms)} ago"
+    )
     return f"{lease.end_reason} {when}{lived}"
 
 

@@ -24,7 +24,7 @@ from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.listings import Format, Pattern, Template
 from garbagetruck.cli.listings.spool import LINES_MAX
 from garbagetruck.cli.listings.template import NAME_WORDS
-from garbagetruck.cli.output.advice import inline_command
+from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import fail, format_local_time, print_note
 from garbagetruck.cli.output.shapes import format_utc_or_none
 from garbagetruck.cli.scan import guards, inputs, report
@@ -121,7 +121,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         else:
             store = ListedStore(listed.start_parsing(Input(listing, stack).file).rows, prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
-        with listed.as_scan_errors(), _progress_bar("things") as advance:
+        with listed.convert_to_scan_errors(), _progress_bar("things") as advance:
             run_with_client(invocation, partial(comparison.read_store, advance=advance))
         trials = _compare_with_references(invocation, comparison, used, stack)
         _report_and_write_import_file(invocation, comparison, used, trials, import_file, allow or ())
@@ -204,7 +204,7 @@ def _compare_with_references(
 def _read_references(invocation: Invocation, comparison: Comparison, used: References, stack: ExitStack) -> Opened:
     opened = used.opened or used.reading.start_parsing(stack.enter_context(run_and_capture(used.argv, print_note)))
     comparison.inventory.begin_reference_list(opened.summary)
-    with used.reading.as_scan_errors(), _progress_bar("references") as advance:
+    with used.reading.convert_to_scan_errors(), _progress_bar("references") as advance:
         run_with_client(invocation, partial(comparison.read_references, opened.rows, advance=advance))
     return opened
 
@@ -345,7 +345,7 @@ def _write_import_file(invocation: Invocation, comparison: Comparison, file: str
     except OSError as error:
         fail(f"{file} was not written: {error.strerror}; specify another path for --import-file")
     count = sum(1 for _ in comparison.inventory.unexplained_things())
-    importing = inline_command(invocation, "resource import", file)
+    importing = format_inline_command(invocation, "resource import", file)
     print_note(
         f"Wrote {counted(min(count, LINES_MAX), 'thing')} to {file}."
         f" If you run {importing}, they will be deleted in a day."

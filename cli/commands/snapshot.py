@@ -290,9 +290,9 @@ def _paths_to_verify(names: list[str], place: "StorageLocation | Path | None") -
     paths = [each for each in names if _is_path(each)]
     if not paths:
         return []
-    from garbagetruck.cluster.backup.recovery.restore import is_storage
+    from garbagetruck.cluster.backup.recovery.restore import is_storage_location
 
-    if any(map(is_storage, paths)):
+    if any(map(is_storage_location, paths)):
         raise typer.BadParameter("an argument is a storage, not a snapshot file; specify a storage with --from")
     if paths != names:
         raise typer.BadParameter("specify either files or ids, not both")
@@ -354,10 +354,10 @@ def _resolve_snapshot_source(
         )
     if not source:
         return data_dir
-    from garbagetruck.cluster.backup.recovery.restore import is_storage
+    from garbagetruck.cluster.backup.recovery.restore import is_storage_location
     from garbagetruck.cluster.backup.recovery.snapshots import locate_storage
 
-    if not is_storage(source):
+    if not is_storage_location(source):
         return Path(source)
     settings = None if config is None else load_settings_or_exit(config, []).settings
     section = None if settings is None else settings.storage
@@ -529,16 +529,16 @@ def restore(  # noqa: PLR0917  # typer reads flags from parameters
     from garbagetruck.cluster.backup.recovery.restore import (
         RestoreRequest,
         format_without_password,
-        is_storage,
+        is_storage_location,
         restore_from,
     )
 
-    if not is_storage(source) and (at is not None or old_cluster_is_dead):
+    if not is_storage_location(source) and (at is not None or old_cluster_is_dead):
         raise typer.BadParameter(
             "--at and --old-cluster-is-dead are only for a storage, but --from is a data folder or file"
         )
     wanted = RestoreRequest(source, _parse_restore_point(at), old_cluster_is_dead, incarnation)
-    if incarnation is None and not is_storage(source):
+    if incarnation is None and not is_storage_location(source):
         print_note(
             "If this cluster was restored since this backup was made, pass an --incarnation above all earlier ones."
         )

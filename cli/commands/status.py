@@ -221,7 +221,11 @@ def _format_free_space_and_quorum(found: ClusterStatus) -> Iterator[str]:
 
 
 def _describe_early_trash_purges(space: Space) -> str:
-    when = f" (last at {shapes.format_local(space.purged_early_wall_ms)})" if space.purged_early_wall_ms else ""
+    when = (
+        f" (last at {shapes.format_unix_ms_as_local_time(space.purged_early_wall_ms)})"
+        if space.purged_early_wall_ms
+        else ""
+    )
     return f"{counted(space.purged_early, 'thing')} purged early for lack of space{when}"
 
 

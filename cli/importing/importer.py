@@ -211,7 +211,7 @@ class Importer:
         progress = Progress()
         with suppress(*DENIED):
             holder = holder or await truck.default_holder()
-        leased = await _list_trial_leases(truck, holder, self._prefix or "", report.lines)
+        leased = await _list_earlier_import_leases(truck, holder, self._prefix or "", report.lines)
         denials: list[GarbageTruckError] = []
 
         async def send_batch(batch: list[ImportLine]) -> None:
@@ -253,7 +253,7 @@ class Importer:
                 yield BadLine(each.line, str(error))
 
 
-async def _list_trial_leases(truck: Truck, holder: str, prefix: str, lines: int) -> Trials | None:
+async def _list_earlier_import_leases(truck: Truck, holder: str, prefix: str, lines: int) -> Trials | None:
     """List the leases that earlier imports by `holder` took on the resources whose names begin with `prefix`.
 
     Return None if the listing is refused, or if it is cheaper to look up each resource separately. `lines` is the
@@ -292,7 +292,7 @@ async def _process_pages(listing: Listing[T], process: Callable[[T], None], page
     return False
 
 
-async def _look_up_trial_leases(truck: Truck, holder: str, batch: list[ImportLine]) -> Trials:
+async def _look_up_earlier_import_leases(truck: Truck, holder: str, batch: list[ImportLine]) -> Trials:
     """Find the leases that earlier imports by `holder` took on a batch's resources, with one request per resource."""
     semaphore = asyncio.Semaphore(CONCURRENT_READS_MAX)
     trials: Trials = {}
@@ -359,7 +359,7 @@ async def import_batch(
     fails, no line of the batch is counted.
     """
     if leased is None:
-        leased = await _look_up_trial_leases(truck, holder, batch)
+        leased = await _look_up_earlier_import_leases(truck, holder, batch)
     missing = [each for each in batch if leased.get(hash((each.resource, *each.cleanups)), 0) < max(1, each.ttl_ms)]
     requests = [_build_lease_request(each, holder) for each in missing]
     answers = await truck.acquire_many(requests, request_id=derive_request_id(missing, holder)) if missing else []

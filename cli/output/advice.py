@@ -63,7 +63,7 @@ def format_command(invocation: Invocation, words: str, *arguments: str) -> str:
     return " ".join([flags, *dashes, *map(shell_quote, arguments)])
 
 
-def inline_command(invocation: Invocation, words: str, *arguments: str) -> str:
+def format_inline_command(invocation: Invocation, words: str, *arguments: str) -> str:
     """Return a full command line like `format_command`, but in backticks, for use in a sentence."""
     return f"`{format_command(invocation, words, *arguments)}`"
 
@@ -91,9 +91,9 @@ def expand_pipeline_commands(invocation: Invocation, pipe: str) -> str:
 def _expand_command(invocation: Invocation, words: str) -> str:
     """Expand one short command into a full command line, including the arguments and flags that it requires."""
     if words == "namespace set":
-        return inline_command(invocation, words, invocation.namespace)
+        return format_inline_command(invocation, words, invocation.namespace)
     if words not in NEEDS_RESOURCE:
-        return inline_command(invocation, words)
+        return format_inline_command(invocation, words)
     if not invocation.resource:
         return f"`{words}`"
     if words == "resource forget":
@@ -103,9 +103,9 @@ def _expand_command(invocation: Invocation, words: str) -> str:
     elif words == "lease acquire --unkeep":
         words += " --ttl 1s" + "".join(f" --cleanup {shell_quote(each)}" for each in invocation.cleanups)
         if not invocation.cleanups:
-            with_blank = inline_command(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
+            with_blank = format_inline_command(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
             return f"{with_blank} (fill in the resource's original cleanup)"
-    return inline_command(invocation, words, invocation.resource)
+    return format_inline_command(invocation, words, invocation.resource)
 
 
 def shell_quote(word: str) -> str:

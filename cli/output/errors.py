@@ -11,7 +11,7 @@ from garbagetruck.base import wording
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.cli.arguments.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import expand_commands, inline_command, shell_quote
+from garbagetruck.cli.output.advice import expand_commands, format_inline_command, shell_quote
 from garbagetruck.client import errors
 
 # -- Exit codes --------------------------------------------------------------------------------------------------------
@@ -208,11 +208,9 @@ def _suggest_diagnostic_command(error: errors.GarbageTruckError, invocation: Inv
     """Suggest a command that helps to investigate the error, or return "" if there is none."""
     if error.reason == "NAMESPACE_CHANGED":
         namespace = error.metadata.get("namespace", invocation.namespace)
-        return (
-            f"check the current settings with {inline_command(invocation, 'namespace get', namespace)} before you retry"
-        )
+        return f"check the current settings with {format_inline_command(invocation, 'namespace get', namespace)} before you retry"
     if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
-        return f"{inline_command(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
+        return f"{format_inline_command(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
     return expand_commands(invocation, REMEDY_OF_REASON.get(error.reason, ""))
 
 
@@ -222,9 +220,9 @@ def _command_to_raise_limit(error: errors.GarbageTruckError, invocation: Invocat
     value = error.metadata.get("value", "")
     higher = int(value) + 1 + int(value) // 2 if value.isdecimal() else "N"
     if flag := FLAG_OF_FIELD.get(f"limits.{limit}"):
-        return inline_command(invocation, f"namespace set {flag} {higher}", invocation.namespace)
+        return format_inline_command(invocation, f"namespace set {flag} {higher}", invocation.namespace)
     return (
-        inline_command(invocation, f"namespace limits {FLAG_OF_FIELD[limit]} {higher}")
+        format_inline_command(invocation, f"namespace limits {FLAG_OF_FIELD[limit]} {higher}")
         if limit in FLAG_OF_FIELD
         else ""
     )

@@ -17,7 +17,7 @@ import typer
 
 from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
-from garbagetruck.cli.arguments.flags import Output, prints_to_terminal
+from garbagetruck.cli.arguments.flags import Output, is_stdout_terminal
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import shell_quote
 
@@ -117,7 +117,7 @@ class ListPrinter:
             case Output.YAML:
                 _print_json_or_yaml(self._output, rows if self.printed else {self._key: rows})
             case Output.NAME:
-                escape = printable if prints_to_terminal() else str
+                escape = printable if is_stdout_terminal() else str
                 print_data("\n".join(escape(str(row[self._name])) for row in rows))
             case _:
                 self._add_to_table(rows)
@@ -131,7 +131,7 @@ class ListPrinter:
         if not self.printed:
             titles = _format_table_line([column.title for column in self._columns], self._widths)
             no_color = os.environ.get("NO_COLOR") or os.environ.get("TERM", "") in {"", "dumb"}
-            if prints_to_terminal() and not no_color:
+            if is_stdout_terminal() and not no_color:
                 titles = f"{BOLD}{titles}{RESET_STYLE}"
             print_data(titles)
         print_data("\n".join(_format_table_line(row, self._widths) for row in cells))

@@ -37,7 +37,7 @@ def format_utc_or_none(wall_ms: int) -> str | None:
     return format_utc(wall_ms) if wall_ms else None
 
 
-def format_local(wall_ms: int) -> str:
+def format_unix_ms_as_local_time(wall_ms: int) -> str:
     """Format milliseconds since 1970 in the local time zone. Return "" for 0, which means unknown."""
     return format_local_time(format_utc_or_none(wall_ms))
 

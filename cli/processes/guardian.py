@@ -125,7 +125,7 @@ def now_ms() -> int:
     return time.clock_gettime_ns(CLOCK) // 1_000_000
 
 
-def command_line(
+def build_guardian_argv(
     line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, argv: Sequence[str], *signals: Collection[int]
 ) -> list[str]:
     """Build the command line of a guardian: a process that runs and supervises `argv`.
@@ -143,7 +143,7 @@ def command_line(
     return [sys.executable, *program, *map(str, (line, deadline_ms, patience_ms, kill_after_ms, *masks)), *argv]
 
 
-def main(  # noqa: PLR0917  # the arguments of `command_line`
+def main(  # noqa: PLR0917  # the arguments of `build_guardian_argv`
     line: int, deadline_ms: int, patience_ms: int, kill_after_ms: int, ignored: int, blocked: int, argv: list[str]
 ) -> None:
     """Run the command, and return when all of its processes have exited, or when the parent sends `DISMISS`."""

@@ -80,7 +80,7 @@ class LeasedCommand(ExecCommand[Lease]):
             if self.resume:
                 code = await self._acquire_second_lease_and_run()
             else:
-                code = await self._run_command(lease, self._deadline_ms())
+                code = await self._run_command(lease, self._termination_deadline_ms())
         finally:
             for task in self._tasks:
                 task.cancel()
@@ -111,7 +111,7 @@ class LeasedCommand(ExecCommand[Lease]):
             print_note(f"Error: the lease on {lease.resource} was lost before the command was started: {loss}")
             return Exit.PRECONDITION
         self._tasks.append(asyncio.create_task(self._second.watch()))
-        return await self._run_command(lease, self._deadline_ms(), PATIENCE_MS)
+        return await self._run_command(lease, self._termination_deadline_ms(), PATIENCE_MS)
 
     async def _release(self, *, keep: bool) -> int | None:
         """Release the command's main lease, and then the extra lease of --resume.
@@ -164,9 +164,9 @@ class LeasedCommand(ExecCommand[Lease]):
         if self._holding.loss:
             self._on_lease_lost(self._holding.loss)
         elif self._command is not None:
-            self._command.send_order(Order.DEADLINE, self._deadline_ms())
+            self._command.send_order(Order.DEADLINE, self._termination_deadline_ms())
 
-    def _deadline_ms(self) -> int:
+    def _termination_deadline_ms(self) -> int:
         """Return the time at which the command must be terminated, which is normally when the lease expires.
 
         With --resume, the command must survive an outage, so the deadline is always at least two thirds of the TTL

@@ -57,7 +57,7 @@ class TicketCommand(ExecCommand[Lease | None]):
             self._reject_impossible_keep()
             code = await self._run_with_lock(lease)
             if self.keep_resource and code == 0:
-                code = await self._keep()
+                code = await self._make_path_permanent()
         except BaseException as error:
             await self._block.__aexit__(type(error), error, error.__traceback__)
             raise
@@ -83,7 +83,7 @@ class TicketCommand(ExecCommand[Lease | None]):
             self.pass_fds = [lock.descriptor]
         return await self._run_command(lease, NO_DEADLINE_MS)
 
-    async def _keep(self) -> int:
+    async def _make_path_permanent(self) -> int:
         """Make the file or folder permanent, and return the exit code.
 
         During an outage, wait until the cluster answers or a stop signal arrives.

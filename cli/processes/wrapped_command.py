@@ -172,7 +172,7 @@ class WrappedCommand(ABC, Generic[LeaseT]):
         signals = (self.inherited.ignored, self.inherited.blocked)
         try:
             async with start_guardian(
-                lambda line: guardian.command_line(line, *times, self.argv, *signals),
+                lambda line: guardian.build_guardian_argv(line, *times, self.argv, *signals),
                 self._base_environment() | self._extra_environment(lease),
                 in_foreground=self._in_foreground,
                 pass_fds=self.pass_fds,

@@ -94,9 +94,9 @@ class Comparison:
                     self._add_row_to_inventory(row, found)
                 advance(len(page))
         if self.example is None:
-            await self._check_cleanup_with_made_up_name(truck)
+            await self._validate_cleanup_with_dummy_name(truck)
         if isinstance(self.store, ListedStore):
-            self.inventory.skip_folders()
+            self.inventory.skip_things_that_contain_others()
 
     async def _add_host_to_template(self, truck: Truck) -> None:
         """Add the `host` parameter to the cleanup template, if its handler has a separate worker on each host."""
@@ -133,7 +133,7 @@ class Comparison:
         line = self._format_import_line(row) if self._needs_fields and kind is ThingClass.UNEXPLAINED else b""
         self.inventory.add(key, Thing(row.name, row.size, kind, import_line=line))
 
-    async def _check_cleanup_with_made_up_name(self, truck: Truck) -> None:
+    async def _validate_cleanup_with_dummy_name(self, truck: Truck) -> None:
         """Ask the cluster about a made-up name, to tell an empty store from a wrong --cleanup.
 
         This is called when no scanned thing had a valid target.

@@ -40,7 +40,7 @@ class Reading:
     """Extra advice that is appended to any error which suggests --column."""
 
     @contextmanager
-    def as_scan_errors(self) -> Iterator[None]:
+    def convert_to_scan_errors(self) -> Iterator[None]:
         """Convert a `TextError` into a `ScanError` that names this input.
 
         In the error's advice, `--format` and `--column` are replaced by the corresponding flags for this input.
@@ -87,7 +87,7 @@ class Reading:
     @contextmanager
     def _converting_read_errors(self) -> Iterator[None]:
         try:
-            with self.as_scan_errors():
+            with self.convert_to_scan_errors():
                 yield
         except OSError as error:
             raise ScanError(f"{self.title} cannot be read: {error.strerror or error}") from error

@@ -150,7 +150,7 @@ class Inventory:
     def record_skipped_entry(self, name: str, why: str, size: int | None = None) -> None:
         self.skipped.add(printable(f"{name}: {why}"), size)
 
-    def skip_folders(self) -> None:
+    def skip_things_that_contain_others(self) -> None:
         """Skip each listed thing that contains other listed things, because its cleanup would delete them too."""
         for key in sorted({above for each in self.things for above in parent_folders(each) if above in self.things}):
             self.record_skipped_entry(self.things.pop(key).name, "other listed things lie within it")

@@ -62,7 +62,7 @@ async def find_pending_deletions_in_use(
                     found.append(_describe_resource_in_doubt(there, each))
                 else:
                     others.append(each.name)
-            leases = await _find_trial_leases(within, others)
+            leases = await _find_timer_or_ticket_lease_ids(within, others)
             found += (
                 Trial(namespace, name, _format_cancel_deletion_command(there, name, lease_id))
                 for name, lease_id in leases.items()
@@ -70,7 +70,7 @@ async def find_pending_deletions_in_use(
     return found
 
 
-async def _find_trial_leases(truck: Truck, names: list[str]) -> dict[str, str]:
+async def _find_timer_or_ticket_lease_ids(truck: Truck, names: list[str]) -> dict[str, str]:
     """Return, for each of the named resources, the id of one of its timer leases, or else of one of its tickets.
 
     An import, for example, takes timer leases. The id is empty if the resource has no active lease. Resources that have

@@ -163,7 +163,7 @@ class Folder(OperatorFolder):
     @override
     def _generate_files(self) -> Iterator[tuple[str, bytes]]:
         self._check_grants(("admin", *_ENVIRONMENTS))
-        self.warnings += self._check_admin_grant_for_warnings()
+        self.warnings += self._generate_admin_grant_warnings()
         texts = self._render_env_files(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", SCRATCH))
         texts["machines"] = "".join(f"{each}\n" for each in self.hosts)
         texts["send"] = machine.render_script(self._templates / "systemd/send", programs=sysconfig.get_path("scripts"))
@@ -171,7 +171,7 @@ class Folder(OperatorFolder):
         for host in self.hosts:
             yield from ((f"{host}/{name}", content) for name, content in self._generate_machine_files(host).items())
 
-    def _check_admin_grant_for_warnings(self) -> Iterator[str]:
+    def _generate_admin_grant_warnings(self) -> Iterator[str]:
         """Yield a warning if the admin's grant lacks `holders` or `cleanups`, which version 0.5 did not write.
 
         Any value for these keys is accepted as the operator's choice.

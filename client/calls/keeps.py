@@ -204,7 +204,7 @@ class Keeps:
         incarnation = self._caller.connection.incarnation.number
         try:
             if not kept.token:
-                return await self._look_up_lease(key, kept)
+                return await self._fetch_token_and_resource_name(key, kept)
             if self.latest.get(key) is kept:
                 reply = await self._send_keep(*key, kept)
                 if reply.message.token:
@@ -223,7 +223,7 @@ class Keeps:
         kept.incarnation = incarnation
         return True
 
-    async def _look_up_lease(self, key: Key, kept: Kept) -> bool:
+    async def _fetch_token_and_resource_name(self, key: Key, kept: Kept) -> bool:
         """For a keep that is known only by its lease id, fetch the lease's fencing token and resource name.
 
         The keep is then remembered under that name. If the lookup is refused, the keep is forgotten.

@@ -306,7 +306,7 @@ class Leases(ShortTracebacks):
             ids = [lease_id_of(lease) for lease in batch]
             with self._held.handling_unknown_renewal_outcome(ids.copy, ttl):
                 answer = await self._calls.renew_many(ids, ttl, timeout)
-            results += self._note_renewals(ids, answer, ttl)
+            results += self._apply_batch_renewal(ids, answer, ttl)
         return results
 
     @on_client_thread
@@ -332,7 +332,7 @@ class Leases(ShortTracebacks):
             ):
                 answer = await self._calls.renew_many((), ttl, timeout, holder=holder, page_token=page_token)
             ids = answer.message.lease_ids
-            results.update(zip(ids, self._note_renewals(ids, answer, ttl), strict=True))
+            results.update(zip(ids, self._apply_batch_renewal(ids, answer, ttl), strict=True))
             page_token = answer.message.next_page_token
             is_first = False
         return results
@@ -588,7 +588,7 @@ class Leases(ShortTracebacks):
             answer = await send(self._caller, RENEW, lease_id, timeout, options, alone=bool(ttl) or not lease_id)
         return self._held.note_renewal(lease_id, answer.sent_ns, answer.message.remaining_ms, changed=bool(ttl))
 
-    def _note_renewals(
+    def _apply_batch_renewal(
         self, ids: Sequence[str], answer: Reply[lease_pb2.BatchRenewResponse], ttl: Duration
     ) -> list[float | GarbageTruckError]:
         """Update the leases from a batch renewal, and return the seconds left or the error for each lease."""

@@ -75,7 +75,7 @@ async def inspect_targets(
     """Look up the cleanups' targets in as many requests as needed. See `Truck.inspect_targets`."""
     cleanups = parse_cleanup_argument(given)
     inspection = Inspection()
-    is_sendable = [_is_valid_utf8(each) for each in cleanups]
+    is_sendable = [_has_utf8_parameters(each) for each in cleanups]
     sent = list(compress(cleanups, is_sendable))
     while len(inspection) < len(sent):
         request = _build_request(sent[len(inspection) : len(inspection) + ITEMS_PER_REQUEST_MAX], names_only=names_only)
@@ -94,7 +94,7 @@ async def inspect_targets(
     return inspection
 
 
-def _is_valid_utf8(cleanup: Cleanup) -> bool:
+def _has_utf8_parameters(cleanup: Cleanup) -> bool:
     """Return False if a parameter cannot be encoded as UTF-8, as with some file names. Protobuf cannot send it."""
     try:
         "".join(cleanup.parameters.values()).encode()

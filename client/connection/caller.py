@@ -359,7 +359,7 @@ def hide_attributes(*names: str) -> Callable[[type[ItemT]], type[ItemT]]:
     return decorate
 
 
-def declare_attribute(kind: type[ItemT]) -> ItemT:
+def attribute_placeholder(kind: type[ItemT]) -> ItemT:
     """Return a class-level placeholder for an attribute of type `kind` that `__init__` sets.
 
     `unittest.mock.create_autospec` only finds attributes that exist on the class.

@@ -90,7 +90,9 @@ class Attempts(Generic[ResponseT]):
         """The send time of the first unanswered attempt that may have been applied, or None if there is none."""
         return min((*self._in_flight.values(), *self._uncertain), default=None)
 
-    async def run_alone(self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int) -> tuple[ResponseT, int]:
+    async def run_single_attempt(
+        self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int
+    ) -> tuple[ResponseT, int]:
         """Run one attempt to completion, and return its response and send time."""
         try:
             return await attempt_call, sent_ns
@@ -408,7 +410,7 @@ class Connection:
 
         Error messages use these two values to suggest a command that would reach the same cluster.
         """
-        return ",".join(self._addresses), self._credentials.are_given
+        return ",".join(self._addresses), self._credentials.has_token_or_tls
 
     def create_second_connection(self) -> "Connection":
         """Create a second connection to the same cluster, with separate channels and its own current node."""
@@ -457,7 +459,7 @@ class Connection:
                 await self._endpoints.close()
 
     @contextmanager
-    def keep_open(self) -> Iterator[None]:
+    def delaying_close(self) -> Iterator[None]:
         """Delay the closing of the connection until the body of this `with` statement has finished.
 
         Every call in the body must have a timeout. Use this only in work that was passed to `Connection.run`.
@@ -490,9 +492,9 @@ class Connection:
         return self._portal.run(work)
 
     def run_exit_blocking(self, leave: Leave, error: BaseException | None) -> None:
-        """Run the exit of a synchronous `with` block on the client's thread. See `Portal.run_exit`."""
+        """Run the exit of a synchronous `with` block on the client's thread. See `Portal.run_block_exit`."""
         assert self._portal is not None, "a blocking call must have a client with a background thread; use `async with`"
-        self._portal.run_exit(leave, error)
+        self._portal.run_block_exit(leave, error)
 
     async def try_exit_in_background(self, leave: Leave, error: BaseException | None) -> bool:
         """Run the exit of an `async with` block in the background if the block can no longer await that exit.
@@ -547,7 +549,7 @@ class Connection:
 
     @property
     def has_credentials(self) -> bool:
-        return self._credentials.are_given
+        return self._credentials.has_token_or_tls
 
     async def call(
         self,
@@ -587,7 +589,7 @@ class Connection:
                     reply = await self._call_with_retries(
                         select, request, attempts, timeout_s, mutates=mutates, renews=renews
                     )
-                if not mutates and self._should_try_node_with_state(reply.message):
+                if not mutates and self._should_skip_empty_node(reply.message):
                     reply = await self._read_from_other_nodes(select, request, deadline) or reply
             if mutates:  # A read does not prove that an outage is over: some reads need no leader.
                 self.outage.record_cluster_available()
@@ -620,7 +622,9 @@ class Connection:
             error: GarbageTruckError | None
             try:
                 if len(self._endpoints) - len(self._endpoints.learned) > 1:
-                    answer = await attempts.run_alone(self._send_attempt(endpoint, select, request, within_s), sent_ns)
+                    answer = await attempts.run_single_attempt(
+                        self._send_attempt(endpoint, select, request, within_s), sent_ns
+                    )
                 else:
                     attempt = self._send_attempt(endpoint, select, request, remaining_s)
                     may_give_up = partial(self._may_time_out_attempt, endpoint)
@@ -643,9 +647,9 @@ class Connection:
                     self._endpoints.mark_failed(endpoint)  # The next call, perhaps a heartbeat, must try another node.
                 raise choose_error_to_raise(self._explain_missing_token(error), unknown=unknown) from failure
             errors[endpoint.address] = _choose_node_error_to_report(errors.pop(endpoint.address, None), error)
-            self.outage.note_failed_attempt(error)
+            self.outage.record_failed_attempt(error)
             failures += 1
-            delay_s = self._select_next_node(endpoint, error, backoff, failures)
+            delay_s = self._fail_over_and_get_retry_delay_s(endpoint, error, backoff, failures)
             if delay_s + LAST_ATTEMPT_S_MIN > deadline - loop.time():
                 break
             await asyncio.sleep(delay_s)
@@ -654,10 +658,10 @@ class Connection:
         if late is not None and not self.incarnation.is_response_outdated_else_record(late[0]):
             return _build_reply(*late, attempts)
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
-        self.outage.note_timeout(last, timeout_s, deadline, renews=renews)
+        self.outage.record_call_timeout(last, timeout_s, deadline, renews=renews)
         raise choose_error_to_raise(last, unknown=mutates and attempts.uncertain_since_ns is not None)
 
-    def _should_try_node_with_state(self, response: object) -> bool:
+    def _should_skip_empty_node(self, response: object) -> bool:
         """Return True if the responding node has no cluster state yet, and there are other nodes to try."""
         return is_from_empty_node(response) and len(self._endpoints) > 1
 
@@ -666,7 +670,7 @@ class Connection:
 
         From version 0.7 on, such a node refuses the watch itself.
         """
-        return self._should_try_node_with_state(response) and not response.header.leader_id
+        return self._should_skip_empty_node(response) and not response.header.leader_id
 
     async def _read_from_other_nodes(
         self, select: Unary[RequestT, ResponseT], request: RequestT, deadline: float
@@ -726,7 +730,7 @@ class Connection:
                     return message
             except grpc.aio.AioRpcError as failure:
                 error = self._explain_missing_token(error_from_rpc(failure))
-            self._select_next_node(endpoint, error, CallBackoff(self.world.random), 1)
+            self._fail_over_and_get_retry_delay_s(endpoint, error, CallBackoff(self.world.random), 1)
             if error.reason in ACCESS_REASONS:
                 self._endpoints.replace_refused_channel(endpoint)
             raise error
@@ -757,7 +761,9 @@ class Connection:
             at_follower: Whether to prefer a follower. The stream then ends without an error when another node would
                 serve it better.
         """
-        messages = self._stream(select, request, first_s_max, silence_s_max, finite=finite, at_follower=at_follower)
+        messages = self._iter_stream_responses(
+            select, request, first_s_max, silence_s_max, finite=finite, at_follower=at_follower
+        )
         if self._portal is not None:
             messages = self._portal.iterate_async(messages)
         with _clearing_error_frames():
@@ -765,7 +771,7 @@ class Connection:
                 async for message in messages:
                     yield message
 
-    async def _stream(
+    async def _iter_stream_responses(
         self,
         select: ServerStream[RequestT, ResponseT],
         request: RequestT,
@@ -804,7 +810,7 @@ class Connection:
         except grpc.aio.AioRpcError as failure:
             error = error_from_rpc(failure)
             if is_retryable(failure):
-                self._select_next_node(endpoint, error, CallBackoff(self.world.random), 1)
+                self._fail_over_and_get_retry_delay_s(endpoint, error, CallBackoff(self.world.random), 1)
             raise self._explain_missing_token(error) from failure
         except TimeoutError as silence:
             self._endpoints.mark_failed(endpoint, silent=True)
@@ -922,7 +928,7 @@ class Connection:
             return None
         return Unavailable(f"{endpoint.address} {NO_MEMBER}")
 
-    def _select_next_node(
+    def _fail_over_and_get_retry_delay_s(
         self, endpoint: Endpoint, error: GarbageTruckError, backoff: CallBackoff, failures: int
     ) -> float:
         """Select the node for the next attempt, and return the seconds to wait before that attempt."""

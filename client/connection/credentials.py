@@ -90,7 +90,7 @@ class Credentials:
             if isinstance(self._token, str) or (self._token.name.startswith(TOKEN_PREFIX) and not self._token.exists()):
                 raise
             self.token_problem = str(error)
-        self._read_tls()
+        self._load_tls_files()
 
     @property
     def sources(self) -> tuple[object, ...]:
@@ -106,7 +106,7 @@ class Credentials:
         return self._files is not None
 
     @property
-    def are_given(self) -> bool:
+    def has_token_or_tls(self) -> bool:
         """True if a token or TLS is configured."""
         return self.has_token or self.uses_tls
 
@@ -123,7 +123,7 @@ class Credentials:
         before = self._pem
         logged = self._problems
         self._problems = []
-        for read in (self._read_token, self._read_tls):
+        for read in (self._read_token, self._load_tls_files):
             try:
                 read()
             except ValueError as error:
@@ -150,7 +150,7 @@ class Credentials:
         self.metadata = (("authorization", f"Bearer {token}"),)
         self.token_problem = ""
 
-    def _read_tls(self) -> None:
+    def _load_tls_files(self) -> None:
         files = self._files or {}
         pem = {name: _read_file(f"tls {name}", read_pem, path) for name, path in files.items()}
         if pem == self._pem:

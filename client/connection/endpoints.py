@@ -209,7 +209,7 @@ class Endpoints:
         """The endpoint for the next call. Raises `RuntimeError` if the connection is not open."""
         if not self._endpoints:
             raise RuntimeError("not connected; use `async with garbagetruck.connect(...)`")
-        return self._endpoint_at(self._current)
+        return self._refresh_and_get_endpoint(self._current)
 
     @property
     def addresses(self) -> list[str]:
@@ -217,7 +217,7 @@ class Endpoints:
 
         Reading this property may reload the token and TLS files.
         """
-        known = [self._endpoint_at(position).address for position in range(len(self._endpoints))]
+        known = [self._refresh_and_get_endpoint(position).address for position in range(len(self._endpoints))]
         return known or list(self._addresses)
 
     @property
@@ -232,7 +232,7 @@ class Endpoints:
     def list_in_round_robin_order(self) -> list[Endpoint]:
         """Return all endpoints in round-robin order, starting with the current one."""
         count = len(self._endpoints)
-        return [self._endpoint_at((self._current + offset) % count) for offset in range(count)]
+        return [self._refresh_and_get_endpoint((self._current + offset) % count) for offset in range(count)]
 
     def find(self, address: str) -> Endpoint | None:
         return next((each for each in self._endpoints if each.address == address), None)
@@ -281,10 +281,10 @@ class Endpoints:
         if not candidates:
             return None
         if self._current in candidates:
-            return self._endpoint_at(self._current)
-        return self._endpoint_at(candidates[self._world.random.randrange(len(candidates))])
+            return self._refresh_and_get_endpoint(self._current)
+        return self._refresh_and_get_endpoint(candidates[self._world.random.randrange(len(candidates))])
 
-    def _endpoint_at(self, position: int) -> Endpoint:
+    def _refresh_and_get_endpoint(self, position: int) -> Endpoint:
         """Return the endpoint at `position`, after reloading the credentials if a reload is due.
 
         When the TLS files have changed, the old channel stays in use until the new channel has connected.
@@ -400,7 +400,7 @@ class Endpoints:
         """
         if self._has_failed_within(address, AVOID_NS):
             return
-        may_add = not self._credentials.are_given and 0 < len(self._endpoints) < ENDPOINTS_MAX
+        may_add = not self._credentials.has_token_or_tls and 0 < len(self._endpoints) < ENDPOINTS_MAX
         if may_add and is_endpoint(address) and not self.find(address):
             self._endpoints.append(self.create_endpoint(address))
         if found := self.find(address):

@@ -87,7 +87,7 @@ def is_outage(error: errors.GarbageTruckError) -> bool:
     return isinstance(error, NO_ANSWER) and is_out_of_service
 
 
-def is_unanswered(error: errors.GarbageTruckError) -> bool:
+def is_outage_or_overload(error: errors.GarbageTruckError) -> bool:
     """Return True if the cluster neither accepted nor refused the request, because of an outage or overload."""
     return isinstance(error, NO_ANSWER) and error.reason not in TEMPORARY_REFUSALS
 

@@ -20,7 +20,7 @@ from functools import lru_cache
 from itertools import count
 from typing import Any, TypeVar
 
-from garbagetruck.client.connection.failures import is_outage, is_unanswered
+from garbagetruck.client.connection.failures import is_outage, is_outage_or_overload
 from garbagetruck.client.connection.portal import Portal
 from garbagetruck.client.connection.probe import Probe
 from garbagetruck.client.connection.process import PROCESS
@@ -65,7 +65,7 @@ logger = get_client_logger("outage")
 fallback_logger = get_client_logger("fallback")
 
 
-def read_fail_fast(given: object) -> bool:
+def resolve_fail_fast_setting(given: object) -> bool:
     """Validate and return the `fail_fast` argument, or read it from the environment if it is None.
 
     Raises `ValueError` for an invalid value.
@@ -162,14 +162,16 @@ class Outage:
             logger.info("the cluster answers again")
             self._end_outage()
 
-    def note_failed_attempt(self, error: GarbageTruckError) -> None:
+    def record_failed_attempt(self, error: GarbageTruckError) -> None:
         """Record a failed attempt, either as the cause of a possible outage or as a recent refusal."""
-        if is_unanswered(error):
+        if is_outage_or_overload(error):
             self.cause = error.message
         else:
             self._refused_s = _now_s()
 
-    def note_timeout(self, error: GarbageTruckError, timeout_s: float, deadline_s: float, *, renews: bool) -> None:
+    def record_call_timeout(
+        self, error: GarbageTruckError, timeout_s: float, deadline_s: float, *, renews: bool
+    ) -> None:
         """Record that a call has timed out, and with `fail_fast` mark the cluster as down if that shows an outage.
 
         `error` is the error of the call's last attempt.
@@ -335,9 +337,9 @@ class BriefWait:
             try:
                 return await self._run_with_timeout(work)
             except GarbageTruckError as error:
-                if not is_unanswered(error):
+                if not is_outage_or_overload(error):
                     raise
-                outage.note_failed_attempt(error)
+                outage.record_failed_attempt(error)
             except TimeoutError:
                 pass
             finally:
@@ -349,14 +351,14 @@ class BriefWait:
         raise NoAnswerInTime("the cluster did not answer within a second")
 
     async def _run_with_timeout(self, work: Coroutine[Any, Any, T]) -> T:
-        def give_up() -> None:
+        def time_out_unless_recently_refused() -> None:
             # A node that refuses calls is reachable, so this is not an outage. The refused call is retried for its
             # whole timeout, and then raises its error.
             if not self._outage.was_refused_recently:
                 scope.reschedule(0)
 
         async with asyncio.timeout(None) as scope:
-            timer = asyncio.get_running_loop().call_later(self._remaining_s, give_up)
+            timer = asyncio.get_running_loop().call_later(self._remaining_s, time_out_unless_recently_refused)
             try:
                 return await work
             finally:

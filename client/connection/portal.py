@@ -103,7 +103,7 @@ class _Bridge:
         self._outgoing: list[_Job[Any]] = []
         self._ended: list[_Job[Any]] = []
         """The finished jobs that have not been passed back yet. Only the client's thread uses this list."""
-        self._timer = self._loop.call_later(WAKE_S_MAX, self._check_client_thread)
+        self._timer = self._loop.call_later(WAKE_S_MAX, self._fail_waiters_if_forked_or_stuck)
 
     async def run(self, awaitable: Awaitable[T]) -> T:
         """Run `awaitable` on the client's loop. If the caller is cancelled, cancel the job and wait for it to end."""
@@ -140,11 +140,11 @@ class _Bridge:
         """Queue a finished job to be passed back to the program's loop. This runs on the client's thread."""
         self._ended.append(job)
         if len(self._waiters) == 1:  # No other job can end in this iteration, so waiting would gain nothing.
-            self._return_ended_jobs()
+            self._notify_waiters_of_ended_jobs()
         elif len(self._ended) == 1:
-            job.loop.call_soon(self._return_ended_jobs)
+            job.loop.call_soon(self._notify_waiters_of_ended_jobs)
 
-    def _return_ended_jobs(self) -> None:
+    def _notify_waiters_of_ended_jobs(self) -> None:
         jobs = self._ended
         self._ended = []
         with suppress(RuntimeError):  # The program's loop may have been closed.
@@ -164,12 +164,12 @@ class _Bridge:
             self._timer.cancel()
             self._on_idle()
 
-    def _check_client_thread(self) -> None:
+    def _fail_waiters_if_forked_or_stuck(self) -> None:
         """Fail the waiting callers if the process was forked or the client's thread is stuck.
 
         This runs periodically.
         """
-        self._timer = self._loop.call_later(WAKE_S_MAX, self._check_client_thread)
+        self._timer = self._loop.call_later(WAKE_S_MAX, self._fail_waiters_if_forked_or_stuck)
         if is_forked():
             self._wake_waiters(list(self._waiters), partial(RuntimeError, PROCESS.refusal))
         elif self._thread is not None and (problem := self._thread.describe_if_stuck()):
@@ -248,7 +248,7 @@ class Portal:
         with short_traceback:
             return job.task.result()
 
-    def run_exit(self, leave: Leave, error: BaseException | None) -> bool | None:
+    def run_block_exit(self, leave: Leave, error: BaseException | None) -> bool | None:
         """Run the exit of a synchronous `with` block, and wait for it.
 
         Where waiting could block forever, the exit runs in the background instead.
@@ -307,7 +307,7 @@ class Portal:
                     yield found[0]
         finally:
             if self.is_open:
-                self.run_exit(lambda _: _close_iterator(iterator), sys.exception())
+                self.run_block_exit(lambda _: _close_iterator(iterator), sys.exception())
 
     async def iterate_async(self, iterator: AsyncIterator[T]) -> AsyncGenerator[T, None]:
         """Advance an asynchronous iterator on the client's thread, and yield its items on the current event loop."""
@@ -400,7 +400,7 @@ class SyncContext(ShortTracebacks, Generic[T, S]):
         if is_forked():
             return None
         if self._portal.is_open:
-            return self._portal.run_exit(
+            return self._portal.run_block_exit(
                 lambda given: self._context.__aexit__(None if given is None else type(given), given, traceback), error
             )
         leaving = self._context.__aexit__(kind, error, traceback)
@@ -412,12 +412,12 @@ class SyncContext(ShortTracebacks, Generic[T, S]):
 
 
 class SyncMethod(Protocol[P, ResultT_co]):
-    """The type of the method that `sync_method` returns, for type checkers."""
+    """The type of the method that `make_sync_method` returns, for type checkers."""
 
     def __get__(self, wrapper: SyncWrapper[Any], owner: type[SyncWrapper[Any]], /) -> Callable[P, ResultT_co]: ...
 
 
-def sync_method(
+def make_sync_method(
     method: Callable[Concatenate[Any, P], Any], finish_call: Callable[[SyncWrapper[Any], Any], S]
 ) -> SyncMethod[P, S]:
     """Build a method for a `SyncWrapper` that calls `method` on the wrapped object.
@@ -440,7 +440,7 @@ def sync_method(
 
 def make_blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> SyncMethod[P, T]:
     """Build a synchronous method that runs the asynchronous `method` and blocks until it finishes."""
-    return sync_method(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
+    return make_sync_method(method, lambda wrapper, coroutine: wrapper.portal.run(coroutine))
 
 
 def make_blocking_with_converter(
@@ -457,19 +457,19 @@ def make_blocking_with_converter(
     def finish_call(wrapper: SyncWrapper[Any], coroutine: Awaitable[T]) -> S:
         return wrap(wrapper.portal, wrapper.portal.run(coroutine, partial(undo, wrapper.wrapped)))
 
-    return sync_method(method, finish_call)
+    return make_sync_method(method, finish_call)
 
 
 def make_converting_method(
     method: Callable[Concatenate[Any, P], T], wrap: Callable[[Portal, T], S]
 ) -> SyncMethod[P, S]:
     """Build a wrapper method that calls the synchronous `method` and converts the result with `wrap`."""
-    return sync_method(method, lambda wrapper, result: wrap(wrapper.portal, result))
+    return make_sync_method(method, lambda wrapper, result: wrap(wrapper.portal, result))
 
 
 def make_sync_iterator(method: Callable[Concatenate[Any, P], AsyncIterator[T]]) -> SyncMethod[P, Iterator[T]]:
     """Build a synchronous method that returns an iterator where `method` returns an asynchronous iterator."""
-    return sync_method(method, lambda wrapper, iterator: wrapper.portal.iterate(iterator))
+    return make_sync_method(method, lambda wrapper, iterator: wrapper.portal.iterate(iterator))
 
 
 def make_sync_context(
@@ -481,7 +481,7 @@ def make_sync_context(
 
     `wrap` and `undo` apply to the result of entering, as in `make_blocking_with_converter`.
     """
-    return sync_method(
+    return make_sync_method(
         method, lambda wrapper, context: SyncContext(wrapper.portal, context, wrap, partial(undo, wrapper.wrapped))
     )
 

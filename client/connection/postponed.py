@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from garbagetruck.client.connection.failures import is_outage, is_unanswered
+from garbagetruck.client.connection.failures import is_outage, is_outage_or_overload
 from garbagetruck.client.connection.outage import PROBE_EVERY_S, BriefWait, NoAnswerInTime, Outage
 from garbagetruck.client.connection.portal import Portal
 from garbagetruck.client.errors import GarbageTruckError
@@ -80,7 +80,7 @@ class Postponed:
             try:
                 await call()
             except GarbageTruckError as error:
-                if is_unanswered(error):
+                if is_outage_or_overload(error):
                     await asyncio.sleep(RETRY_S)
                     continue
             return

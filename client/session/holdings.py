@@ -140,7 +140,7 @@ class Holdings:
         resumes = self._state.resumes
         tracked.apply_event(Event.KEEP_DELEGATED if keep_resource and resumes else Event.RELEASE_REQUESTED)
         if not keep_resource:
-            with self._caller.connection.keep_open():
+            with self._caller.connection.delaying_close():
                 await self._registration.release(tracked, timeout, keep_resource=False)
             return
         wait_s = self._caller.resolve_timeout_s(timeout) if resumes and timeout is not None else None

@@ -99,7 +99,7 @@ class Recovery:
         wanted = [each for each in leases if each.should_exist]
         failure: GarbageTruckError | None = None
         for batch in batched(wanted, BATCH_ITEMS_MAX):
-            requests = await self._find_missing_leases(batch)
+            requests = await self._renew_and_plan_replacements(batch)
             if self.leaked and any(each.generation for each in requests.values()):
                 # First release any granted leases whose responses were lost. A holder may exceed its quota
                 # only once to replace an expired lease, and such a lease may have used up that exception.
@@ -109,7 +109,7 @@ class Recovery:
         if failure is not None:
             raise failure
 
-    async def _find_missing_leases(self, leases: Sequence[TrackedLease]) -> dict[TrackedLease, LeaseRequest]:
+    async def _renew_and_plan_replacements(self, leases: Sequence[TrackedLease]) -> dict[TrackedLease, LeaseRequest]:
         """Renew a batch of leases, and return a new acquire request for each lease that must be replaced.
 
         A lease that has ended and cannot be replaced is marked as lost.

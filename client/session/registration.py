@@ -309,7 +309,7 @@ class Registration:
         if renewal.HasField("lease_count"):
             with suppress(GarbageTruckError, TimeoutError):
                 async with asyncio.timeout(self._state.ttl * FIND_ENDED_SHARE):
-                    await self._find_ended_leases(renewal.lease_count, exact=exact)
+                    await self._detect_and_recover_ended_leases(renewal.lease_count, exact=exact)
         leaked = self._recovery.leaked
         within_s = self._state.ttl * RELEASE_UNUSED_SHARE
         for tracked in [each for each in self._state.tracked.values() if each.wish is Wish.ABANDON]:
@@ -339,7 +339,7 @@ class Registration:
         finally:
             self._changes_ended += 1
 
-    async def _find_ended_leases(self, lease_count: int, *, exact: bool) -> None:
+    async def _detect_and_recover_ended_leases(self, lease_count: int, *, exact: bool) -> None:
         """Check which of the session's leases have ended, unless the cluster's `lease_count` shows that none has.
 
         A lease can end while its session is active, if an operator releases it or forgets its resource.
@@ -387,9 +387,9 @@ class Registration:
             refused = parse_batch_item_errors(answer)
             for position, tracked in enumerate(batch):
                 if is_release_final(refused.get(position)):
-                    self._note_release(tracked)
+                    self._record_release(tracked)
 
-    def _note_release(self, tracked: TrackedLease, *, kept: bool = False) -> None:
+    def _record_release(self, tracked: TrackedLease, *, kept: bool = False) -> None:
         self._released.append((tracked.lease.id, kept))
         self._leases.note_release(tracked.lease.id)
         self._state.tracked.pop(tracked.lease.id, None)
@@ -473,7 +473,7 @@ class Registration:
         except Unavailable:
             tracked.leaving = not is_first  # The lease is still held, unless an earlier release may have been applied.
             raise
-        self._note_release(tracked, kept=keep_resource)
+        self._record_release(tracked, kept=keep_resource)
         if keep_resource:
             lease = tracked.lease
             asked = tracked.asked

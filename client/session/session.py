@@ -395,7 +395,7 @@ class Session(Openable):
                 tracked.lease.lost.set("its session was closed")
             else:
                 tracked.lease.lost.give_back()
-        with self._caller.connection.keep_open():
+        with self._caller.connection.delaying_close():
             try:
                 await self._holdings.wait_for_keeps_or_raise()
             finally:

@@ -486,11 +486,11 @@ class Temporary(ShortTracebacks, ABC):
         place = self._require_place()
         if self._block is not None:
             self._block.record_file_location(place)
-            await self._keep_by_lease(self._block.lease, timeout)
+            await self._release_lease_and_keep(self._block.lease, timeout)
         elif place.root or place.mount:
             await self._leasing.keep_if_possible(place, self._ticket, timeout)
 
-    async def _keep_by_lease(self, lease: Lease, timeout: float | None) -> None:
+    async def _release_lease_and_keep(self, lease: Lease, timeout: float | None) -> None:
         if lease.lost.is_set():
             raise lease.loss()
         try:
@@ -564,7 +564,7 @@ class Temporary(ShortTracebacks, ABC):
             # cannot be hiding the marker files by which a root is recognized.
             named.mount_point = ""
 
-        def note_rename() -> None:
+        def record_rename() -> None:
             call.renamed_to = places.to_local_path(destination)
             self._is_kept_as = bool(destination.root)
 
@@ -581,7 +581,7 @@ class Temporary(ShortTracebacks, ABC):
             require_lease=partial(self._require_lease, "keep_as"),
             temp_file=partial(self._temp_file_for_copy, timeout=timeout),
             on_disk=self._run_blocking_io,
-            note_rename=note_rename,
+            record_rename=record_rename,
         ).run()
 
     async def _is_sole_user(self, timeout: float | None) -> bool:
@@ -896,16 +896,16 @@ class Temporary(ShortTracebacks, ABC):
             await self._begin()
             self._is_open = True
         except BaseException as error:
-            self._abandon(self._held, error)
+            self._unlock_and_abandon_leases(self._held, error)
             self._held.clear()
             self._leasing.blocks.discard(self)
             for each in self._stop_using_fallback_files():
                 each.end()
             raise
 
-    def _abandon(self, unused: list[Held], error: BaseException) -> None:
+    def _unlock_and_abandon_leases(self, unused: list[Held], error: BaseException) -> None:
         """Unlock these locations, and give up their leases without waiting, because entering the block has failed."""
-        _unlock(unused, error)
+        _release_file_locks(unused, error)
         for each in unused:
             if each.block:
                 each.block.abandon()
@@ -917,7 +917,7 @@ class Temporary(ShortTracebacks, ABC):
         try:
             await lease()
         except NoAnswerInTime as error:
-            self._abandon(self._held[held_before:], error)
+            self._unlock_and_abandon_leases(self._held[held_before:], error)
             del self._held[held_before:]
             return False
         finally:
@@ -980,7 +980,7 @@ class Temporary(ShortTracebacks, ABC):
         """Unlock the block's files, finish its pending calls, and release its leases."""
         was_open = self._is_open
         self._is_open = False
-        _unlock(self._held, error)
+        _release_file_locks(self._held, error)
         connection = self._leasing.caller.connection
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
@@ -996,7 +996,7 @@ class Temporary(ShortTracebacks, ABC):
             thing.block.record_file_moved_or_removed(kept_as=self._is_kept_as)
         # The final steps are chosen now, because a call such as `keep` in another task can progress during the exit.
         ending = self._plan_final_steps(error) if self._calls or self._takes_over else None
-        leave = partial(self._leave, ending)
+        leave = partial(self._run_final_steps_and_release, ending)
         if not self._is_async:
             connection.run_exit_blocking(leave, error)
         elif not await connection.try_exit_in_background(leave, error):
@@ -1042,7 +1042,9 @@ class Temporary(ShortTracebacks, ABC):
 
         return run_final_steps
 
-    async def _leave(self, ending: Callable[[], Awaitable[None]] | None, error: BaseException | None) -> None:
+    async def _run_final_steps_and_release(
+        self, ending: Callable[[], Awaitable[None]] | None, error: BaseException | None
+    ) -> None:
         """Run the block's final steps (`ending`), and then release all its leases.
 
         A lost lease is not an error if `keep_as` has already renamed the file or folder.
@@ -1060,7 +1062,7 @@ class Temporary(ShortTracebacks, ABC):
                 self._leasing.blocks.discard(self)
 
 
-def _unlock(held: list[Held], error: BaseException | None) -> None:
+def _release_file_locks(held: list[Held], error: BaseException | None) -> None:
     """Release the file locks. Call this before releasing the leases, so that the cleanup does not find a lock."""
     for each in held:
         if each.lock:
@@ -1228,11 +1230,11 @@ class Existing(Temporary):
             await self._lease_owning_resource(None)
             return
         for passed in places.iter_traversed_places(places.parse_location(self._location, "path")):
-            await self._protect(places.format_path_or_url(passed), passed)
+            await self._protect_location(places.format_path_or_url(passed), passed)
         location = places.resolve_location(self._location, "path")
-        await self._protect(location, places.split_into_root_and_path(location))
+        await self._protect_location(location, places.split_into_root_and_path(location))
 
-    async def _protect(self, location: str, asked: Place) -> None:
+    async def _protect_location(self, location: str, asked: Place) -> None:
         """Protect one location from deletion, normally by leasing the resource whose cleanup would delete it.
 
         If the location belongs to an open block with `fallback=True`, this block is counted as a user of that block's

@@ -50,7 +50,7 @@ class KeepAs:
     temp_file: Callable[[str | None], AbstractAsyncContextManager[Path]]
     on_disk: Callable[..., Awaitable[Any]]
     """A callback that runs a slow file system function without blocking the event loop."""
-    note_rename: Callable[[], None]
+    record_rename: Callable[[], None]
 
     async def run(self) -> None:
         """Check the source and the destination, record the keep, and then rename or copy the source."""
@@ -74,15 +74,15 @@ class KeepAs:
         if is_folder and (problem := await self.link_problem()):
             raise invalid("keep_as", problem)
         if not is_same_mount:
-            return await self._copy(source, root)
+            return await self._copy_and_rename_to_destination(source, root)
         await self._record_and_verify_keep()
         if is_alone:
             await self.on_disk(results.set_permissions_and_sync, source, source, destination, self.mode)
         if is_alone and await self.is_alone():  # syncing can be slow, so another user may have appeared
-            return await self._rename(source, self.note_rename)
+            return await self._rename_and_fsync(source, self.record_rename)
         if is_folder:
             raise _build_shared_folder_error(source)
-        return await self._copy(source, None)
+        return await self._copy_and_rename_to_destination(source, None)
 
     async def _record_and_verify_keep(self) -> None:
         """Have the cluster record the destination as permanent.
@@ -96,7 +96,7 @@ class KeepAs:
         if problem:
             raise invalid("path", problem)
 
-    async def _rename(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
+    async def _rename_and_fsync(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
         self.require_lease()
         folders = results.rename_to_destination(
             result, places.to_local_path(self.destination), is_in_root=bool(self.destination.root)
@@ -104,7 +104,7 @@ class KeepAs:
         note()
         await self.on_disk(results.fsync_paths, *folders)
 
-    async def _copy(self, source: Path, far_root: str | None) -> None:
+    async def _copy_and_rename_to_destination(self, source: Path, far_root: str | None) -> None:
         """Copy the source into a `temp_file` on the destination's mount, and rename that copy to the destination.
 
         Several folders are tried for the copy. If the source is on another mount, the first choice is the destination's
@@ -134,7 +134,7 @@ class KeepAs:
                     await self.on_disk(results.set_permissions_and_sync, copy, source, destination, self.mode)
                     if far_root:
                         await self._record_and_verify_keep()
-                    return await self._rename(copy)
+                    return await self._rename_and_fsync(copy)
         problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
         raise invalid("keep_as", ": ".join((problem, *problems[-1:])))
 

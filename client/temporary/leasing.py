@@ -113,7 +113,7 @@ class Leasing:
         task = self._shared_calls.get(key)
         if task is None:
             task = self._shared_calls[key] = asyncio.create_task(call())
-            cancel = partial(_cancel, task)
+            cancel = partial(_cancel_and_wait, task)
             closers.add(cancel)
             task.add_done_callback(lambda _: closers.discard(cancel))
             task.add_done_callback(lambda _: self._shared_calls.pop(key))
@@ -317,7 +317,7 @@ class Leasing:
         caller can still abandon the lease.
         """
         for is_last in (False, True):
-            session = await self._session(ttl_s, asked.ticket)
+            session = await self._get_or_open_session(ttl_s, asked.ticket)
             session.note_ticket(asked.ticket)
             block = session.block(asked)
             note(session, block)
@@ -331,7 +331,7 @@ class Leasing:
             else:
                 return
 
-    async def _session(self, ttl_s: float, ticket: str) -> Session:
+    async def _get_or_open_session(self, ttl_s: float, ticket: str) -> Session:
         """Return the session for this TTL, and open it if needed."""
         while ttl_s not in self._sessions:  # opening a session for another TTL may close this one as idle
             await self._deduplicate_concurrent_call(ttl_s, partial(self._open_session, ttl_s, ticket))
@@ -376,6 +376,6 @@ class Leasing:
         return bool(self.blocks) or any(each.is_keeping for each in self._sessions.copy().values())
 
 
-async def _cancel(task: asyncio.Task[Any]) -> None:
+async def _cancel_and_wait(task: asyncio.Task[Any]) -> None:
     task.cancel()
     await asyncio.wait([task])

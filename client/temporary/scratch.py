@@ -188,18 +188,20 @@ async def delete_or_release_all(unused: list[Scratch], *, on_thread: bool) -> No
     Cancelling the caller does not stop the deletions and releases.
     """
 
-    def end() -> None:
+    def delete_or_release_each() -> None:
         for each in unused:
             each.end()
 
     can_await = isinstance(sys.exception(), Exception | None)
     if not (unused and on_thread and can_await):
-        end()
+        delete_or_release_each()
         return
     try:
-        ending = ThreadPoolExecutor(1).submit(end)  # the event loop's default thread pool may be full
+        ending = ThreadPoolExecutor(1).submit(
+            delete_or_release_each
+        )  # the event loop's default thread pool may be full
     except RuntimeError:  # the interpreter is shutting down, or cannot start another thread
-        end()
+        delete_or_release_each()
     else:
         await asyncio.shield(asyncio.wrap_future(ending))
 

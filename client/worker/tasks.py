@@ -371,7 +371,7 @@ def build_exception_answer(task: Task, error: BaseException) -> TaskAnswer:
 async def _call_function(function: Function, threads: Threads, task: Task) -> object:
     """Call the function, on a thread if it is synchronous, and await any awaitable or future that it returns."""
 
-    def call_if_in_time() -> object:
+    def call_unless_deadline_passed() -> object:
         if not task.may_proceed():
             raise _TooLate
         try:
@@ -380,9 +380,9 @@ async def _call_function(function: Function, threads: Threads, task: Task) -> ob
             raise RuntimeError(f"the function raised {type(error).__name__}") from error
 
     if inspect.iscoroutinefunction(function):
-        result = call_if_in_time()
+        result = call_unless_deadline_passed()
     else:
-        result = await threads.run(call_if_in_time)
+        result = await threads.run(call_unless_deadline_passed)
     while inspect.isawaitable(result) or isinstance(result, Future):
         awaitable = asyncio.wrap_future(result) if isinstance(result, Future) else result
         result = await _await_until_deadline(awaitable, task)

@@ -68,7 +68,7 @@ class Certificates:
 
         Only certificates whose dates would prevent clients from connecting are reported.
         """
-        if link := self.served.first_invalid_at(wall_ms):
+        if link := self.served.first_invalid_certificate(wall_ms):
             if link is self.served.links[0]:
                 return f"api_tls.certificate: {tls.certificate} {OUT_OF_DATE}"
             path = tls.client_authority if link.is_trusted else tls.certificate
@@ -134,7 +134,7 @@ def _explain_unusable_certificate(found: Certificates, _period: int) -> str:
     from cryptography.hazmat.primitives.serialization import Encoding
     from cryptography.x509.oid import ExtendedKeyUsageOID
 
-    from garbagetruck.cluster.access.handshake import CLIENT_REFUSED, why_handshake_fails
+    from garbagetruck.cluster.access.handshake import CLIENT_REFUSED, find_handshake_error
 
     presented = read_certificates(found.chain)
     leaf = presented[0]
@@ -153,8 +153,8 @@ def _explain_unusable_certificate(found: Certificates, _period: int) -> str:
             hosts = [*each.get_values_for_type(x509.DNSName), *addresses, *hosts]
     host = next(iter(hosts), "localhost").replace("*", "any")
     trusted = b"".join(each.public_bytes(Encoding.PEM) for each in path if each in presented)
-    problem = why_handshake_fails(found.chain, found.key, found.client_authority, host, trusted)
-    if CLIENT_REFUSED in problem and found.served.first_invalid_at(time.time_ns() // 1_000_000):
+    problem = find_handshake_error(found.chain, found.key, found.client_authority, host, trusted)
+    if CLIENT_REFUSED in problem and found.served.first_invalid_certificate(time.time_ns() // 1_000_000):
         return ""
     return problem
 
@@ -167,7 +167,7 @@ def is_valid_server_certificate(chain: bytes) -> bool:
         leaf = x509.load_pem_x509_certificate(chain)
         now_ms = time.time_ns() // 1_000_000
         usages = [each.value for each in leaf.extensions if isinstance(each.value, x509.ExtendedKeyUsage)]
-        in_date = not build_chain(read_certificates(chain), []).first_invalid_at(now_ms)
+        in_date = not build_chain(read_certificates(chain), []).first_invalid_certificate(now_ms)
     except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return False
     return in_date and all(x509.oid.ExtendedKeyUsageOID.SERVER_AUTH in each for each in usages)
@@ -223,7 +223,9 @@ def parse_authorities(pem: bytes | None) -> Mapping[str, Chain]:
 
 def valid_authority_ids(pem: bytes | None, wall_ms: int) -> frozenset[str]:
     """Return the ids, as `parse_authorities` forms them, of the CAs whose whole chain is valid at `wall_ms`."""
-    return frozenset(name for name, chain in parse_authorities(pem).items() if not chain.first_invalid_at(wall_ms))
+    return frozenset(
+        name for name, chain in parse_authorities(pem).items() if not chain.first_invalid_certificate(wall_ms)
+    )
 
 
 def strip_private_keys(pem: bytes) -> bytes:

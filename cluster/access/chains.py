@@ -40,7 +40,7 @@ class Chain(NamedTuple):
     def validities(self) -> tuple[Validity, ...]:
         return tuple(each.validity for each in self.links)
 
-    def first_invalid_at(self, wall_ms: int) -> Link | None:
+    def first_invalid_certificate(self, wall_ms: int) -> Link | None:
         """Return the first certificate that is expired or not yet valid at `wall_ms`, or None if all are valid."""
         return next((each for each in self.links if not each.begins_ms <= wall_ms < each.expires_ms), None)
 

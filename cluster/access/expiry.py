@@ -113,7 +113,7 @@ class _Use:
         """True if the credential was still being used after it should have been renewed."""
         return self.validity.urgency(self.last_call_ms) is not Urgency.NONE
 
-    def is_reported(self, now_ms: int) -> bool:
+    def should_report_expiry(self, now_ms: int) -> bool:
         """Return True if the credential still counts as in use, so that the node's status should list its expiry."""
         idle_ms = now_ms - self.last_call_ms
         if idle_ms > RECENT_MS:
@@ -169,7 +169,9 @@ class CallerExpiries:
         """Return (name, validity) for the most urgent credential in use under each name, sorted by falling urgency."""
         by_name: dict[str, list[Validity]] = {}
         for (name, _), uses in self._uses.items():
-            by_name.setdefault(name, []).extend(each.validity for each in uses.values() if each.is_reported(now_ms))
+            by_name.setdefault(name, []).extend(
+                each.validity for each in uses.values() if each.should_report_expiry(now_ms)
+            )
         rows = [(name, most_urgent_expiry(validities, now_ms)) for name, validities in by_name.items() if validities]
         return sorted(rows, key=lambda row: (-row[1].urgency(now_ms), row[1].expires_ms, row[0]))
 

@@ -205,7 +205,7 @@ def format_proof_line(token: str, expires: date | None = None) -> str:
     return f'proofs = [{{ proof = "{token_proof(token)}", expires = {expires.isoformat()} }}]'
 
 
-def read_grants(path: Path) -> bytes:
+def read_grants_file(path: Path) -> bytes:
     """Return the raw content of the grants file, for `parse_grants`. Raise `FileError` if it cannot be read."""
     return read_bytes(path, TOML_BYTES_MAX)
 

@@ -40,7 +40,7 @@ from garbagetruck.cluster.access.expiry import (
     most_urgent_expiry,
     most_urgent_expiry_in_chain,
 )
-from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants
+from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants_file
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.access.spellings import Spellings
 from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING
@@ -283,7 +283,7 @@ class Access:
     def _reload_grants(self, path: Path) -> str:
         """Load the grants file if it has changed. Return an error message if it is unusable, or else ""."""
         try:
-            content = read_grants(path)
+            content = read_grants_file(path)
             if content == self._content:
                 return self._grants_problem
             self._content = content
@@ -344,7 +344,7 @@ class Access:
                 return problem
             for name in valid_authority_ids(before.client_authority if before else None, now_ms):
                 if (chain := parse_authorities(found.client_authority).get(name)) and (
-                    link := chain.first_invalid_at(now_ms)
+                    link := chain.first_invalid_certificate(now_ms)
                 ):
                     return f'api_tls.client_authority: "{link.name}" in {tls.client_authority} {OUT_OF_DATE}'
             self._install_certificates(found)
@@ -386,7 +386,9 @@ class Access:
             return known
         certificate = self._parse_client_certificate(credentials)
         caller = self._look_up_caller(credentials, certificate, is_use=is_use)
-        if certificate.authority_missing and (self._authority_removed_ms or self.history.removed_authorities):
+        if certificate.authority_missing and (
+            self._authority_removed_ms or self.history.unreported_removed_authorities
+        ):
             # The client connected before its CA was removed, and will not be able to reconnect.
             return caller._replace(certificate_expires_ms=AUTHORITY_MISSING)
         return caller

@@ -13,7 +13,7 @@ CLIENT_REFUSED = "CERTIFICATE_VERIFY_FAILED"
 """The text in gRPC's error when the server could use the certificate, but the client rejected it."""
 
 
-def why_handshake_fails(chain: bytes, key: bytes, client_authority: bytes | None, host: str, trusted: bytes) -> str:
+def find_handshake_error(chain: bytes, key: bytes, client_authority: bytes | None, host: str, trusted: bytes) -> str:
     """Run a test handshake, and return the error message, or "" if it succeeds. This blocks for about 10 ms.
 
     The client trusts the CAs in `trusted`, and expects the server name `host`.

@@ -123,7 +123,7 @@ class History:
         return bool(self._known.authorities)
 
     @property
-    def removed_authorities(self) -> frozenset[str]:
+    def unreported_removed_authorities(self) -> frozenset[str]:
         """The client CAs that were removed, but whose removal has not been reported to the cluster yet."""
         return self._known.authorities - self._current_authorities - self._reported_removed
 

@@ -24,11 +24,11 @@ from garbagetruck.cluster.api import errors, tickets, worker
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_count
-from garbagetruck.cluster.api.rights import Scope, is_reserved
+from garbagetruck.cluster.api.rights import Scope, is_reserved_holder_name
 from garbagetruck.cluster.api.signs_of_life import Owns
 from garbagetruck.cluster.errors import NoLeader, Overloaded
 from garbagetruck.cluster.ids import ID_LENGTH
-from garbagetruck.cluster.machine.leases import lease_not_found
+from garbagetruck.cluster.machine.leases import build_lease_not_found_refusal
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, CleanupSpec, Resource
 from garbagetruck.cluster.machine.operations import NoteRefusal
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
@@ -71,7 +71,7 @@ async def authorize(call: Call, request: Any) -> None:
         if rights.right.verbs == (LEASE,):
             rights.check_holder_name(getattr(request, "holder", ""))
     except CallError:
-        if is_reserved(getattr(request, "holder", "")):
+        if is_reserved_holder_name(getattr(request, "holder", "")):
             raise
         if rights.is_renewal_or_keep(request):
             named = {f"{field}s": _read_ids_from_request(request, field) for field in ("lease_id", "session_id")}
@@ -98,7 +98,9 @@ def is_exempt_from_limits(call: Call, request: Any) -> bool:
     namespace = getattr(request, "namespace", "") or DEFAULT_NAMESPACE
 
     def is_exempt_by_ticket(ticket: str, resource: str | None = None, session_id: str = "") -> bool:
-        return bool(ticket) and machine.ticket_admits(namespace, tickets.lease_id_of(ticket), resource, session_id)
+        return bool(ticket) and machine.ticket_admits(
+            namespace, tickets.ticket_to_lease_id(ticket), resource, session_id
+        )
 
     if isinstance(request, session_pb2.OpenSessionRequest):
         return resumes_expired_session(call, request) or is_exempt_by_ticket(request.ticket)
@@ -137,7 +139,9 @@ def _signs_of_life_for_named_items(call: Call, request: Any) -> Iterator[NoteRef
     elif isinstance(request, temporary_pb2.KeepRequest) and is_lost_keep(call, request):
         yield from signs_of_life_for_lost_keep(call, request)
     elif isinstance(request, temporary_pb2.FindOwnerRequest) and request.ticket:
-        yield NoteRefusal(0, call.namespace, call.rights.caller.grant.name, (tickets.lease_id_of(request.ticket),))
+        yield NoteRefusal(
+            0, call.namespace, call.rights.caller.grant.name, (tickets.ticket_to_lease_id(request.ticket),)
+        )
     elif isinstance(request, lease_pb2.ListLeasesRequest):
         blank = NoteRefusal(0, call.namespace, call.rights.caller.grant.name)
         if not (call.rights.caller.problem or call.rights.had_lease_grant):
@@ -331,12 +335,12 @@ def refuse_releases_of_other_holders(call: Call, ids: tuple[str, ...], positions
     machine = call.node.machine
     operates = grant.can(OPERATE) and not call.rights.caller.problem
 
-    def may_operate(lease_id: str) -> bool:
+    def has_operator_access_to_lease(lease_id: str) -> bool:
         lease = machine.lease(lease_id, machine.clock_ms)
         return operates and grant.covers(call.namespace, lease.resource if lease is not None else "")
 
     return _build_permission_refusals(
-        call, "release", [position for position in positions if not may_operate(ids[position])]
+        call, "release", [position for position in positions if not has_operator_access_to_lease(ids[position])]
     )
 
 
@@ -353,7 +357,7 @@ def refuse_unknown_leases(call: Call, ids: tuple[str, ...]) -> dict[int, Refused
         return {}
     holders = call.node.machine.holders_by_id(call.namespace, ids)
     unknown = (at for at, holder in enumerate(holders) if holder is None and len(ids[at]) == ID_LENGTH)
-    return {at: lease_not_found(ids[at], call.namespace) for at in unknown}
+    return {at: build_lease_not_found_refusal(ids[at], call.namespace) for at in unknown}
 
 
 def _build_permission_refusals(call: Call, action: str, positions: list[int]) -> dict[int, Refused]:
@@ -435,7 +439,7 @@ async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> ac
     )
 
 
-def _proofs_by_grant(grants: Grants) -> defaultdict[str, dict[str, int]]:
+def _credentials_by_grant(grants: Grants) -> defaultdict[str, dict[str, int]]:
     """Return, for each grant name, the grant's credentials (token hashes and certificate names) and their expiry
     times.
     """
@@ -447,8 +451,8 @@ def _proofs_by_grant(grants: Grants) -> defaultdict[str, dict[str, int]]:
 
 def _describe_changes(old: Grants, new: Grants) -> Iterator[tuple[str, str]]:
     """Yield (grant name, description) for each grant that is added, removed or changed in `new`."""
-    old_proofs = _proofs_by_grant(old)
-    new_proofs = _proofs_by_grant(new)
+    old_proofs = _credentials_by_grant(old)
+    new_proofs = _credentials_by_grant(new)
     for name in sorted({*old.by_name, *new.by_name}):
         before = old.by_name.get(name)
         after = new.by_name.get(name)

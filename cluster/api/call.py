@@ -314,7 +314,7 @@ class Call:
         self._view = replace(view, clock_ms=max(view.clock_ms, view.machine.clock_ms), applied_index=applied_index)
         return self._view
 
-    async def item_errors(self, refusals: Sequence[tuple[int, Refused]]) -> list[error_pb2.ItemError]:
+    async def build_item_errors(self, refusals: Sequence[tuple[int, Refused]]) -> list[error_pb2.ItemError]:
         """Convert the refusals of a batch to `ItemError` messages. `refusals` has (position, refusal) in rising order.
 
         The first `ITEMS_PER_SLICE` refusals are converted without yielding to the event loop, because they may belong

@@ -200,7 +200,7 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
         outcomes = await call.commit_items(list(sent.values()))
         refusals |= {at: each for at, each in zip(sent, outcomes, strict=True) if isinstance(each, Refused)}
     return cleanup_pb2.BatchSettleResponse(
-        settled=len(operations) - len(refusals), errors=await call.item_errors(sorted(refusals.items()))
+        settled=len(operations) - len(refusals), errors=await call.build_item_errors(sorted(refusals.items()))
     )
 
 
@@ -509,7 +509,7 @@ def _build_common_filter(
                 not target
                 or any(matches_search(normalize_for_search(step.target), target) for step in _cleanups_to_search(each))
             )
-            and (not outcomes or not outcomes.isdisjoint(translate.outcomes_of(each, machine)))
+            and (not outcomes or not outcomes.isdisjoint(translate.matching_outcome_filters(each, machine)))
         )
 
     return matches_filters

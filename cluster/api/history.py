@@ -39,7 +39,7 @@ The position consists of the time at which the history ended when the first page
 async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryResponse:
     size = pages.page_size(request.page_size)
     until_ms, after = _parse_page_token(request)
-    wanted = _validate_filters(request)
+    wanted = _validate_and_normalize_filters(request)
     wanted.target = call.node.cleanups.normalize_search_target(wanted.target)
     if (history := call.node.history) is None:
         raise StorageAbsent(NO_STORAGE, advice="cleanup list --state done")
@@ -90,7 +90,7 @@ async def _search_page(
         await call.node.budget.wait("lists")
 
 
-def _validate_filters(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
+def _validate_and_normalize_filters(request: history_pb2.ListHistoryRequest) -> history_pb2.ListHistoryRequest:
     """Validate the request's filters, and return them in the form that the storage applies.
 
     A filter that can never match is refused, because an empty result would wrongly suggest that nothing was deleted.

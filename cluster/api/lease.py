@@ -20,7 +20,7 @@ from garbagetruck.cluster.api import access, errors, pages, places, silent_sessi
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, expect_outcome, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
-from garbagetruck.cluster.api.rights import is_reserved
+from garbagetruck.cluster.api.rights import is_reserved_holder_name
 from garbagetruck.cluster.ids import ID_LENGTH, encode_id
 from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Namespace, Resource, Session
 from garbagetruck.cluster.machine.operations import (
@@ -196,7 +196,7 @@ async def batch_renew(call: Call, request: lease_pb2.BatchRenewRequest) -> lease
     outcome = await _renew_leases(call, lease_ids, request.ttl_ms)
     return lease_pb2.BatchRenewResponse(
         remaining_ms=translate.clamp_remaining_times(outcome.remaining_ms),
-        errors=await call.item_errors(outcome.refusals),
+        errors=await call.build_item_errors(outcome.refusals),
     )
 
 
@@ -208,7 +208,7 @@ async def _renew_holder_leases(call: Call, request: lease_pb2.BatchRenewRequest)
     if request.lease_ids:
         raise errors.invalid("lease_ids", "is given together with holder; give one of the two")
     require("holder", request.holder)
-    if is_reserved(request.holder):
+    if is_reserved_holder_name(request.holder):
         raise errors.invalid("holder", "is the reserved holder of all tickets; renew single tickets by lease id")
     listed = lease_pb2.ListLeasesRequest(namespace=request.namespace, holder=request.holder)
     after = pages.parse_numeric_page_token(listed, request.page_token)
@@ -220,7 +220,7 @@ async def _renew_holder_leases(call: Call, request: lease_pb2.BatchRenewRequest)
     outcome = await _renew_leases(call, lease_ids, request.ttl_ms)
     return lease_pb2.BatchRenewResponse(
         remaining_ms=translate.clamp_remaining_times(outcome.remaining_ms),
-        errors=await call.item_errors(outcome.refusals),
+        errors=await call.build_item_errors(outcome.refusals),
         lease_ids=lease_ids,
         next_page_token=pages.next_page_token(listed, page.next_after),
     )
@@ -243,7 +243,7 @@ async def batch_release(call: Call, request: lease_pb2.BatchReleaseRequest) -> l
         call.check_item_count("lease_ids", len(request.lease_ids))
         outcome = await _release_leases(call, request, tuple(request.lease_ids), request.reason)
     return lease_pb2.BatchReleaseResponse(
-        released=outcome.released, errors=await call.item_errors(outcome.refusals), remaining=outcome.remaining
+        released=outcome.released, errors=await call.build_item_errors(outcome.refusals), remaining=outcome.remaining
     )
 
 
@@ -326,7 +326,7 @@ async def _release_holder_leases(call: Call, request: lease_pb2.BatchReleaseRequ
         raise errors.invalid(field, "is given together with holder; give one of the two")
     if request.keep_resource:
         raise errors.invalid("keep_resource", "can be used only with lease_ids, not with holder")
-    if is_reserved(request.holder):
+    if is_reserved_holder_name(request.holder):
         raise errors.invalid("holder", "is the reserved holder of all tickets; release single tickets by lease id")
     foreign = not call.rights.owns(request.holder)
     if foreign:
@@ -524,7 +524,7 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
         generation = tickets.generation_allowed_by_ticket(call, request)
     elif rights.checked:
         rights.require_access(LEASE, call.namespace, request.resource)
-    if rights.checked or is_reserved(request.holder):
+    if rights.checked or is_reserved_holder_name(request.holder):
         rights.check_holder_name(request.holder)
     labels: Labels = ()
     if request.labels:
@@ -571,7 +571,7 @@ def _derive_ticket_lease_id(call: Call, ticket: str) -> str:
 
     Return "" if there is no ticket, or if the cluster's version does not support such exemptions yet.
     """
-    return tickets.lease_id_of(ticket) if ticket and call.node.machine.features.ticket_admissions else ""
+    return tickets.ticket_to_lease_id(ticket) if ticket and call.node.machine.features.ticket_admissions else ""
 
 
 def _adapt_acquire_to_feature_level(call: Call, asked: AcquireLease) -> AcquireLease:
@@ -874,7 +874,7 @@ async def _serve_keep_alive_stream(
             outcomes = iter(await call.commit([each.operation for _, each in renewals if each.operation is not None]))
             for sequence, renewal in renewals:
                 renewed = renewal.take_outcome(outcomes)
-                refused = await call.item_errors(renewed.refusals)
+                refused = await call.build_item_errors(renewed.refusals)
                 yield response(
                     sequence=sequence,
                     remaining_ms=translate.clamp_remaining_times(renewed.remaining_ms),

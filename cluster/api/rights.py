@@ -20,7 +20,7 @@ EVERYTHING = Grant("", "admin", (ALL,), holders=(ALL,), cleanups=(ALL,))
 _ADMIN_LINES = '; "The admin\'s grant" in `garbagetruck docs undo` has the lines to add to grants.toml'
 
 
-def is_reserved(holder: str) -> bool:
+def is_reserved_holder_name(holder: str) -> bool:
     """Return True if this holder name is reserved, so that no caller may use it.
 
     Do not use this to find out whether a lease is a ticket: check the lease's kind.
@@ -117,7 +117,7 @@ class Rights:
         """The grant that limits what responses show: the caller's grant if access is enforced, or else `EVERYTHING`."""
         self._counted = False
 
-    def is_revoked(self, namespace: str) -> bool:
+    def is_lease_access_revoked(self, namespace: str) -> bool:
         """Return True if the current grants no longer let the caller lease in the namespace.
 
         This only checks. It neither raises nor counts a refused call.
@@ -199,7 +199,7 @@ class Rights:
 
     def check_holder_name(self, holder: str) -> None:
         """Refuse the call if the holder name is reserved, or the caller's grant may not use it."""
-        if is_reserved(holder):
+        if is_reserved_holder_name(holder):
             raise errors.invalid("holder", f"{holder!r} is reserved for tickets; choose another name")
         if holder and not self.owns(holder):
             longer = self.grant.find_other_grant_for_holder(self._namespace, holder)
@@ -208,7 +208,9 @@ class Rights:
 
     def owns(self, holder: str) -> bool:
         """Return True if the caller may use this holder name in the request's namespace."""
-        return self.grant.can(LEASE) and self.grant.owns(self._namespace, holder) and not is_reserved(holder)
+        return (
+            self.grant.can(LEASE) and self.grant.owns(self._namespace, holder) and not is_reserved_holder_name(holder)
+        )
 
     def require_reason(self, reason: str, action: str) -> None:
         """Refuse the call if access control is on, and the operator gave no reason for `action`."""

@@ -100,7 +100,7 @@ async def _run_session_stream(
     retry_s = RETRY_S_MIN
     allowed_s = responded_s = loop.time()
     while (due_in_ms := await _renewal_due_in_ms(call, stream)) is not None:
-        if not call.rights.is_revoked(call.namespace):
+        if not call.rights.is_lease_access_revoked(call.namespace):
             allowed_s = loop.time()
         elif loop.time() > allowed_s + DENIED_S_MAX:
             await access.authorize(call, request)

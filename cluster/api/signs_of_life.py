@@ -98,7 +98,7 @@ class SignsOfLife:
         These holders would otherwise look dead, because the node never sees their failed TLS handshakes.
         """
         with suppress(Overloaded):  # The next call of this method retries.
-            if removed := access.history.removed_authorities:
+            if removed := access.history.unreported_removed_authorities:
                 await self.add(NoteRefusal(0, DEFAULT_NAMESPACE, "", cause=LockoutCause.AUTHORITY_REMOVED)).wait()
                 access.mark_removal_reported(removed)
             if not access.certificate_valid:
@@ -151,11 +151,13 @@ class SignsOfLife:
         A lease or session belongs to others if the caller is not permitted to use its holder's name.
         """
 
-        def foreign_ids(ids: tuple[str, ...]) -> tuple[str, ...]:
+        def ids_of_other_holders(ids: tuple[str, ...]) -> tuple[str, ...]:
             holders = zip(ids, self._machine.holders_by_id(sign.namespace, ids), strict=True)
             return tuple(each for each, holder in holders if holder is not None and not owns(holder))
 
-        return replace(sign, lease_ids=foreign_ids(sign.lease_ids), session_ids=foreign_ids(sign.session_ids))
+        return replace(
+            sign, lease_ids=ids_of_other_holders(sign.lease_ids), session_ids=ids_of_other_holders(sign.session_ids)
+        )
 
     def _is_supported_by_cluster(self, sign: NoteRefusal) -> bool:
         """Return True if the cluster's version allows this kind of `NoteRefusal` operation in the Raft log."""

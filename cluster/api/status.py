@@ -75,7 +75,7 @@ def cluster_status(
         feature_level=view.machine.feature_level,
         quorum=build_message(cluster_pb2.Quorum, _compute_quorum_status(members, statuses, header.leader_id)),
     )
-    add_counts(status, view.machine, view.clock_ms)
+    add_counts_and_limits(status, view.machine, view.clock_ms)
     add_notices(status.cleanup, view, statuses.get(header.leader_id), report, call.rights.effective_grant)
     status.cleanup.unknown_handlers.extend(unknown_handlers(statuses.values()))
     add_removed_bytes(
@@ -92,8 +92,8 @@ def cluster_status(
     warnings.extend(report.duplicate_handler_warnings())
     warnings.extend(removed_authority_warnings(statuses.values()))
     warnings.extend(keeps)
-    warnings.extend(notices.warn_about_store_space(statuses.values()))
-    warnings.extend(notices.warn_about_slow_cluster_time(statuses.values()))
+    warnings.extend(notices.store_space_warnings(statuses.values()))
+    warnings.extend(notices.slow_cluster_time_warnings(statuses.values()))
     warnings.extend(f"{each.node_id}: {text}" for each in statuses.values() for text in each.history_warnings)
     _add_warnings(status, warnings)
     if not call.rights.may_see(""):
@@ -409,10 +409,10 @@ def add_removed_bytes(status: cluster_pb2.CleanupStatus, rows: Iterable[Removed]
         status.removed.add(**{name: min(sum(getattr(each, name) for each in rest), 2**63 - 1) for name in counts})
 
 
-def add_counts(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: int) -> None:
+def add_counts_and_limits(status: cluster_pb2.ClusterStatus, machine: Machine, clock_ms: int) -> None:
     """Add the state machine's counts and limits to a status."""
     summary = machine.summary()
-    keeps = machine.keep_statistics()
+    keeps = machine.get_keep_statistics()
     cleanup = build_message(
         cluster_pb2.CleanupStatus,
         summary,

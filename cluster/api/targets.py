@@ -46,7 +46,7 @@ async def inspect_targets(
         size_bytes += len("".join(targets + problems).encode())
         if size_bytes > pages.RESPONSE_BYTES_MAX:
             break
-    keeps = machine.keep_statistics()  # Read this last, because old keeps may have been evicted during the call.
+    keeps = machine.get_keep_statistics()  # Read this last, because old keeps may have been evicted during the call.
     response.keeps_remembered = keeps.remembered
     response.keeps_since_ms = keeps.complete_since_ms
     response.keeps_since_wall_ms = keeps.complete_since_ms and machine.time_of_day(keeps.complete_since_ms)

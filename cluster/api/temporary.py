@@ -638,7 +638,7 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
     owner = _find_resource_for_ticket(call, request, thing)
     ticket = tickets.encode_ticket(call, request.secret, thing.place)
     check_text("ticket", ticket, OTHER_BYTES_MAX)
-    lease_id = tickets.lease_id_of(ticket)
+    lease_id = tickets.ticket_to_lease_id(ticket)
     resource = PERMANENT_PREFIX + lease_id if owner is None else owner.name
     generation = 0 if owner is None else owner.generation
     operation = replace(asked, lease_id=lease_id, resource=resource, generation=generation)
@@ -676,7 +676,7 @@ async def end_ticket(call: Call, request: temporary_pb2.EndTicketRequest) -> tem
         await call.read()
     tickets.decode_ticket_location(call, request.ticket)
     await call.submit(
-        ReleaseLeases(call.entered_ms, call.namespace, (tickets.lease_id_of(request.ticket),)), LeasesReleased
+        ReleaseLeases(call.entered_ms, call.namespace, (tickets.ticket_to_lease_id(request.ticket),)), LeasesReleased
     )
     return temporary_pb2.EndTicketResponse()
 

@@ -71,14 +71,14 @@ def decode_ticket_location(call: Call, text: str) -> temporary_pb2.Place:
     return place
 
 
-def lease_id_of(text: str) -> str:
+def ticket_to_lease_id(text: str) -> str:
     return encode_id(hashlib.blake2b(text.encode(), digest_size=ID_LENGTH, person=b"ticket").digest())
 
 
 def find_ticket_lease(call: Call, text: str) -> LeaseView | None:
     """Return the ticket's lease, active or ended, from this node's state. Return None if the lease is not known."""
     machine = call.node.machine
-    lease = machine.lease(lease_id_of(text), machine.clock_ms)
+    lease = machine.lease(ticket_to_lease_id(text), machine.clock_ms)
     return lease if lease and (lease.namespace, lease.kind) == (call.namespace, LeaseKind.TICKET) else None
 
 

@@ -172,7 +172,7 @@ ENDINGS: Mapping[CleanupOutcome, str] = {
 }
 
 
-def outcome_of(resource: Resource | Tombstone, machine: Queries) -> event_pb2.CleanupOutcome.ValueType:
+def current_cleanup_outcome(resource: Resource | Tombstone, machine: Queries) -> event_pb2.CleanupOutcome.ValueType:
     """Return the outcome of the resource's cleanup, or its progress so far if it has not finished."""
     if isinstance(resource, Tombstone):
         return OUTCOMES[resource.outcome]
@@ -181,14 +181,16 @@ def outcome_of(resource: Resource | Tombstone, machine: Queries) -> event_pb2.Cl
     return _latest_cleanup_outcome(resource, machine)
 
 
-def outcomes_of(resource: Resource | Tombstone, machine: Queries) -> set[event_pb2.CleanupOutcome.ValueType]:
+def matching_outcome_filters(
+    resource: Resource | Tombstone, machine: Queries
+) -> set[event_pb2.CleanupOutcome.ValueType]:
     """Return every value of the `outcome` search filter that this resource matches.
 
     There can be several. For example, a cleanup that has deleted part of its target may also have failed.
     """
     if isinstance(resource, Resource) and machine.batch_progress(resource):
         return {event_pb2.CLEANUP_OUTCOME_GOES_ON, _latest_cleanup_outcome(resource, machine)}
-    return {outcome_of(resource, machine)}
+    return {current_cleanup_outcome(resource, machine)}
 
 
 def _latest_cleanup_outcome(resource: Resource, machine: Queries) -> event_pb2.CleanupOutcome.ValueType:
@@ -322,7 +324,7 @@ def resource_message(
     if kept_by := machine.kept_by(resource):
         message.kept_by = kept_by
     if resource.claims or resource.last_error or machine.handler_answer(resource):
-        message.cleanup_outcome = outcome_of(resource, machine)
+        message.cleanup_outcome = current_cleanup_outcome(resource, machine)
         message.outcome_detail = describe_progress(resource, machine)
     if resource.trash:
         message.trash_until_wall_ms = max(resource.trash)
@@ -353,7 +355,7 @@ def cleanup_message(
     if answer := machine.handler_answer(resource):
         message.locked = answer.is_locked
     if resource.claims or resource.last_error or answer:
-        message.outcome = outcome_of(resource, machine)
+        message.outcome = current_cleanup_outcome(resource, machine)
         message.outcome_detail = describe_progress(resource, machine, clock_ms)
     return message
 
@@ -495,7 +497,7 @@ def build_explain_response(story: Story, view: ReadView, missing: Obstacle | Non
         ended_leases=[lease_message(each, machine) for each in story.ended_leases],
         embargo_until_ms=story.embargo_until_ms,
         kept=story.kept_ms is not None,
-        kept_wall_ms=0 if story.kept_ms is None else machine.time_of_day(_keep_time_ms(story, view)),
+        kept_wall_ms=0 if story.kept_ms is None else machine.time_of_day(_kept_at_ms(story, view)),
     )
 
 
@@ -510,14 +512,16 @@ def summarize_resource_status(story: Story, view: ReadView) -> str:
     )
     was_name_kept = story.kept_ms is not None and not (story.kept_targets or story.kept_by)
     if was_name_kept and record is not None and record.cleanup:
-        ago = _format_age(_keep_time_ms(story, view), view)
+        ago = _format_age(_kept_at_ms(story, view), view)
         if isinstance(record, Tombstone) and view.machine.is_kept(record.cleanup.target):
             return f"kept {ago} ago, and not cleaned until `lease acquire --unkeep`; before that: {summary}"
         summary += f"; another resource with this name was kept {ago} ago"
     if record is None and story.events and (until_ms := story.events[-1].trash_until_ms):
         summary += f"; what was removed is {_format_trash_period(until_ms)}"
     if left_ms > 0 and not isinstance(record, Resource):
-        summary += f"; the name is blocked for {_format_span(left_ms)} more, because a late deletion may still arrive"
+        summary += (
+            f"; the name is blocked for {_format_time_span(left_ms)} more, because a late deletion may still arrive"
+        )
     return summary
 
 
@@ -571,11 +575,11 @@ def _summarize_kept_resource(story: Story, last: Event | None, view: ReadView) -
             ended += f" (its cleanups: {', '.join(each.replace('_', ' ') or 'done' for each in last.outcomes)})"
     if story.kept_ms is None:
         return f"{ended}; the cluster remembers no keep under this name"
-    kept = f"kept {_format_age(_keep_time_ms(story, view), view)} ago, and not cleaned until `lease acquire --unkeep`"
+    kept = f"kept {_format_age(_kept_at_ms(story, view), view)} ago, and not cleaned until `lease acquire --unkeep`"
     return f"{kept}; {ended}" if ended else kept
 
 
-def _keep_time_ms(story: Story, view: ReadView) -> int:
+def _kept_at_ms(story: Story, view: ReadView) -> int:
     """Return the cluster time at which the resource's target was made permanent.
 
     The state stores this time only in whole seconds. If the resource has an event in that second, return the event's
@@ -613,8 +617,8 @@ def _format_age(at_ms: int, view: ReadView) -> str:
     """
     then_ms = view.machine.time_of_day(at_ms)
     if then_ms:
-        return _format_span(view.machine.time_of_day(view.clock_ms) - then_ms)
-    return _format_span(view.clock_ms - at_ms)
+        return _format_time_span(view.machine.time_of_day(view.clock_ms) - then_ms)
+    return _format_time_span(view.clock_ms - at_ms)
 
 
 def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries) -> str:
@@ -623,8 +627,8 @@ def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries)
         return "" if story.kept_ms is None else "; it was kept, so it is not cleaned"
     if other := next((each for each in story.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
         return f"; after the last lease ends, it is not cleaned, because {describe_obstacle(other)}"
-    grace = _format_span(machine.grace_ms(resource))
-    grace_after_release = _format_span(machine.grace_ms(copy_as_if_released(resource)))
+    grace = _format_time_span(machine.grace_ms(resource))
+    grace_after_release = _format_time_span(machine.grace_ms(copy_as_if_released(resource)))
     ordered = ""
     if resource.grace_ended:
         when = "as soon as the last lease ends"
@@ -674,10 +678,10 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
         return f"{since}; {progress or 'its cleanup is due and waits for its turn'}"
     if progress:
         since = f"{since}; {_describe_last_handler_result(resource, story.answer, None)}"
-    until = f", for {_format_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
+    until = f", for {_format_time_span(first.until_ms - clock_ms)} more" if first.until_ms > clock_ms else ""
     not_cleaned = "not cleaned" if first.kind is Wait.KEPT else "not cleaned yet"
     return f"{since}; {not_cleaned} because {describe_obstacle(first)}{until}"
 
 
-def _format_span(span_ms: int) -> str:
+def _format_time_span(span_ms: int) -> str:
     return format_remaining(max(0, span_ms))

@@ -62,17 +62,19 @@ def open_storage(section: StorageSection, cluster_id: str, executor: Executor, *
     return DirectoryStorage(section.folder, cluster_id, executor)
 
 
-def check_access(section: StorageSection) -> Iterator[Problem]:
+def find_storage_access_problems(section: StorageSection) -> Iterator[Problem]:
     """Yield the problems that would keep a node from writing its backups. Connects and blocks, but changes nothing."""
     if section.kind == "postgres":
         try:
-            from garbagetruck.storage.postgres.storage import check_storage
+            from garbagetruck.storage.postgres.storage import check_storage_writable
         except (Exception, SystemExit) as error:  # noqa: BLE001 - importing a library can raise anything
             message = format_import_error(error) if find_spec("asyncpg") else _NO_DRIVER
             yield Problem("storage", message)
             return
         try:
-            asyncio.run(check_storage(postgres_settings(section, application_name="garbagetruck config check")))
+            asyncio.run(
+                check_storage_writable(postgres_settings(section, application_name="garbagetruck config check"))
+            )
         except StorageError as error:
             yield Problem(
                 "storage",
@@ -91,13 +93,15 @@ def check_access(section: StorageSection) -> Iterator[Problem]:
 def history_warnings(section: StorageSection) -> Iterator[str]:
     """Yield a warning if a node could not write the history. Connects and blocks.
 
-    Call this only if `check_access` found no problem.
+    Call this only if `find_storage_access_problems` found no problem.
     """
     if section.kind == "postgres" and section.history_retention_ms:
-        from garbagetruck.storage.postgres.storage import check_history
+        from garbagetruck.storage.postgres.storage import check_history_writable
 
         try:
-            asyncio.run(check_history(postgres_settings(section, application_name="garbagetruck config check")))
+            asyncio.run(
+                check_history_writable(postgres_settings(section, application_name="garbagetruck config check"))
+            )
         except StorageError as error:
             yield f"storage: {error}. Until then no history is written; snapshots and the archive are not affected"
 

@@ -272,11 +272,11 @@ class NodeLedger(Ledger, ApplyListener):
 
     @override
     def waiting_by_host(self, handler: str) -> Mapping[str, int]:
-        return self._machine.ready_by_host(handler)
+        return self._machine.ready_counts_by_host(handler)
 
     @override
     def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
-        return self._machine.ready_by_namespace(handler, host)
+        return self._machine.ready_counts_by_namespace(handler, host)
 
     @override
     def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:
@@ -352,7 +352,7 @@ class NodeLedger(Ledger, ApplyListener):
         try:
             if self._held():
                 return False  # reporting "not leading" keeps the executor from starting any deletion
-            return self._leadership.leading and self._clock.ms_since_confirmed() <= self._proved_within_ms
+            return self._leadership.leading and self._clock.time_since_last_probe_ms() <= self._proved_within_ms
         except NotLeadingError:
             return False  # another thread called this just as the leadership was lost
 

@@ -264,7 +264,7 @@ class CleanupExecutor:
     def _update_handler_limits(self) -> None:
         """Update the concurrency limits, rate limits and speed trackers to match the registry's current handlers."""
         found = {name: each for name in self._registry.names if (each := self._registry.find(name)) is not None}
-        self._slots.set_handlers(
+        self._slots.set_handler_limits(
             {
                 name: each.settings.slots_max
                 for name, each in found.items()
@@ -342,7 +342,9 @@ class CleanupExecutor:
                 backlog = leadership.backlogs[handler] = known.get(handler) or Backlog()
                 running[handler] = self._running[handler]
                 now_s = self._monotonic_ns() / NS_PER_S
-                step = backlog.next_step_size(count, self._count_attempts_since(handler, now_s - STEP_S_MAX), now_s)
+                step = backlog.compute_attempts_to_start(
+                    count, self._count_attempts_since(handler, now_s - STEP_S_MAX), now_s
+                )
                 if self._ledger.has_recent_client_writes():
                     self._running_max[handler] = min(running[handler] + step, SLOTS_MAX)
         return running
@@ -355,7 +357,9 @@ class CleanupExecutor:
     def _start_local_attempts(self, leadership: _Leadership) -> None:
         now_s = self._monotonic_ns() / NS_PER_S
         batch_max = self._settings.file_attempts_max
-        ahead = Counter({handler: pace.extra_attempts(batch_max, now_s) for handler, pace in self._paces.items()})
+        ahead = Counter(
+            {handler: pace.extra_attempts_allowed(batch_max, now_s) for handler, pace in self._paces.items()}
+        )
 
         def iter_startable_resources(handler: str) -> Iterator[Resource]:
             has_room = partial(self._slots.has_room, handler, ahead[handler])

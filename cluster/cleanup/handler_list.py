@@ -102,6 +102,6 @@ def _worker_to_proto(worker: Worker) -> cleanup_pb2.Worker:
         concurrency=worker.offer.concurrency,
         running=worker.running,
         fences=worker.offer.fences,
-        contested=worker.is_contested,
+        contested=worker.has_host_id_conflict,
         machine=worker.offer.machine,
     )

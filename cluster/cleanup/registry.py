@@ -286,7 +286,7 @@ class HandlerRegistry:
             raise
         except Exception as error:  # a plug-in's failure must not look like a bug in the API
             raise HandlerFaultError(name, f"canonical_target raised {error!r}") from error
-        if name in self._unreachable and comparison.needs_id(target):
+        if name in self._unreachable and comparison.is_in_unidentified_store(target):
             raise HandlerDisabledError(name, self._unreachable[name])
         target = comparison.to_stored_target(target)
         _validate_target(name, registered.handler, target)

@@ -113,9 +113,9 @@ class Slots:
         self._in_use: Counter[str] = Counter()
         """The number of occupied slots for each handler that has any."""
         self._extra: Counter[str] = Counter()
-        self.set_handlers(handlers_max)
+        self.set_handler_limits(handlers_max)
 
-    def set_handlers(self, handlers_max: Mapping[str, int | None]) -> None:
+    def set_handler_limits(self, handlers_max: Mapping[str, int | None]) -> None:
         """Recompute each handler's limit. Slots that are in use stay in use."""
         share = max(1, self._slots_max // max(1, len(handlers_max)))
         self._handlers_max = {name: min(self._slots_max, bound or share) for name, bound in handlers_max.items()}
@@ -189,7 +189,7 @@ class Pace:
     _mean_s: float = 0.0
     _valid_until_s: float = 0.0
 
-    def extra_attempts(self, concurrency: int, now_s: float) -> int:
+    def extra_attempts_allowed(self, concurrency: int, now_s: float) -> int:
         """Return how many attempts may run beyond the normal limit now, given that `concurrency` cleanups run in
         parallel.
         """
@@ -266,7 +266,7 @@ class Backlog:
         """Suspend the throttling for the next `for_s` seconds."""
         self._hurry_until_s = max(self._hurry_until_s, now_s + for_s)
 
-    def next_step_size(self, waiting: int, fresh: int, now_s: float) -> int:
+    def compute_attempts_to_start(self, waiting: int, fresh: int, now_s: float) -> int:
         """Return how many attempts may start now.
 
         `fresh` is the number of running attempts younger than `STEP_S_MAX`.

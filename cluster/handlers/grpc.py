@@ -43,7 +43,7 @@ from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     find_secret,
     read_options,
-    refuse_empty_secret,
+    reject_empty_secret,
     serialize_store_options,
 )
 from garbagetruck.v1 import cleanup_handler_pb2 as wire
@@ -76,7 +76,7 @@ class GrpcOptions(services.ServiceOptions, frozen=True, kw_only=True):
 def read_grpc_options(handler: str, options: Mapping[str, object]) -> GrpcOptions:
     """Parse and validate the options of a `grpc` handler. Raises `HandlerSettingsError`."""
     parsed = read_options(handler, options, GrpcOptions)
-    refuse_empty_secret(handler, options, "tls", "authority")
+    reject_empty_secret(handler, options, "tls", "authority")
     _check_address(handler, parsed)
     if len(parsed.metadata) > METADATA_MAX:
         raise HandlerSettingsError(handler, "metadata", "has too many entries", f"name at most {METADATA_MAX}")

@@ -50,7 +50,7 @@ from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     find_secret,
     read_options,
-    refuse_empty_secret,
+    reject_empty_secret,
     serialize_store_options,
 )
 
@@ -143,7 +143,7 @@ def read_http_options(handler: str, options: Mapping[str, object]) -> HttpOption
     """Parse and validate the options of an `http` handler. Raises `HandlerSettingsError`."""
     parsed = read_options(handler, options, HttpOptions)
     for keys in (["signing_secret"], ["answer_header"], ["tls", "authority"]):
-        refuse_empty_secret(handler, options, *keys)
+        reject_empty_secret(handler, options, *keys)
     _check_base_url(handler, parsed.base_url, parsed.allow_addresses)
     if len(parsed.headers) > HEADERS_MAX:
         raise HandlerSettingsError(handler, "headers", "has too many entries", f"name at most {HEADERS_MAX}")
@@ -226,7 +226,7 @@ _TARGET_SPECIFIC_STATUSES = frozenset({_MULTI_STATUS, 409, 412, 423})
 """The HTTP statuses that indicate a problem with one target, and not with the whole service."""
 
 
-def asks_to_retry_later(status: int, again_in_s: float | None) -> bool:
+def is_retry_later_response(status: int, again_in_s: float | None) -> bool:
     """Return True if the response only asks the caller to try again later, which does not count as a failure."""
     return status in _PUT_OFF and (status != _UNAVAILABLE or again_in_s is not None)
 
@@ -239,7 +239,7 @@ def response_to_result(
     Unless the target is gone, the result quotes the response body `answer`, with `secrets` redacted.
     """
     detail = format_response_excerpt(answer, secrets)
-    if asks_to_retry_later(status, again_in_s):
+    if is_retry_later_response(status, again_in_s):
         return CleanupResult.accepted(
             f"{status}: {_PUT_OFF[status]}{detail}", again_in_s=again_in_s, put_off=status != HTTPStatus.ACCEPTED
         )

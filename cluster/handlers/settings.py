@@ -137,7 +137,7 @@ def find_secret(options: Mapping[str, object], *keys: str) -> Secret | None:
     return value if isinstance(value, Secret) else None
 
 
-def refuse_empty_secret(handler: str, options: Mapping[str, object], *keys: str) -> None:
+def reject_empty_secret(handler: str, options: Mapping[str, object], *keys: str) -> None:
     """Raise `HandlerSettingsError` if the option at `keys` was read from an empty file or environment variable.
 
     Use this for options that enable a protection, so that an empty source cannot silently disable it.

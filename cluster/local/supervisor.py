@@ -293,7 +293,7 @@ class Supervisor:
                 child = self._children.get(node_id)
                 if child is not None and not (child.running or self.restart or layout.was_removed(child.node)):
                     return f"{_describe_exit(child)}\n{_format_log_tail(child.node)}"
-                missing[node_id] = "" if child is None else await _why_not_ready(child.node)
+                missing[node_id] = "" if child is None else await _fetch_not_ready_reasons(child.node)
                 if not missing[node_id]:
                     del missing[node_id]
             reasons = "; ".join(f"{node_id}: {why}" for node_id, why in missing.items())
@@ -415,7 +415,7 @@ def _format_for_terminal(text: str) -> str:
     return "up: " + "\n".join(map(printable, text.split("\n")))
 
 
-async def _why_not_ready(node: LocalNode) -> str:
+async def _fetch_not_ready_reasons(node: LocalNode) -> str:
     """Query the node's `/readyz`, and return the reasons why it is not ready, or an empty string if it is ready."""
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):

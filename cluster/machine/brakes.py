@@ -184,7 +184,7 @@ def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
     silent_since_ms = departures.record_lease_expiry(state, lease) if state.features.departures else None
     if silent_since_ms is not None:
         if kind is HEARTBEAT and _was_silent_holder_overlooked(state, lease, silent_since_ms):
-            _engage_for_overlooked_holder(state, lease.namespace)
+            _reengage_for_overlooked_holder(state, lease.namespace)
         if departures.went_silent_alone(state, lease):
             return
     recent = state.expired_holders.setdefault(lease.namespace, {})
@@ -396,7 +396,7 @@ def _was_silent_holder_overlooked(state: State, lease: Lease, heard_ms: int) -> 
     return not was_known_to_be_silent
 
 
-def _engage_for_overlooked_holder(state: State, name: str) -> None:
+def _reengage_for_overlooked_holder(state: State, name: str) -> None:
     """Engage a namespace's brake again, because a silent holder was overlooked when a brake was last released.
 
     The brake then waits until every missing holder has returned, because there is no recorded total of holders to
@@ -480,7 +480,12 @@ def _release_fleet_brake_if_holders_returned(state: State, fleet: FleetBrake) ->
     if are_too_many_holders_missing(fleet.settings, missing + silent, fleet.known_holders):
         state.fleet = replace(fleet, checked_ms=state.clock_ms)
     else:
-        release(state, FLEET, sentences.describe_fleet_returned(missing, fleet.known_holders, silent), returning=True)
+        release(
+            state,
+            FLEET,
+            sentences.describe_fleet_holders_returned(missing, fleet.known_holders, silent),
+            returning=True,
+        )
 
 
 def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, returning: bool = False) -> None:
@@ -493,7 +498,7 @@ def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, r
     _forget_missing_holders(state, scope)
     state.brake_reviews.discard(scope)
     wait_ms = _wait_after_release_ms(state, scope, waits=waits, returning=returning)
-    brake_scopes.mark_released(state, scope, state.time_after_ms(wait_ms))
+    brake_scopes.mark_released(state, scope, state.deadline_after_ms(wait_ms))
     event_type = EventType.FLEET_BRAKE_RELEASED if scope == FLEET else EventType.BRAKE_RELEASED
     state.emit(event_type, scope, detail=reason)
 

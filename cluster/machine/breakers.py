@@ -41,7 +41,7 @@ def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused
     pause_ms = min(max(operation.pause_ms, PAUSE_MS_MIN), PAUSE_MS_MAX)
     pause_ms_max = min(max(operation.pause_ms_max, pause_ms), PAUSE_MS_MAX)
     reason = operation.reason.encode()[:REASON_BYTES_MAX].decode("utf-8", "ignore")
-    breaker = Breaker(handler, reason, state.clock_ms, state.time_after_ms(pause_ms), pause_ms, pause_ms_max)
+    breaker = Breaker(handler, reason, state.clock_ms, state.deadline_after_ms(pause_ms), pause_ms, pause_ms_max)
     state.breakers.put(handler, breaker)
     state.emit(EventType.BREAKER_OPENED, detail=sentences.describe_breaker_opened(handler, reason, pause_ms))
     return Acknowledged()
@@ -100,7 +100,7 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
         pause_ms = breaker.pause_ms if keeps_pause else min(2 * breaker.pause_ms, breaker.pause_ms_max)
         changed = replace(
             breaker,
-            trial_ms=state.time_after_ms(pause_ms),
+            trial_ms=state.deadline_after_ms(pause_ms),
             pause_ms=pause_ms,
             trial_token=0,
             failed_trials=breaker.failed_trials + 1,

@@ -111,7 +111,7 @@ def grant_claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) ->
     assert resource is not None, "checked above"
     assert resource.cleanup is not None, "checked above"
     current_claim = Claim(
-        state.next_token(),
+        state.issue_fencing_token(),
         resource.attempts + 1,
         state.epoch,
         operation.executor,
@@ -153,7 +153,7 @@ def _check_claim(
         return resources.not_found_refusal(operation.namespace, operation.resource)
     if resource.generation != operation.generation or resource.revision != operation.revision:
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} changed since the claim was proposed")
-    return obstacles.claim_refusal(state, operation, resource, sweep_behind=sweep_behind)
+    return obstacles.refuse_if_not_claimable(state, operation, resource, sweep_behind=sweep_behind)
 
 
 def apply_report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
@@ -205,7 +205,7 @@ def _apply_report_without_deletion(
         resource = transitions.mark_nothing_deleted(state, resource)
     if result in _PROGRESS:
         if not untouched:
-            resources.record_late_attempt(state, resource, current_claim, until_ms=state.time_after_ms(again_in_ms))
+            resources.record_late_attempt(state, resource, current_claim, until_ms=state.deadline_after_ms(again_in_ms))
         return _schedule_unfinished_cleanup(state, resource, result, error, again_in_ms, begun=not operation.put_off)
     if resource.key in state.pending_verdicts:
         return _record_report_with_pending_verdict(state, resource, current_claim, EventType.CLEANUP_FAILED, error)
@@ -224,12 +224,12 @@ def _apply_batch_report(
     """
     batches = operation.batches
     if batches is None or not row_batches.is_deleting_in_batches(state, resource):
-        row_batches.count_batches_used_by_claim(
+        row_batches.record_batches_used_by_claim(
             state, resource, BatchReport() if _attempt_deleted_nothing(operation) else None
         )
         return None
     is_first = not row_batches.has_committed_batch(state, resource)
-    row_batches.count_batches_used_by_claim(state, resource, batches)
+    row_batches.record_batches_used_by_claim(state, resource, batches)
     # Making the resource permanent removes its record, which is not allowed while it has a hold. So if the handler
     # wants to keep a held resource, the handler is called again after the hold ends.
     is_keep_deferred = operation.result is ReportResult.KEEP and bool(resource.holds)
@@ -399,7 +399,7 @@ def _auto_retry_dead_letters(state: State, handler: str) -> None:
     for generation in state.awaiting_revival.get(handler, [])[:REVIVED_PER_SUCCESS_MAX]:
         dead = state.resources.get_by_generation(generation)
         _recheck_first_step_if_restored(state, transitions.retry_dead_letter(state, dead))
-        state.emit_to_chronicle(EventType.CLEANUP_RETRIED, dead, sentences.describe_automatic_retry())
+        state.emit_and_store_resource_event(EventType.CLEANUP_RETRIED, dead, sentences.describe_automatic_retry())
 
 
 def _schedule_unfinished_cleanup(
@@ -435,7 +435,7 @@ def _emit_progress_event(
     """
     detail = sentences.describe_report(current_claim, text)
     if is_first:
-        state.emit_to_chronicle(event, resource, detail, token=current_claim.token)
+        state.emit_and_store_resource_event(event, resource, detail, token=current_claim.token)
     else:
         state.emit(event, *resource.key, token=current_claim.token, detail=detail)
 
@@ -462,7 +462,7 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
         due_ms = max(due_ms, state.clock_ms + len(state.answers.locked) * PAUSE_MS_PER_LOCK)
     transitions.postpone(state, resource, due_ms)
     if is_first_answer:  # record only the first response, because the handler may repeat it for years
-        state.emit_to_chronicle(EventType.CLEANUP_POSTPONED, resource, sentences.from_operation(because))
+        state.emit_and_store_resource_event(EventType.CLEANUP_POSTPONED, resource, sentences.from_operation(because))
     return CleanupReported(ResourceState.DUE, due_ms)
 
 
@@ -517,7 +517,7 @@ def expire_claim(state: State, resource: Resource) -> None:
     # every attempt would never become a dead letter.
     error = sentences.describe_expired_claim(current_claim, still_leads=current_claim.epoch == state.epoch)
     breakers.end_trial(state, resource, ReportResult.FAILED)
-    row_batches.count_batches_used_by_claim(state, resource, None)
+    row_batches.record_batches_used_by_claim(state, resource, None)
     if pending := state.pending_verdicts.discard(resource.key):
         _apply_done_or_abandoned(state, resource, pending)
     else:
@@ -537,7 +537,7 @@ def cancel_claim_after_restore(state: State, resource: Resource) -> None:
     current_claim = resource.claim
     assert current_claim is not None, "a resource must have a claim for a restore to cancel that claim"
     breakers.end_trial(state, resource, ReportResult.NOT_ATTEMPTED)
-    row_batches.count_batches_used_by_claim(state, resource, None)
+    row_batches.record_batches_used_by_claim(state, resource, None)
     resource = _record_possible_deletion(state, resource, current_claim, unanswered=True)
     pending = state.pending_verdicts.discard(resource.key)
     if pending is None:
@@ -583,7 +583,7 @@ def _record_target_gone(
     if outcome and resource.interrupted is None:
         _update_outcome_counters(state, resource, outcome)
         if outcome is ALREADY_GONE:
-            detail = sentences.describe_found_nothing(current_claim)
+            detail = sentences.describe_target_already_gone(current_claim)
     if trash_until_ms:
         previous = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
         state.cleaned.put(resource.namespace, replace(previous, trashed=previous.trashed + 1))
@@ -701,7 +701,7 @@ def _complete_current_cleanup(
         all_outcomes = outcomes if is_cleaned else ()
         event_outcome = overall_outcome(all_outcomes) if all_outcomes else outcome
         until_ms = max(trash) if is_cleaned and trash else trash_until_ms
-        done_event = state.emit_to_chronicle(
+        done_event = state.emit_and_store_resource_event(
             kind,
             resource,
             detail,
@@ -763,8 +763,8 @@ def _record_report_with_pending_verdict(
 
     The claim stays in place until its deadline, because the attempt may still take effect.
     """
-    state.emit_to_chronicle(
-        kind, resource, sentences.describe_report_under_verdict(current_claim, error), token=current_claim.token
+    state.emit_and_store_resource_event(
+        kind, resource, sentences.describe_report_without_retry(current_claim, error), token=current_claim.token
     )
     return CleanupReported(resource.state, current_claim.deadline_ms + 1)
 
@@ -791,7 +791,7 @@ def _schedule_retry(
     delay_ms = max(delay_ms, not_before_ms - state.clock_ms)
     changed = transitions.retry_later(state, resource, due_ms=state.clock_ms + delay_ms, failures=failures, error=error)
     detail = sentences.describe_report_with_retry(current_claim, error, delay_ms)
-    state.emit_to_chronicle(EventType.CLEANUP_FAILED, resource, detail, token=current_claim.token)
+    state.emit_and_store_resource_event(EventType.CLEANUP_FAILED, resource, detail, token=current_claim.token)
     return changed
 
 
@@ -813,7 +813,7 @@ def _make_dead_letter(state: State, resource: Resource, error: Sentence) -> Reso
     """Stop retrying the resource's cleanup, and record `error` as the reason."""
     state.answers.discard(resource.key)
     changed = transitions.make_dead_letter(state, resource, error)
-    state.emit_to_chronicle(EventType.CLEANUP_DEAD_LETTER, resource, error)
+    state.emit_and_store_resource_event(EventType.CLEANUP_DEAD_LETTER, resource, error)
     return changed
 
 
@@ -851,7 +851,7 @@ def _keep_whole_resource(state: State, resource: Resource, because: str) -> Clea
     answer = state.answers.get(resource.key)
     has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
     if has_begun or not set(resources.finished_step_outcomes(resource)) <= _DELETED_NOTHING:
-        dead_letter = _make_dead_letter(state, resource, sentences.describe_kept_too_late(because))
+        dead_letter = _make_dead_letter(state, resource, sentences.describe_keep_after_partial_deletion(because))
         return CleanupReported(dead_letter.state, 0)
     keeps.remember(state, resource)
     for _ in resource.cleanups_left:
@@ -883,7 +883,7 @@ def mark_restored(state: State) -> None:
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
     for resource in map(state.resources.get_by_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
-            row_batches.count_batches_used_by_claim(
+            row_batches.record_batches_used_by_claim(
                 state, resource, None
             )  # None, because the backup does not show how many batches of rows were deleted after it
             _recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
@@ -933,10 +933,10 @@ def apply_operator_decision(state: State, operation: SettleCleanup, resource: Re
 def _discard_dead_letter(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
     """Give up a failed cleanup, and forget its resource without deleting anything."""
     if resource.state is not ResourceState.DEAD_LETTER:
-        return _refuse_not_dead_letter(resource)
+        return _build_not_dead_letter_refusal(resource)
     if refusal := _check_operator_may_remove(state, resource):
         return refusal
-    state.emit_to_chronicle(
+    state.emit_and_store_resource_event(
         EventType.CLEANUP_DISCARDED, resource, sentences.from_operation(operation.reason), holder=operation.actor
     )
     resources.record_abandoned_cleanups(state, resource, Why(Cause.DISCARDED, operation.actor, operation.reason))
@@ -985,15 +985,17 @@ def _retry_now(state: State, resource: Resource, actor: str, reason: str) -> Res
     A dead letter gets its full number of attempts again. A failed or postponed cleanup skips its remaining delay.
     """
     if not _can_retry(state, resource):
-        return _refuse_not_dead_letter(resource)
+        return _build_not_dead_letter_refusal(resource)
     if resource.restored and sentences.is_recreated_error(resource.last_error):
         resource = transitions.mark_restored(state, resource, restored=False)
     changed = _recheck_first_step_if_restored(state, transitions.retry_now(state, resource))
-    state.emit_to_chronicle(EventType.CLEANUP_RETRIED, resource, sentences.from_operation(reason), holder=actor)
+    state.emit_and_store_resource_event(
+        EventType.CLEANUP_RETRIED, resource, sentences.from_operation(reason), holder=actor
+    )
     return ResourceChanged(changed.revision, changed.state)
 
 
-def _refuse_not_dead_letter(resource: Resource) -> Refused:
+def _build_not_dead_letter_refusal(resource: Resource) -> Refused:
     return Refused(
         Reason.NOT_DEAD_LETTER,
         f"the cleanup of {resource.name!r} is {resource.state}; only a dead letter can be retried or discarded",
@@ -1016,7 +1018,7 @@ def _mark_done_or_abandoned(state: State, operation: SettleCleanup, resource: Re
         if resources.late_attempts_end_ms(state, resource):
             reported_state = ResourceState.CLAIMED
         detail = sentences.describe_verdict_given(pending.verdict, pending.reason)
-        state.emit_to_chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
+        state.emit_and_store_resource_event(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
         _apply_done_or_abandoned(state, resource, pending)
         if resource.key in state.resources:  # the resource has a further cleanup, which is due now
             reported_state = ResourceState.DUE
@@ -1027,7 +1029,7 @@ def _mark_done_or_abandoned(state: State, operation: SettleCleanup, resource: Re
     changed = transitions.await_verdict(state, resource)
     state.pending_verdicts.put(key, pending)
     detail = sentences.describe_verdict_pending(pending.verdict, pending.reason, resource.claim)
-    state.emit_to_chronicle(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
+    state.emit_and_store_resource_event(EventType.CLEANUP_FINISHED, resource, detail, holder=pending.actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -1096,7 +1098,7 @@ def _apply_done_or_abandoned(state: State, resource: Resource, pending: PendingV
         resources.forget(state, resource, detail, actor=pending.actor)
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
-    resources.embargo_for_late_attempts(state, resource)
+    resources.extend_embargo_for_late_attempts(state, resource)
     ending = endings.build_ending_for_current_cleanup(resource, state.clock_ms, End.from_outcome(outcome), why)
     _complete_current_cleanup(state, resource, outcome, ending, detail)
 

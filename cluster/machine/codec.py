@@ -155,7 +155,7 @@ def encode_operations(operations: Sequence[Operation]) -> bytes:
     return _encoder.encode(list(map(_operation_to_array, operations)))
 
 
-def size_bytes_max(operations: Sequence[Operation]) -> int:
+def encoded_size_bytes_max(operations: Sequence[Operation]) -> int:
     """Return an upper bound on the size of `encode_operations(operations)`, much faster than calling it.
 
     The bound assumes that every field is written, and that every tag has the maximum length.

@@ -53,7 +53,7 @@ def mark_in_doubt_if_recreated(state: State, resource: Resource, lost_generation
     return transitions.mark_in_doubt(state, resource, doubt.token)
 
 
-def resolve_doubt_for_cleanup_now(state: State, resource: Resource) -> Resource:
+def approve_cleanup_if_in_doubt(state: State, resource: Resource) -> Resource:
     """Approve the cleanup of a restored resource because an operator has run `cleanup now` on it.
 
     Return the resource.
@@ -63,7 +63,7 @@ def resolve_doubt_for_cleanup_now(state: State, resource: Resource) -> Resource:
     return update_index(state, transitions.end_doubt(state, resource))
 
 
-def resolve_for_namespace(state: State, namespace: str) -> None:
+def approve_cleanups_in_namespace(state: State, namespace: str) -> None:
     """Record an operator's approval to clean all resources of a namespace that needed one after a restore."""
     state.doubts.discard(namespace)
     state.in_doubt.pop(namespace, None)

@@ -103,7 +103,7 @@ def awaited_until_ms(state: State, loss: IdleLoss) -> int:
     return loss.lost_ms + max(AWAITED_MS_MIN, state.namespaces[loss.namespace].silence_wait_ms)
 
 
-def find_exited_if_nobody_renews(
+def find_idle_holders_in_mass_exit(
     state: State, names: Collection[str], heard_times_ms: Iterable[int]
 ) -> list[HolderKey]:
     """Return the holders without leases that exited at about the same time as the missing holders.

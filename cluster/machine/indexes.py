@@ -791,7 +791,7 @@ class Agenda:
         self._count -= 1
         key = heapq.heappop(keys) if isinstance(keys, list) else keys
         if key is keys or not keys:
-            self._remove_moment(lane, heapq.heappop(moments))
+            self._remove_deadline_bucket(lane, heapq.heappop(moments))
         return deadline_ms, _KINDS[moment & KIND_MASK], key
 
     def pop_any(self) -> tuple[Lane, Timer]:
@@ -802,10 +802,10 @@ class Agenda:
         self._count -= 1
         key = keys.pop() if isinstance(keys, list) else keys
         if not isinstance(keys, list) or not keys:
-            self._remove_moment(lane, moments.pop())
+            self._remove_deadline_bucket(lane, moments.pop())
         return lane, (moment >> KIND_BITS, _KINDS[moment & KIND_MASK], key)
 
-    def _remove_moment(self, lane: Lane, moment: int) -> None:
+    def _remove_deadline_bucket(self, lane: Lane, moment: int) -> None:
         del self._keys[lane][moment]
         if not self._keys[lane]:
             del self._keys[lane], self._moments[lane]

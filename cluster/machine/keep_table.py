@@ -200,7 +200,7 @@ class KeepTable(Table[int, KeepBlock]):
         """
         for fingerprint in target, folder:
             for block in (each for each in self.blocks_containing(fingerprint) if each.namespace == namespace):
-                for position in _keep_positions_at_or_under(block, target, folder):
+                for position in _find_keep_positions_within(block, target, folder):
                     yield Keep._make(KEEP.unpack_from(block.keeps, position * KEEP.size))
 
     def oldest(self, namespace: str) -> KeepBlock:
@@ -247,7 +247,7 @@ class KeepTable(Table[int, KeepBlock]):
         removed: list[Keep] = []
         for fingerprint in target, folder:
             for block in (each for each in self.blocks_containing(fingerprint) if each.namespace == namespace):
-                positions = islice(reversed(_keep_positions_at_or_under(block, target, folder)), limit - len(removed))
+                positions = islice(reversed(_find_keep_positions_within(block, target, folder)), limit - len(removed))
                 removed += [self._remove(self.rows[block.number], each * KEEP.size) for each in positions]
                 if len(removed) == limit:
                     return removed
@@ -346,7 +346,7 @@ class KeepTable(Table[int, KeepBlock]):
         self.size_bytes += sign * weight
 
 
-def _keep_positions_at_or_under(block: KeepBlock, target: bytes, folder: bytes) -> list[int]:
+def _find_keep_positions_within(block: KeepBlock, target: bytes, folder: bytes) -> list[int]:
     """Return the positions of the block's records whose target is `target` or lies anywhere under `folder`."""
     parents = dict(FOLDER.iter_unpack(block.folders))
 

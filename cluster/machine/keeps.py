@@ -175,7 +175,7 @@ def contains_kept(state: State, target: str, *, besides: str = "") -> bool:
     return any(each != besides for each in keepers)
 
 
-def is_clear_of_keeps(state: State, cleanups: Iterable[CleanupSpec]) -> bool:
+def are_targets_certainly_not_kept(state: State, cleanups: Iterable[CleanupSpec]) -> bool:
     """Return True if none of the cleanups' targets is kept or contains anything that is kept.
 
     This is a fast pre-check that runs for every acquire and orphan. A result of False requires an exact check.
@@ -241,7 +241,7 @@ def get_kept_flags(state: State, resource: Resource) -> tuple[bool, bool]:
         return kept, False
     if resource.cleanup is None:
         return kept or is_name_kept(state, *resource.key), False
-    if is_clear_of_keeps(state, resource.cleanups):
+    if are_targets_certainly_not_kept(state, resource.cleanups):
         return kept, False
     return kept or bool(kept_targets(state, resource)), targets_contain_keeps(state, resource)
 
@@ -262,7 +262,7 @@ def blocks_cleanup(state: State, orphan: Resource) -> bool:
     This is the case while a target contains something permanent, or while a target is still being made temporary again.
     If the orphan has several cleanups, one such target blocks all of them.
     """
-    if not state.keeps.rows or is_clear_of_keeps(state, orphan.cleanups):
+    if not state.keeps.rows or are_targets_certainly_not_kept(state, orphan.cleanups):
         return False
     return orphan.key in state.unkeepings.rows or targets_contain_keeps(state, orphan)
 

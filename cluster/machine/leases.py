@@ -118,7 +118,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     if session is not None:
         session = renew_session(state, session, caller)
     elif caller is not None:
-        lockouts.note_accepted_call(state, operation.lease_id, caller)
+        lockouts.record_accepted_call(state, operation.lease_id, caller)
     namespace = state.namespaces.rows[operation.namespace].name  # reuse the stored string, to save memory
     holder = session.holder if session is not None else state.holders.intern(namespace, operation.holder)
     kind, renewal = kinds.kind_for_new_lease(state, operation) if state.features.lease_kinds else _NO_KIND
@@ -127,7 +127,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         namespace=namespace,
         resource=operation.resource,
         holder=holder,
-        token=state.next_token(),
+        token=state.issue_fencing_token(),
         ttl_ms=session.ttl_ms if session is not None else _intern_int(operation.ttl_ms),
         deadline_ms=0 if session is not None else _intern_int(state.clock_ms + operation.ttl_ms),
         session_id=session.id if session is not None else "",
@@ -184,7 +184,7 @@ def _check_lease_id_and_session(state: State, operation: AcquireLease) -> Refuse
     if operation.session_id:
         session = state.sessions.get(operation.session_id)
         if session is None or session.namespace != operation.namespace:
-            return refuse_ended_session(state, operation.session_id, operation.namespace)
+            return build_ended_session_refusal(state, operation.session_id, operation.namespace)
         if operation.holder and session.holder != operation.holder:
             return Refused(
                 Reason.HOLDER_MISMATCH,
@@ -242,7 +242,7 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
             was_leased_since = other.fencing_token >= generation
             if other.namespace != operation.namespace or was_leased_since or other.holds:
                 if each_key != key:
-                    lockouts.hold_for_displaced_holder(state, other)
+                    lockouts.place_hold_for_displaced_holder(state, other)
                 continue
             for lease_id in other.leases:
                 remove_lease(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)
@@ -324,7 +324,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
         lockout = lockout_records.get(lease_id)
         recorded_expiry_ms = None if lockout is None else lockout.expires_unix_ms
         if recorded_expiry_ms != certificate_expiry_ms:
-            lockouts.note_accepted_call(state, lease.id, caller)
+            lockouts.record_accepted_call(state, lease.id, caller)
         if lease.holder != holder:
             holder = lease.holder
             if renewers is not None and holder not in renewers:
@@ -350,7 +350,7 @@ def _renew_through_session(state: State, lease_id: str, namespace: str, caller: 
     lease = state.leases.get(lease_id)
     session = state.sessions.get(lease.session_id) if lease is not None else None
     if lease is None or lease.namespace != namespace or session is None:
-        return refuse_ended_lease(state, lease_id, namespace)
+        return build_ended_lease_refusal(state, lease_id, namespace)
     return renew_session(state, session, caller).ttl_ms
 
 
@@ -379,7 +379,7 @@ def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Ref
         if ended is not None and ended.namespace == operation.namespace and ended.reason in RELEASES:
             # Releasing is idempotent, unless the repeated request adds `keep_resource`.
             return _check_repeated_release(state, ended, keep=operation.keep_resource)
-        return refuse_ended_lease(state, lease_id, operation.namespace)
+        return build_ended_lease_refusal(state, lease_id, operation.namespace)
     if operation.keep_resource and not state.features.keep_while_in_use:
         if refusal := _check_keep_at_old_feature_level(state, lease):
             return refusal
@@ -620,7 +620,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
         operation.session_id,
         state.namespaces.rows[operation.namespace].name,
         state.holders.intern(operation.namespace, operation.holder),
-        state.next_token(),
+        state.issue_fencing_token(),
         operation.ttl_ms,
         state.clock_ms + operation.ttl_ms,
         state.clock_ms,
@@ -630,7 +630,7 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
         comebacks.record_replacement_session(state, session)
     elif is_admitted:
         comebacks.record_ticket_admission(state, operation.ticket_id, session)
-    lockouts.note_accepted_call(state, lockouts.session_key(session.id), operation.caller)
+    lockouts.record_accepted_call(state, lockouts.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
     if brakes.known_renewing_holders(state, session.namespace) is not None:
         state.record_renewer(session.namespace, session.holder)
@@ -652,7 +652,7 @@ def respond_to_retried_open(state: State, operation: OpenSession, session_id: st
 def renew_session(state: State, session: Session, caller: Caller | None) -> Session:
     """Extend a session's deadline to one full TTL from now, and return the updated session."""
     if state.lockouts.rows or (caller is not None and caller.expires_unix_ms):
-        lockouts.note_accepted_call(state, lockouts.session_key(session.id), caller)
+        lockouts.record_accepted_call(state, lockouts.session_key(session.id), caller)
     renewers = brakes.known_renewing_holders(state, session.namespace)
     if renewers is not None and session.holder not in renewers:
         state.record_renewer(session.namespace, session.holder)
@@ -684,7 +684,7 @@ def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
     for position, session_id in enumerate(operation.session_ids):
         session = state.sessions.rows.get(session_id)
         if session is None or session.namespace != namespace:
-            refusals.append((position, refuse_ended_session(state, session_id, namespace)))
+            refusals.append((position, build_ended_session_refusal(state, session_id, namespace)))
             remaining.append(-1)
         elif operation.by_stream:
             remaining.append(overdue.renew_by_stream(state, session))
@@ -703,7 +703,7 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
         closed = view is not None and view.end_reason == EndReason.RELEASED.value
         if view is not None and closed and view.namespace == operation.namespace:
             return SessionClosed(0)  # closing is idempotent
-        return refuse_ended_session(state, operation.session_id, operation.namespace)
+        return build_ended_session_refusal(state, operation.session_id, operation.namespace)
     since_ms = operation.if_silent_since_ms
     if since_ms is not None and (refusal := overdue.refuse_unless_silent(state, session, since_ms)):
         return refusal
@@ -749,7 +749,7 @@ def end_session(
     )
     if state.leases_by_session.count(session.id):
         state.draining.put(session.id, ended)
-        lockouts.note_session_end(state, session, heard_ms)
+        lockouts.record_refusal_at_session_end(state, session, heard_ms)
         departures.record_session_end(state, session, heard_ms)
     else:
         archive_ended_session(state, ended)
@@ -901,7 +901,7 @@ def find_session(state: State, session_id: str, clock_ms: int) -> SessionView | 
     return view_ended_session(state, ended) if ended is not None else None
 
 
-def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
+def build_ended_lease_refusal(state: State, lease_id: str, namespace: str) -> Refused:
     """Return the refusal for renewing or releasing a lease that is not active.
 
     If the lease's end is still on record, the refusal states when and why it ended. Otherwise it reports "not found".
@@ -922,7 +922,7 @@ def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
         )
         view = view_ended_lease(state, ended)
     if view is None or view.namespace != namespace:
-        return lease_not_found(lease_id, namespace)
+        return build_lease_not_found_refusal(lease_id, namespace)
     ago = format_remaining(state.clock_ms - view.ended_ms)
     return Refused(
         Reason.LEASE_ENDED,
@@ -936,12 +936,12 @@ def refuse_ended_lease(state: State, lease_id: str, namespace: str) -> Refused:
     )
 
 
-def lease_not_found(lease_id: str, namespace: str) -> Refused:
+def build_lease_not_found_refusal(lease_id: str, namespace: str) -> Refused:
     why = f"no lease {lease_id!r} in namespace {namespace!r}: it never existed here, or ended too long ago"
     return Refused(Reason.LEASE_NOT_FOUND, why, "lease_id")
 
 
-def refuse_ended_session(state: State, session_id: str, namespace: str) -> Refused:
+def build_ended_session_refusal(state: State, session_id: str, namespace: str) -> Refused:
     """Return the refusal for using a session that has ended or is unknown."""
     view = find_session(state, session_id, state.clock_ms)
     if view is None or view.namespace != namespace:

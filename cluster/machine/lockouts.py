@@ -107,7 +107,7 @@ def _connection_failure_key(cause: LockoutCause) -> str:
     return _prefix_key("", cause.value)
 
 
-def note_accepted_call(state: State, key: str, caller: Caller | None) -> None:
+def record_accepted_call(state: State, key: str, caller: Caller | None) -> None:
     """Record an accepted call: clear any refusal under `key`, and store when the caller's certificate expires."""
     if caller is None or not caller.expires_unix_ms:
         state.lockouts.discard(key)
@@ -153,7 +153,7 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
     return Acknowledged()
 
 
-def would_change_state(state: State, refusal: NoteRefusal) -> bool:
+def would_refusal_change_state(state: State, refusal: NoteRefusal) -> bool:
     """Return True if applying this refusal with `note_refusal` would change the state."""
     if refusal.cause and _should_record_connection_failure(state, refusal.cause):
         return True
@@ -334,7 +334,7 @@ def remove_lease_lockout_records(state: State, lease: Lease) -> None:
         state.lockouts.discard(_holder_key(lease.namespace, lease.holder))
 
 
-def note_session_end(state: State, session: Session, heard_ms: int) -> None:
+def record_refusal_at_session_end(state: State, session: Session, heard_ms: int) -> None:
     """When a session ends, record whether access control has refused its holder since the last renewal (`heard_ms`).
 
     This cannot wait until the session's leases expire, because an ended session does not store its last renewal.
@@ -412,7 +412,7 @@ def _may_certificate_have_expired(state: State, mark: Lockout) -> bool:
     return not is_certainly_valid
 
 
-def hold_for_displaced_holder(state: State, resource: Resource) -> None:
+def place_hold_for_displaced_holder(state: State, resource: Resource) -> None:
     """Place a hold on a resource that owns a target which another holder still needs.
 
     A restore has lost that holder's lease or keep, and the holder has returned to find the target taken.
@@ -433,7 +433,7 @@ def _place_hold(
     """Add a hold to the resource, and record an event for it."""
     transitions.change_holds(state, resource, (*resource.holds, Hold(hold_id, why, holder, state.clock_ms)))
     detail = sentences.describe_hold_placed(hold_id, why)
-    state.emit_to_chronicle(EventType.HOLD_PLACED, resource, detail, lease_id=lease_id, holder=holder)
+    state.emit_and_store_resource_event(EventType.HOLD_PLACED, resource, detail, lease_id=lease_id, holder=holder)
 
 
 def _find_unprotected_resource(state: State, lease: Lease | EndedLease, hold_id: str) -> Resource | None:
@@ -459,5 +459,7 @@ def remove_keep_refused_hold(state: State, resource: Resource, holder: str) -> R
     other_holds = tuple(each for each in resource.holds if each.id != KEEP_REFUSED_HOLD)
     if other_holds == resource.holds:
         return resource
-    state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.describe_kept_after_refusal(), holder=holder)
+    state.emit_and_store_resource_event(
+        EventType.HOLD_REMOVED, resource, sentences.describe_kept_after_refusal(), holder=holder
+    )
     return transitions.change_holds(state, resource, other_holds)

@@ -56,7 +56,7 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import Acknowledged, Outcome, Reason, Refused
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.machine.snapshot import Capture
-from garbagetruck.cluster.machine.state import State, record_time_of_day
+from garbagetruck.cluster.machine.state import State, record_wall_clock_time
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -179,7 +179,7 @@ class Machine(Queries):
         moved = batch.at_ms > state.clock_ms
         state.clock_ms = max(state.clock_ms, batch.at_ms)
         # The time of day is recorded before any other change, because it dates all events of this batch.
-        record_time_of_day(state, batch.unix_ms, moved=moved)
+        record_wall_clock_time(state, batch.unix_ms, moved=moved)
         requests.evict(state)
         is_sweep_behind = sweep.sweep(state)
         # If the cluster already uses the batch's format (feature level), every member can read it, so skip that check.

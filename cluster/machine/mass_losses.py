@@ -96,7 +96,7 @@ def find_mass_loss(state: State, scope: str) -> MassLoss | None:
     evidence = _collect_missing_holder_facts(state, scope)
     if evidence is None or not _may_be_mass_loss(state, scope, evidence):
         return None
-    loss = _count_busy_holders(state, evidence)
+    loss = _count_missing_and_known_holders(state, evidence)
     loss = _add_idle_holders(state, scope, evidence, loss)
     if loss.known > loss.missing:
         loss = loss._replace(known=max(loss.missing, cap_at_earlier_holder_count(loss.known, scope, evidence.verdicts)))
@@ -128,7 +128,7 @@ def _collect_missing_holder_facts(state: State, scope: str) -> _Evidence | None:
     holders = state.renewers_with_leases if state.features.renewers else state.holders.counts
     with_leases = sum(holders.get(name, 0) for name in names)
     spans = departures.recent_silence_spans(state, lost)
-    idle_exits = idle_holders.find_exited_if_nobody_renews(state, lost, (each.from_ms for each in spans))
+    idle_exits = idle_holders.find_idle_holders_in_mass_exit(state, lost, (each.from_ms for each in spans))
     return _Evidence(lost, unheard, estimated, with_leases, spans, idle_exits)
 
 
@@ -158,7 +158,7 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     return may_engage_given_newcomers(departures.count_newcomers(state, list(evidence.lost)))
 
 
-def _count_busy_holders(state: State, evidence: _Evidence) -> MassLoss:
+def _count_missing_and_known_holders(state: State, evidence: _Evidence) -> MassLoss:
     """Return exact counts of the missing holders and of all holders.
 
     Only holders that have leases, or have just lost one, are counted.
@@ -258,7 +258,7 @@ def _upper_bound_of_lost_holders_with_leases(state: State, name: str) -> int:
 # -- Holders that are about to lose leases -----------------------------------------------------------------------------
 
 
-def misses_heartbeats(state: State, session: Session) -> bool:
+def has_missed_two_heartbeats(state: State, session: Session) -> bool:
     """Return True if so little of the session's TTL is left that its holder has missed two heartbeats."""
     left_ms = session.deadline_ms - state.clock_ms
     return SILENT_SHARE * left_ms < session.ttl_ms
@@ -280,7 +280,7 @@ def _find_unheard_holders(state: State, name: str) -> Collection[str]:
     if is_large or not state.features.departures:
         return overdue
     sessions = [each for each in state.sessions_in(name) if each.id in state.leases_by_session]
-    heard = {each.holder for each in sessions if not misses_heartbeats(state, each)}
+    heard = {each.holder for each in sessions if not has_missed_two_heartbeats(state, each)}
     not_exited = {each.holder for each in sessions if not departures.is_stream_closed(state, each)}
     return (not_exited - heard).union(overdue)
 
@@ -299,7 +299,7 @@ def estimate_silent_holders(state: State) -> int:
         key = (session.namespace, session.holder)
         if _is_holder_included_in_estimate(state, key):
             holders.add(key)
-            if not misses_heartbeats(state, session):
+            if not has_missed_two_heartbeats(state, session):
                 heard.add(key)
     return len(holders - heard) * len(state.sessions) // len(sample)
 

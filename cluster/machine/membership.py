@@ -150,7 +150,7 @@ def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) 
     state.emit(
         EventType.MEMBER_CHANGED,
         holder=operation.actor,
-        detail=sentences.describe_member_taken_back(member.id, member.raft),
+        detail=sentences.describe_member_removal_cancelled(member.id, member.raft),
     )
     return MemberChanged(member)
 

@@ -58,7 +58,7 @@ def _mark_resources_with_expired_leases(state: State) -> None:
 
 def _start_brake_time_limits(state: State) -> None:
     """Start the time limit of each engaged brake now, and cap the wait that follows each brake's release."""
-    latest_ms = state.time_after_ms(brakes.RETURN_MS_MAX)
+    latest_ms = state.deadline_after_ms(brakes.RETURN_MS_MAX)
     for each in list(state.namespaces.values()):
         since_ms = state.clock_ms if each.brake_engaged else 0
         wait_ms = min(each.cleanups_not_before_ms, latest_ms)

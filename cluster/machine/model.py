@@ -1127,7 +1127,7 @@ class BatchProgress(Record, frozen=True):
 RECENT_MAX = 50
 """How many of a namespace's latest cleanup outcomes `Cleaned.recent` records."""
 RECENT_MIN = 3
-"""The fewest recent outcomes from which `Cleaned.mostly_finds_nothing` draws a conclusion."""
+"""The fewest recent outcomes from which `Cleaned.are_most_targets_already_gone` draws a conclusion."""
 
 
 class Cleaned(Record, frozen=True):
@@ -1164,7 +1164,7 @@ class Cleaned(Record, frozen=True):
         return min(self.deleted + self.already_gone - self.moved_away, RECENT_MAX)
 
     @property
-    def mostly_finds_nothing(self) -> bool:
+    def are_most_targets_already_gone(self) -> bool:
         """True if more than half of the recent cleanups found their target already gone."""
         return self.sample_size >= RECENT_MIN and 2 * self.recent.bit_count() > self.sample_size
 

@@ -153,7 +153,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
     ):
         counts.pop(name, None)
     brakes.forget_namespace(state, name)
-    doubts.resolve_for_namespace(state, name)
+    doubts.approve_cleanups_in_namespace(state, name)
     state.emit(EventType.NAMESPACE_DELETED, name, holder=operation.actor)
     return Acknowledged()
 

@@ -120,7 +120,9 @@ def find_stops(state: State, resource: Resource) -> list[Wait]:
 # -- Claims ------------------------------------------------------------------------------------------------------------
 
 
-def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, sweep_behind: bool) -> Refused | None:
+def refuse_if_not_claimable(
+    state: State, operation: ClaimCleanup, resource: Resource, *, sweep_behind: bool
+) -> Refused | None:
     """Return the refusal of this claim, or None if the resource may be claimed now."""
     if resource.state is not DUE or resource.due_ms > state.clock_ms:
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} is {resource.state}, not due")
@@ -132,7 +134,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
     if stops := find_stops(state, resource):
-        return _refuse_blocked_claim(state, resource, stops)
+        return _build_blocked_claim_refusal(state, resource, stops)
     if sweep_behind:
         # The brakes have not counted all expiries yet, so a brake may still engage and protect this orphan.
         return Refused(Reason.SWEEP_BEHIND, "the cluster is still processing expired leases", retry_after_ms=0)
@@ -144,7 +146,7 @@ def claim_refusal(state: State, operation: ClaimCleanup, resource: Resource, *, 
     return breakers.refuse_if_breaker_open(state, resource.cleanup.handler) if state.breakers.rows else None
 
 
-def _refuse_blocked_claim(state: State, resource: Resource, stops: list[Wait]) -> Refused:
+def _build_blocked_claim_refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
     """Return the refusal for a claim that is blocked by these namespace-wide reasons, such as a pause or a brake.
 
     The refusal suggests a retry delay only if all of the reasons end without an operator's action.

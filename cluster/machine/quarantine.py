@@ -43,7 +43,7 @@ def set_waits_after_restore(state: State, claims: Iterable[Claim], left_out: Ite
     unfinished = (
         (name, wait.wait_ms) for name, wait in earlier_waits if wait and _remaining_ms(state, wait) is not None
     )
-    waits = longest_by_namespace(chain(ttls_in_state(state), left_out, claimed, unfinished))
+    waits = longest_ttl_by_namespace(chain(ttls_in_state(state), left_out, claimed, unfinished))
     cluster_wait_ms = waits.get(CLUSTER, 0) if state.features.namespace_waits else longest_wait_ms(waits)
     state.quarantine = Quarantine(cluster_wait_ms)
     for name in list(state.namespace_waits):
@@ -56,9 +56,9 @@ def set_waits_after_restore(state: State, claims: Iterable[Claim], left_out: Ite
 def start_waits_on_first_resume(state: State) -> None:
     """Start the countdown of the waits that follow a restore, if an operator resumes cleanups for the first time."""
     if state.quarantine is not None and state.quarantine.until_ms is None:
-        state.quarantine = replace(state.quarantine, until_ms=state.time_after_ms(state.quarantine.wait_ms))
+        state.quarantine = replace(state.quarantine, until_ms=state.deadline_after_ms(state.quarantine.wait_ms))
         for each in list(state.namespace_waits.values()):
-            state.namespace_waits.put(each.namespace, replace(each, until_ms=state.time_after_ms(each.wait_ms)))
+            state.namespace_waits.put(each.namespace, replace(each, until_ms=state.deadline_after_ms(each.wait_ms)))
 
 
 def end_wait_early(state: State, namespace: str) -> None:
@@ -70,7 +70,7 @@ def end_wait_early(state: State, namespace: str) -> None:
     The request also counts as the operator's approval to clean the namespace's restored resources, whose keeps the
     restore may have lost: see `doubts`.
     """
-    doubts.resolve_for_namespace(state, namespace)
+    doubts.approve_cleanups_in_namespace(state, namespace)
     cluster = state.quarantine
     assert cluster is not None, "the cluster must have been restored for a namespace to have a wait"
     wait_ms = min(cluster.wait_ms, RETURN_MS)
@@ -170,7 +170,7 @@ def ttls_in_operations(operations: Iterable[Operation]) -> Iterator[Ttl]:
             yield CLUSTER, each.ttl_ms
 
 
-def longest_by_namespace(ttls: Iterable[Ttl]) -> dict[str, int]:
+def longest_ttl_by_namespace(ttls: Iterable[Ttl]) -> dict[str, int]:
     """Return the longest TTL for each namespace."""
     found: dict[str, int] = {}
     for name, ttl_ms in ttls:

@@ -81,7 +81,13 @@ from garbagetruck.cluster.machine.operations import NoteRefusal, Operation
 from garbagetruck.cluster.machine.outcomes import LeaseView, Refused, SessionView
 from garbagetruck.cluster.machine.resources import find_overlapping_owners
 from garbagetruck.cluster.machine.standings import Ownership, Standing, classify_targets, find_ownership
-from garbagetruck.cluster.machine.state import State, compute_digest, needs_time_of_day, time_of_event, to_wall_clock_ms
+from garbagetruck.cluster.machine.state import (
+    State,
+    compute_digest,
+    must_record_wall_clock_time,
+    time_of_event,
+    to_wall_clock_ms,
+)
 from garbagetruck.cluster.machine.tables import ITEM_BYTES, estimate_table_bytes
 
 T = TypeVar("T")
@@ -429,12 +435,12 @@ class Queries:
         """Return the Unix time in ms at which the event happened, or 0 if it is unknown. Use this only for display."""
         return time_of_event(self._state, event)
 
-    def time_of_day_to_log(self, at_ms: int, unix_ms: int) -> int:
+    def wall_clock_time_to_log_ms(self, at_ms: int, unix_ms: int) -> int:
         """Return the wall-clock time to write into a log entry that has the cluster time `at_ms`.
 
         That is `unix_ms`, or 0 if the state machine can derive the wall-clock time by itself.
         """
-        return unix_ms if needs_time_of_day(self._state, at_ms, unix_ms) else 0
+        return unix_ms if must_record_wall_clock_time(self._state, at_ms, unix_ms) else 0
 
     def voters(self) -> frozenset[str]:
         """Return the ids of all members except learners.
@@ -535,9 +541,9 @@ class Queries:
     def count_cut_off_holders(self) -> dict[str, int]:
         """Return how many holders seem to be cut off from the cluster, by namespace, and under "" for all namespaces.
 
-        The count from an engaged brake takes precedence over the count from `count_silent_together`.
+        The count from an engaged brake takes precedence over the count from `count_holders_silent_together`.
         """
-        return self.count_silent_together() | brake_status.count_disconnected_holders(self._state)
+        return self.count_holders_silent_together() | brake_status.count_disconnected_holders(self._state)
 
     def silent_sessions(self) -> list[overdue.Silence]:
         """Return the silent sessions that the cluster is still waiting for, the longest silent first."""
@@ -551,7 +557,7 @@ class Queries:
         """Return the cluster time until which this holder is reported. It went silent while it had no leases."""
         return idle_holders.awaited_until_ms(self._state, loss)
 
-    def count_silent_together(self) -> dict[str, int]:
+    def count_holders_silent_together(self) -> dict[str, int]:
         """Return, by namespace, how many holders went silent together, if that suggests a network failure.
 
         The key "" has the count for the whole cluster, which may include the same holders again. A holder that still
@@ -739,7 +745,7 @@ class Queries:
 
     def refusal_changes_state(self, refusal: NoteRefusal) -> bool:
         """Return True if recording this refused call would change the state. Otherwise it needs no log entry."""
-        return lockouts.would_change_state(self._state, refusal)
+        return lockouts.would_refusal_change_state(self._state, refusal)
 
     def session(self, session_id: str, clock_ms: int) -> SessionView | None:
         return find_session(self._state, session_id, clock_ms)
@@ -827,7 +833,7 @@ class Queries:
         """Return the namespaces that have kept this target, or a folder that contains it."""
         return keeps.namespaces_keeping(self._state, target)
 
-    def keep_statistics(self) -> KeepFacts:
+    def get_keep_statistics(self) -> KeepFacts:
         """Return how many records of permanent targets there are, their memory use, and how far back they go."""
         return keeps.get_statistics(self._state)
 
@@ -1159,11 +1165,11 @@ class Queries:
         """
         return self._state.ready.counts()
 
-    def ready_by_host(self, handler: str) -> Mapping[str, int]:
+    def ready_counts_by_host(self, handler: str) -> Mapping[str, int]:
         """Return the number of this handler's ready cleanups for each `CleanupSpec.host`: see `ready_counts`."""
         return self._state.ready.counts_by_host(handler)
 
-    def ready_by_namespace(self, handler: str, host: str) -> dict[str, int]:
+    def ready_counts_by_namespace(self, handler: str, host: str) -> dict[str, int]:
         """Return the number of ready cleanups of this handler and host for each namespace: see `ready_counts`."""
         ready = self._state.ready
         counts = {}

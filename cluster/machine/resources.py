@@ -83,7 +83,7 @@ def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Re
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
     if operation.generation and (resource is None or resource.generation != operation.generation):
-        return _refuse_missing_resource(state, operation)
+        return _build_missing_resource_refusal(state, operation)
     if operation.unkeep and (refusal := keeps.check_unkeep(state, operation, _requested_cleanups(operation))):
         return refusal
     if resource is None:
@@ -156,7 +156,7 @@ def _requested_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:
 def _check_new_resource(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
     """Return a refusal if this acquire must not create a new resource, or else None."""
     if operation.existing and not keeps.is_name_kept(state, operation.namespace, operation.resource):
-        return _refuse_missing_resource(state, operation)
+        return _build_missing_resource_refusal(state, operation)
     resource_count = state.resource_totals.get(operation.namespace, 0)
     if state.embargoes.rows:
         if embargo := _check_name_embargo(state, operation.namespace, operation.resource):
@@ -170,7 +170,7 @@ def _check_new_resource(state: State, operation: AcquireLease, *, is_back: bool)
     return _check_targets_available(state, _requested_cleanups(operation))
 
 
-def _refuse_missing_resource(state: State, operation: AcquireLease) -> Refused:
+def _build_missing_resource_refusal(state: State, operation: AcquireLease) -> Refused:
     """Return the refusal for an acquire that requires a resource or generation that does not exist."""
     key = (operation.namespace, operation.resource)
     refusal = not_found_refusal(*key)
@@ -278,7 +278,7 @@ def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resourc
     if state.doubts.rows:
         doubts.update_index(state, attached)
     if operation.unkeep:
-        attached = doubts.resolve_doubt_for_cleanup_now(state, attached)
+        attached = doubts.approve_cleanup_if_in_doubt(state, attached)
         keeps.unkeep(state, attached)
     elif operation.cleanup is None:
         keeps.record_reader(state, attached.key)
@@ -309,7 +309,7 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
             table.discard(key)
         if resource.claims:
             state.embargoes.discard(key)  # No embargo is needed: nothing was deleted, and no delete is in flight.
-        state.emit_to_chronicle(
+        state.emit_and_store_resource_event(
             EventType.RESOURCE_ADOPTED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token
         )
     return joined
@@ -362,7 +362,7 @@ def _mark_permanent(state: State, resource: Resource, lease: Lease) -> None:
         return
     state.kept.put(key, Kept(*key, lease.holder, state.clock_ms))
     doubts.update_index(state, resource)
-    state.emit_to_chronicle(EventType.RESOURCE_KEPT, resource, lease_id=lease.id, holder=lease.holder)
+    state.emit_and_store_resource_event(EventType.RESOURCE_KEPT, resource, lease_id=lease.id, holder=lease.holder)
 
 
 def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) -> None:
@@ -420,7 +420,7 @@ def forget(
     `trash` gives, for each cleanup, the time until which its target stays in the trash. It defaults to
     `resource.trash`.
     """
-    embargo_for_late_attempts(state, resource)
+    extend_embargo_for_late_attempts(state, resource)
     transitions.remove(state, "forget", resource)
     if resource.steps is not None:
         kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]
@@ -429,7 +429,7 @@ def forget(
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
         until_ms = max(trash or resource.trash, default=0)
-        state.emit_to_chronicle(
+        state.emit_and_store_resource_event(
             EventType.RESOURCE_FORGOTTEN, resource, why, holder=actor, outcomes=outcomes, trash_until_ms=until_ms
         )
 
@@ -517,7 +517,7 @@ def _extend_hold(state: State, operation: PlaceHold, resource: Resource) -> Reso
     """Extend an existing hold if the request would make it last longer. A hold is never shortened."""
     until_ms = dict(resource.hold_ends).get(operation.hold_id)
     is_long_enough = until_ms is None or (
-        operation.duration_ms and state.time_after_ms(operation.duration_ms) <= until_ms
+        operation.duration_ms and state.deadline_after_ms(operation.duration_ms) <= until_ms
     )
     if is_long_enough:
         return ResourceChanged(resource.revision, resource.state)
@@ -528,10 +528,10 @@ def _set_hold(state: State, operation: PlaceHold, resource: Resource, holds: tup
     """Store `holds` on the resource, set the end time of the requested hold, and emit the `HOLD_PLACED` event."""
     ends = {hold_id: until_ms for hold_id, until_ms in resource.hold_ends if hold_id != operation.hold_id}
     if operation.duration_ms:
-        ends[operation.hold_id] = state.time_after_ms(operation.duration_ms)
+        ends[operation.hold_id] = state.deadline_after_ms(operation.duration_ms)
     changed = transitions.change_holds(state, resource, holds, ends)
     detail = sentences.describe_hold_placed(operation.hold_id, operation.reason)
-    state.emit_to_chronicle(EventType.HOLD_PLACED, resource, detail, holder=operation.actor)
+    state.emit_and_store_resource_event(EventType.HOLD_PLACED, resource, detail, holder=operation.actor)
     return ResourceChanged(changed.revision, changed.state)
 
 
@@ -565,7 +565,7 @@ def remove_hold(state: State, operation: RemoveHold, resource: Resource) -> Reso
         why = f'grant "{caller.grant}" may not remove hold "{placed.id}", which it did not place; ask an operator'
         return Refused(Reason.PERMISSION_DENIED, why, "hold_id", metadata=(("grant", caller.grant),))
     changed = transitions.change_holds(state, resource, left)
-    state.emit_to_chronicle(
+    state.emit_and_store_resource_event(
         EventType.HOLD_REMOVED, resource, sentences.from_operation(operation.hold_id), holder=operation.actor
     )
     _forget_orphan_without_holds(state, changed)
@@ -578,7 +578,7 @@ def remove_expired_holds(state: State, resource: Resource) -> None:
     left = tuple(each for each in resource.holds if each.id not in over)
     changed = transitions.change_holds(state, resource, left, ended_ms=max(over.values()))
     for hold_id in over:
-        state.emit_to_chronicle(EventType.HOLD_REMOVED, resource, sentences.describe_hold_ended(hold_id))
+        state.emit_and_store_resource_event(EventType.HOLD_REMOVED, resource, sentences.describe_hold_ended(hold_id))
     if changed.state not in (ORPHANED, DUE) or not state.will_be_cleaned(changed):
         _forget_orphan_without_holds(state, changed)
         return
@@ -617,7 +617,9 @@ def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int
     The result can be later if someone other than its holder ended a lease, because such a lease still protects the
     resource until its original deadline.
     """
-    due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms  # `State.time_after_ms` explains the extra millisecond.
+    due_ms = (
+        since_ms + grace_ms + 1 if grace_ms else since_ms
+    )  # `State.deadline_after_ms` explains the extra millisecond.
     # If someone other than its holder ended a lease, the holder may still rely on it. So the lease protects the
     # resource until its original deadline.
     if ends is not None and ends.relied_until_ms:
@@ -659,11 +661,11 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
     due_ms = _compute_due_ms(state.clock_ms, 0, resource.ends)
     erased = Why(Cause.ERASED, operation.actor, operation.reason) if state.features.causes else None
-    resource = doubts.resolve_doubt_for_cleanup_now(state, resource)
+    resource = doubts.approve_cleanup_if_in_doubt(state, resource)
     if resource.state is not ORPHANED:
         due_ms = min(due_ms, resource.due_ms)
     changed = transitions.end_grace(state, resource, due_ms, erased)
-    state.emit_to_chronicle(
+    state.emit_and_store_resource_event(
         EventType.GRACE_ENDED, resource, sentences.from_operation(operation.reason), holder=operation.actor
     )
     return ResourceChanged(changed.revision, changed.state)
@@ -800,7 +802,7 @@ def late_attempts_end_ms(state: State, resource: Resource) -> int:
     return late.until_ms if late is not None and late.until_ms > state.clock_ms else 0
 
 
-def embargo_for_late_attempts(state: State, resource: Resource) -> None:
+def extend_embargo_for_late_attempts(state: State, resource: Resource) -> None:
     """Block the reuse of a resource's name and targets for as long as an earlier cleanup attempt may still take effect.
 
     This is for a resource that is removed without being cleaned.

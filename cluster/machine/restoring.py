@@ -44,7 +44,7 @@ from garbagetruck.cluster.machine.model import (
     Succession,
 )
 from garbagetruck.cluster.machine.snapshot import ChunkKind, Header
-from garbagetruck.cluster.machine.state import State, mark_time_of_day_unknown
+from garbagetruck.cluster.machine.state import State, mark_wall_clock_time_unknown
 from garbagetruck.cluster.machine.tables import DeadlineTable
 
 TTL_RESTART_BATCH_SIZE = 10_000
@@ -83,7 +83,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
         state.absent_hosts.pop(host)
     for member in succession.members:
         state.members.put(member.id, member)
-    mark_time_of_day_unknown(state)
+    mark_wall_clock_time_unknown(state)
     state.emit(EventType.CLUSTER_RESTORED, detail=sentences.describe_restored(incarnation, succession.source))
     claimed = _list_claimed_resources(state)
     if state.features.lease_kinds:
@@ -172,13 +172,15 @@ def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
     Raises `Unreadable` if the snapshot is damaged, and `FormatTooNew` if its format version (feature level) is above
     `level`.
     """
-    former, succession = read_without_succession(chunks, level)
+    former, succession = read_without_finishing_restore(chunks, level)
     if succession is not None:
         _finish_restore(former, succession)
     return former
 
 
-def read_without_succession(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[State, Succession | None]:
+def read_without_finishing_restore(
+    chunks: Iterable[bytes], level: int = LEVEL_NEWEST
+) -> tuple[State, Succession | None]:
     """Load a snapshot like `read`, but do not finish a pending restore. Return (state, succession).
 
     The succession has the settings of the restored cluster. It is None unless a restore wrote the snapshot.

@@ -30,7 +30,7 @@ def reserve_batches(state: State, resource: Resource, batches: BatchCounts) -> N
     state.batch_progress.put(resource.key, replace(progress, reserved=batches))
 
 
-def count_batches_used_by_claim(state: State, resource: Resource, report: BatchReport | None) -> None:
+def record_batches_used_by_claim(state: State, resource: Resource, report: BatchReport | None) -> None:
     """Count the batches of row deletions that a claim has used, when the claim ends.
 
     The count comes from the attempt's report. If there is no report, all batches that the claim reserved count as used.

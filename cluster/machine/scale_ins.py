@@ -88,7 +88,7 @@ def is_unrelated_to_missing_holders(state: State, resource: Resource) -> bool:
     """
     if resource.state is LIVE:
         holders = [state.leases[each].holder for each in resource.leases]
-        return _is_no_holder_missing(state, resource.namespace, [*holders, *(resource.lost_by or ())])
+        return _are_all_holders_present(state, resource.namespace, [*holders, *(resource.lost_by or ())])
     if resource.state is not ORPHANED:
         return resource.is_unrelated
     if resource.lost_by is None:
@@ -97,10 +97,10 @@ def is_unrelated_to_missing_holders(state: State, resource: Resource) -> bool:
     is_loss_uncounted = resource.orphaned_ms == state.clock_ms
     if resource.lost_by and is_loss_uncounted:
         return False
-    return _is_no_holder_missing(state, resource.namespace, resource.lost_by)
+    return _are_all_holders_present(state, resource.namespace, resource.lost_by)
 
 
-def _is_no_holder_missing(state: State, name: str, holders: Iterable[str]) -> bool:
+def _are_all_holders_present(state: State, name: str, holders: Iterable[str]) -> bool:
     """Return True if none of these holders is missing from the namespace `name`."""
     return not any(departures.is_missing(state, (name, each)) for each in holders)
 

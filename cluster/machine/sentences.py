@@ -72,7 +72,7 @@ def describe_kept_by_handler(handler: str, because: str) -> Sentence:
     return Sentence(f"kept by handler {handler}: {because}")
 
 
-def describe_kept_too_late(because: str) -> Sentence:
+def describe_keep_after_partial_deletion(because: str) -> Sentence:
     return Sentence(f"the handler says to keep it, but a part is deleted already: {because}")
 
 
@@ -154,7 +154,7 @@ def describe_attempt(claim: Claim) -> Sentence:
     return Sentence(f"attempt {claim.attempt} by {claim.executor}")
 
 
-def describe_found_nothing(claim: Claim) -> Sentence:
+def describe_target_already_gone(claim: Claim) -> Sentence:
     return Sentence(f"nothing was there: {describe_attempt(claim)}")
 
 
@@ -178,7 +178,7 @@ def describe_report_with_retry(claim: Claim, text: str, delay_ms: int) -> Senten
     return Sentence(f"{describe_report(claim, text)}; again in {delay_ms} ms")
 
 
-def describe_report_under_verdict(claim: Claim, text: str) -> Sentence:
+def describe_report_without_retry(claim: Claim, text: str) -> Sentence:
     """Describe an attempt's report when no retry follows, because an operator has already decided to end the
     cleanup.
     """
@@ -255,7 +255,7 @@ def describe_holders_returned(missing: int, known: int) -> Sentence:
     return Sentence(f"holders came back; {missing} of {known} still missing")
 
 
-def describe_fleet_returned(missing: int, known: int, silent: int) -> Sentence:
+def describe_fleet_holders_returned(missing: int, known: int, silent: int) -> Sentence:
     return Sentence(f"{describe_holders_returned(missing, known)}, {silent} not heard")
 
 
@@ -329,7 +329,7 @@ def describe_member_added(member_id: str, raft: str) -> Sentence:
     return Sentence(f"{member_id} added, at {raft}")
 
 
-def describe_member_taken_back(member_id: str, raft: str) -> Sentence:
+def describe_member_removal_cancelled(member_id: str, raft: str) -> Sentence:
     return Sentence(f"{member_id} taken back, at {raft}")
 
 

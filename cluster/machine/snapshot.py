@@ -775,7 +775,7 @@ class Inspection:
     def _add_to_totals(self, state: State) -> None:
         """Add one chunk's hash, TTLs and counts to the running totals. `state` contains only that chunk's rows."""
         self._sum = (self._sum + state.digest.value) & DIGEST_MASK
-        self.longest_ttls = quarantine.longest_by_namespace(
+        self.longest_ttls = quarantine.longest_ttl_by_namespace(
             chain(self.longest_ttls.items(), quarantine.ttls_in_state(state))
         )
         self.holds = Holdings(*map(add, self.holds, Queries(state).count_totals()))

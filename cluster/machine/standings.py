@@ -39,7 +39,9 @@ def classify_targets(state: State, cleanups: Iterable[CleanupSpec]) -> list[Stan
             return Standing.TRACKED
         if has_keeps and any(map(is_kept, parent_paths(target))):
             return Standing.KEPT
-        if not keeps.is_clear_of_keeps(state, (cleanup,)) and (is_kept(target) or keeps.contains_kept(state, target)):
+        if not keeps.are_targets_certainly_not_kept(state, (cleanup,)) and (
+            is_kept(target) or keeps.contains_kept(state, target)
+        ):
             return Standing.KEPT
         return Standing.UNTRACKED
 

@@ -543,14 +543,14 @@ class State:
 
     # -- counters ---------------------------------------------------------------------------------------------
 
-    def next_token(self) -> int:
+    def issue_fencing_token(self) -> int:
         """Issue and return the next fencing token."""
         self.token_counter += 1
         token = (self.incarnation << TOKEN_COUNTER_BITS) + self.token_counter
         assert token < TOKEN_LIMIT, "the fencing token must stay below TOKEN_LIMIT"
         return token
 
-    def time_after_ms(self, span_ms: int) -> int:
+    def deadline_after_ms(self, span_ms: int) -> int:
         """Return the earliest cluster time at which `span_ms` have certainly elapsed from now (I1, I7).
 
         Timestamps are rounded down to whole milliseconds, so the true time may be almost 1 ms later than the clock
@@ -587,7 +587,7 @@ class State:
             events.popleft()
         return event
 
-    def emit_to_chronicle(
+    def emit_and_store_resource_event(
         self,
         kind: EventType,
         resource: Resource,
@@ -982,7 +982,7 @@ class State:
         """Return the cluster time at which a timer should fire, or None if the timer is obsolete.
 
         A lease, session or claim ends only when the clock has *passed* its deadline, so its timer fires 1 ms later. See
-        `State.time_after_ms`.
+        `State.deadline_after_ms`.
         """
         if isinstance(key, str):
             if kind is _LEASE:
@@ -1059,7 +1059,7 @@ weeks.
 """
 
 
-def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
+def must_record_wall_clock_time(state: State, at_ms: int, unix_ms: int) -> bool:
     """Return True if a log entry at cluster time `at_ms` must record the wall-clock time `unix_ms`.
 
     That is needed when the wall-clock time that is estimated from cluster time has drifted too far from `unix_ms`.
@@ -1070,29 +1070,29 @@ def needs_time_of_day(state: State, at_ms: int, unix_ms: int) -> bool:
     return abs(unix_ms - known_ms) > OFF_MS_MAX
 
 
-def record_time_of_day(state: State, unix_ms: int, *, moved: bool) -> None:
+def record_wall_clock_time(state: State, unix_ms: int, *, moved: bool) -> None:
     """Record the wall-clock time of the log entry being applied, if it has drifted from the estimated time.
 
     The estimate is extrapolated from the time that was recorded earlier. `moved` is True if the entry's timestamp
     advanced the cluster's clock.
     """
-    if needs_time_of_day(state, state.clock_ms, unix_ms):
+    if must_record_wall_clock_time(state, state.clock_ms, unix_ms):
         is_new_cluster = not state.time_notes and not state.restores.rows
         if is_new_cluster and state.features.reused_roots:
             state.founding_times.put(state.incarnation, FoundingTime(state.incarnation, unix_ms))
         # If cluster time did not advance, the new wall-clock time applies only from the next millisecond. The current
         # millisecond keeps the wall-clock time that it already had.
         offset_ms = 0 if moved else 1
-        _add_time_note(state, TimeNote(state.clock_ms + offset_ms, unix_ms + offset_ms, state.event_index))
+        _add_wall_clock_sample(state, TimeNote(state.clock_ms + offset_ms, unix_ms + offset_ms, state.event_index))
 
 
-def mark_time_of_day_unknown(state: State) -> None:
+def mark_wall_clock_time_unknown(state: State) -> None:
     """Mark the wall-clock time as unknown, from the current cluster time until a batch records it again."""
     if state.time_notes:
-        _add_time_note(state, TimeNote(state.clock_ms + 1, 0, state.event_index))
+        _add_wall_clock_sample(state, TimeNote(state.clock_ms + 1, 0, state.event_index))
 
 
-def _add_time_note(state: State, note: TimeNote) -> None:
+def _add_wall_clock_sample(state: State, note: TimeNote) -> None:
     state.time_notes = (*state.time_notes, note)[-TIME_NOTES_MAX:]
 
 

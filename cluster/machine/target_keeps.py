@@ -47,7 +47,7 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
         for each in resources.find_overlapping_owners(state, target):
             is_from_before_restore = each.generation >> TOKEN_COUNTER_BITS < state.incarnation
             if not found.contains_owned or is_from_before_restore:
-                lockouts.hold_for_displaced_holder(state, each)
+                lockouts.place_hold_for_displaced_holder(state, each)
     if owner is not None and found.is_going:
         return resources.being_cleaned_refusal(state, owner)
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))
@@ -59,7 +59,7 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
         return refusal
     keeps.remember_target(state, operation.namespace, operation.name, target)
     stores.record_handler_use(state, (operation.cleanup,))
-    token = state.next_token()
+    token = state.issue_fencing_token()
     if operation.is_destination or not found.is_kept:
         of_target = (operation.cleanup.handler, target, End.KEPT, operation.holder, operation.labels)
         state.endings.append(
@@ -80,7 +80,7 @@ def _keep_resource_name(state: State, operation: KeepTarget) -> TargetKept | Ref
             Reason.TARGET_IN_USE, f"resource {resource.name!r} has been given a cleanup in the meantime", "resource"
         )
     keeps.remember_name(state, operation.namespace, operation.name)
-    return TargetKept(state.next_token())
+    return TargetKept(state.issue_fencing_token())
 
 
 def _keep_owning_resource(state: State, operation: KeepTarget, owner: Resource) -> int:
@@ -88,7 +88,7 @@ def _keep_owning_resource(state: State, operation: KeepTarget, owner: Resource) 
 
     This acquires a lease and releases it immediately, so that the rules of a release with `keep_resource` apply.
     """
-    token = state.next_token()
+    token = state.issue_fencing_token()
     holder = operation.holder
     lease = Lease("", *owner.key, holder, token, 0, 0, "", state.clock_ms, ())
     resources.attach_lease(

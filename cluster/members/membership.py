@@ -125,7 +125,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         pauses = Backoff(PAUSE_S_MIN, PAUSE_S_MAX)
         while True:
             self._woken.clear()
-            member = self._find_changing_member()
+            member = self._find_joining_or_leaving_member()
             if member is None:
                 self.waits = ""
                 await self._woken.wait()
@@ -141,7 +141,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
                 self.waits = ""
             pauses.reset()
 
-    def _find_changing_member(self) -> MemberRecord | None:
+    def _find_joining_or_leaving_member(self) -> MemberRecord | None:
         """Return the member that is joining or leaving, or None. The state machine allows only one at a time."""
         return next((each for each in self.machine.members() if each.role is not MemberRole.VOTER), None)
 
@@ -319,7 +319,7 @@ class Enrolment(ApplyListener):
         """True if the cluster's record of this node is up to date, apart from the role and the peer address."""
         return self._machine.cluster_id == self._identity.cluster_id and self._is_record_up_to_date()
 
-    def build_first_operations(self) -> Sequence[Operation]:
+    def build_first_batch_operations(self) -> Sequence[Operation]:
         """Return the operations that this node proposes first when it becomes the leader.
 
         They create the cluster and register this node, if needed. If the log already contains these operations, the
@@ -333,7 +333,7 @@ class Enrolment(ApplyListener):
             operations.append(CreateCluster(self._identity.cluster_id, self._identity.incarnation, members))
             operations += build_initial_settings(self._settings.cluster)
         if not self._is_record_up_to_date():
-            operations.append(RegisterMember(self._build_supported_record()))
+            operations.append(RegisterMember(self._build_record_for_feature_level()))
         return operations
 
     async def register(self, gateway: NodeGateway) -> None:
@@ -364,7 +364,7 @@ class Enrolment(ApplyListener):
                 if refusal is not None:
                     raise IdentityError(f"the cluster refuses this node's member record: {refusal.message}")
                 (outcome,) = await gateway.submit(
-                    (RegisterMember(self._build_supported_record()),), timeout_s=REGISTER_TIMEOUT_S
+                    (RegisterMember(self._build_record_for_feature_level()),), timeout_s=REGISTER_TIMEOUT_S
                 )
                 # Raise a refusal only in the next loop iteration, which first checks whether this node was removed.
                 refusal = outcome if isinstance(outcome, Refused) else None
@@ -482,7 +482,7 @@ class Enrolment(ApplyListener):
         stored = self._get_stored_record()
         return stored is not None and replace(stored, role=self.record.role, peer=self.record.peer) == self.record
 
-    def _build_supported_record(self) -> MemberRecord:
+    def _build_record_for_feature_level(self) -> MemberRecord:
         """Return this node's member record, without the peer address if the feature level does not support that yet."""
         return self.record if self._can_record_peer_address() else replace(self.record, peer="")
 

@@ -176,7 +176,7 @@ class Core:
             node_id=identity.node_id,
             log=self.log,
             random=world.random,
-            time_of_day_to_log=lambda at_ms: self.machine.time_of_day_to_log(at_ms, world.clocks.wall_ms()),
+            wall_clock_time_to_log=lambda at_ms: self.machine.wall_clock_time_to_log_ms(at_ms, world.clocks.wall_ms()),
         )
         self.queue = CommitQueue(
             proposer=proposer,
@@ -197,11 +197,13 @@ class Core:
             clock=self.clock,
             queue=self.queue,
             settings=settings.clock,
-            clients_can_connect=lambda: self.access.certificate_valid and not self.access.history.removed_authorities,
+            clients_can_connect=lambda: (
+                self.access.certificate_valid and not self.access.history.unreported_removed_authorities
+            ),
             monotonic_ns=world.clocks.monotonic_ns,
             on_fatal=world.on_fatal,
         )
-        self.leadership.add_first_batch_source(self.enrolment.build_first_operations)
+        self.leadership.add_first_batch_source(self.enrolment.build_first_batch_operations)
         self.digests = DigestWatch(
             node_id=identity.node_id,
             machine=self.machine,
@@ -429,7 +431,7 @@ class NodeParts:
             leadership=core.leadership,
             forwarder=self.forwarder,
             api_addresses=core.directory.api_addresses,
-            meter=core.metrics.log.proposal_failed,
+            meter=core.metrics.log.count_failed_proposal,
         )
         self._own_worker_calls: NodeWorkerCalls = NodeWorkerCalls(
             node_id=identity.node_id,

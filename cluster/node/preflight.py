@@ -18,9 +18,14 @@ from pathlib import Path
 from garbagetruck.base.reading import FileError, read_pem
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.certificates import load_certificates
-from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants
+from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants_file
 from garbagetruck.cluster.access.spellings import UNMATCHED, Spellings
-from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, check_access, history_warnings, open_storage
+from garbagetruck.cluster.backup.storage_setup import (
+    StorageNotInstalled,
+    find_storage_access_problems,
+    history_warnings,
+    open_storage,
+)
 from garbagetruck.cluster.cleanup.adapters import check_handlers, list_configured_stores
 from garbagetruck.cluster.config.checks import (
     Problem,
@@ -38,7 +43,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
-from garbagetruck.cluster.raft.tls import describe_handshake_error, includes_or_issued_ca, load, run_test_handshake
+from garbagetruck.cluster.raft.tls import describe_handshake_error, load, run_test_handshake, trusts_any_ca_of
 from garbagetruck.cluster.store_comparison import find_duplicate_handlers
 
 MEMBER_TIMEOUT_S = 3.0
@@ -64,7 +69,7 @@ def check_configuration(
         warn(f"Note: {silent}")
     problems = [*_check_files(settings)]
     if not any(each.key == "storage.password_file" for each in problems):
-        problems += check_access(settings.storage)
+        problems += find_storage_access_problems(settings.storage)
     if not problems:
         for warning in (*history_warnings(settings.storage), *_grant_warnings(settings)):
             warn(f"Warning: {warning}")
@@ -106,7 +111,7 @@ def check_authorities_are_separate(of_nodes: Path | None, of_clients: Path | Non
     A node also runs this check when it starts.
     """
     with suppress(OSError):  # other checks report unusable files
-        if of_nodes and of_clients and includes_or_issued_ca(of_nodes, of_clients):
+        if of_nodes and of_clients and trusts_any_ca_of(of_nodes, of_clients):
             problem = "raft.tls_authority accepts the same certificates, so a client could pass for a node"
             yield Problem("api_tls.client_authority", problem, f"use another authority for clients; {_TLS_INIT_HINT}")
 
@@ -115,7 +120,7 @@ def check_grants(path: Path | None) -> Iterator[Problem]:
     """Yield a problem if the grants file at `path` is unreadable or invalid."""
     try:
         if path is not None:
-            parse_grants(read_grants(path))
+            parse_grants(read_grants_file(path))
     except FileError as error:
         yield Problem("access.grants", error.what, error.remedy)
     except GrantsError as error:
@@ -126,7 +131,7 @@ def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
     """Yield warnings about the grants file, such as entries that match no configured store. The file must be valid."""
     if settings.access.grants is None:
         return
-    grants = parse_grants(read_grants(settings.access.grants))
+    grants = parse_grants(read_grants_file(settings.access.grants))
     for warning in Spellings(list_configured_stores(settings.handlers)).with_resolved_symlinks(grants).warnings(grants):
         moved = " (a store that has moved keeps its original targets; `access check` takes those into account)"
         if warning.endswith(UNMATCHED):

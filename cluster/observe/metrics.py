@@ -315,7 +315,7 @@ def _collect_outcome_metrics(machine: Machine) -> Iterable[Metric]:
     yield _build_gauge(
         "namespaces_finding_nothing",
         "Namespaces in which most of the last 50 cleanups, and at least 3, found nothing to delete.",
-        sum(machine.cleanup_counts(each.name).mostly_finds_nothing for each in machine.namespaces()),
+        sum(machine.cleanup_counts(each.name).are_most_targets_already_gone for each in machine.namespaces()),
     )
 
 
@@ -360,7 +360,7 @@ def _collect_disk_space_metrics(status: NodeStatus) -> Iterable[Metric]:
 
 
 def _collect_keep_metrics(machine: Machine) -> Iterable[Metric]:
-    keeps = machine.keep_statistics()
+    keeps = machine.get_keep_statistics()
     summary = machine.summary()
     yield _build_gauge(
         "keeps", "Keeps that the cluster remembers. A resource counts once for each of its targets.", keeps.count
@@ -695,7 +695,7 @@ class LogMetrics(ApplyListener):
         )
         self._events = {each: events.labels(each.value) for each in EventType}
 
-    def proposal_failed(self, reason: type[Exception], operations: int = 1) -> None:
+    def count_failed_proposal(self, reason: type[Exception], operations: int = 1) -> None:
         """Count operations that were not applied, or whose outcome is unknown.
 
         `reason` is the class of the error. There are only a few such classes, so the class name is safe to use as a

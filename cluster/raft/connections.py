@@ -445,7 +445,7 @@ class Connections:
         elif isinstance(message, wire.Refused):
             self._on_refused(connection, message.reason)
         elif connection.hello is None:
-            self._on_greeting(connection, message if isinstance(message, Hello) else None)
+            self._on_hello(connection, message if isinstance(message, Hello) else None)
         elif isinstance(message, Hello):
             self._abort_connection(connection, "greeting out of place")
         elif not isinstance(message, wire.Alive):
@@ -504,7 +504,7 @@ class Connections:
 
     # -- The handshake -------------------------------------------------------------------------------------------------
 
-    def _on_greeting(self, connection: PeerConnection, hello: Hello | None) -> None:
+    def _on_hello(self, connection: PeerConnection, hello: Hello | None) -> None:
         link = connection.link
         reason: str | None = "no greeting"
         if hello is not None:
@@ -692,7 +692,7 @@ class Peering:
             if self._network and found.hello and found.hello.answers_checks:
                 probe = self._probes.setdefault(peer.node_id, Probe())
                 if probe.asked < number:
-                    probe.send_check(number, self._monotonic_ns(), timeout_ns)
+                    probe.send_health_check(number, self._monotonic_ns(), timeout_ns)
                     if probe.link is None and (probe.dialling is None or probe.dialling.done()):
                         probe.dialling = self._start_task(probe.dial(self._network, peer), f"probe-{peer.node_id}")
                 answered[peer.node_id] = min(found.answered, probe.answered)

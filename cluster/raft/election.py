@@ -106,7 +106,7 @@ class Election:
     def on_peer_disconnected(self, peer_id: str) -> None:
         """Shorten the election timer if the peer that disconnected is the leader, which has then probably died."""
         if peer_id == self._leader:
-            spread_ns = self._random.random() * self._settings.lost_leader_spread_ms * NS_PER_MS
+            spread_ns = self._random.random() * self._settings.lost_leader_jitter_ms * NS_PER_MS
             self._deadline_ns = min(self._deadline_ns, self._heard_ns + self._minimum_ns + int(spread_ns))
 
     def on_vote_granted(self) -> None:
@@ -211,13 +211,13 @@ class Election:
             and request.term >= now.term
             and (request.last_term, request.last_index) >= (now.last_term, now.last_index)
             and not self.has_other_recent_leader(candidate)
-            and not self._is_better_candidate(candidate, request, now)
+            and not self._outranks_candidate(candidate, request, now)
         )
         if granted:
             self._defer_to_other_candidate()
         return PreVoteAnswer(now.term, request.round_, granted)
 
-    def _is_better_candidate(self, candidate: str, request: PreVote, now: ElectionState) -> bool:
+    def _outranks_candidate(self, candidate: str, request: PreVote, now: ElectionState) -> bool:
         """Return True if this node is running its own PreVote round, and ranks above `candidate`.
 
         The nodes are ranked by their logs, and their ids break a tie.

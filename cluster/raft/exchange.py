@@ -99,7 +99,7 @@ class Watchdog:
 
     def __init__(self, settings: RaftSettings, monotonic_ns: Callable[[], int]) -> None:
         self._turn_ns_max = settings.heartbeat_ms * NS_PER_MS
-        self._silence_ns_max = settings.main_loop_ms_max * NS_PER_MS
+        self._silence_ns_max = settings.main_loop_hang_timeout_ms * NS_PER_MS
         self._monotonic_ns = monotonic_ns
         self._turned_ns = monotonic_ns()
         self._ping = LivenessPing(answered=True)
@@ -354,7 +354,7 @@ class Exchange:
                     self._replies.append(Transferred(done=False))
                     return
                 now_ns = self._monotonic_ns()
-                deadline_ns = now_ns + self._settings.transfer_ms_max * NS_PER_MS
+                deadline_ns = now_ns + self._settings.leadership_transfer_timeout_ms * NS_PER_MS
                 self._transfer = _PendingTransfer(to, consensus.term, deadline_ns, ask_ns=now_ns)
             case ChangeVoters():
                 answer = self._changer.propose(

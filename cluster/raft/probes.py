@@ -30,7 +30,7 @@ class Probe:
         self.link: Link | None = None
         self._waits_since_ns = 0
 
-    def send_check(self, number: int, now_ns: int, timeout_ns: int) -> None:
+    def send_health_check(self, number: int, now_ns: int, timeout_ns: int) -> None:
         """Send a large message for the health check `number`, if the connection is open.
 
         If the peer has not responded for `timeout_ns`, abort the connection instead, because TCP may take minutes to

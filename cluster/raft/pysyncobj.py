@@ -365,7 +365,7 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
             consensus.conf.dynamicMembershipChange = False
         assert consensus.applied_index == last[1], "pysyncobj did not load the snapshot"
         consensus.voters_differ = False
-        assert consensus.voters_match, "pysyncobj did not take the voters"
+        assert consensus.has_expected_voters, "pysyncobj did not take the voters"
 
     def deliver(self, node_id: str, message: wire.RaftMessage) -> None:
         """Pass a peer's message to pysyncobj, unless it is an acknowledgement from a peer that pysyncobj does not
@@ -472,7 +472,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
             if index <= self.applied_index:
                 self.on_change(index, decode_change(command[1:]))
                 self.journal.store_commit_index()
-                self.voters_differ = not self.voters_match
+                self.voters_differ = not self.has_expected_voters
         if self.role is not Role.FOLLOWER and not self.voters.votes:
             self.advance_term(self.term + 1)  # a removed node must be neither leader nor candidate
         self._between()
@@ -546,7 +546,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
         return Node(node_id) in self.otherNodes
 
     @property
-    def voters_match(self) -> bool:
+    def has_expected_voters(self) -> bool:
         """True if pysyncobj's set of voters equals the set in the last applied voter change.
 
         The two can differ on a node that joins the cluster. pysyncobj computes its set by applying each change to the

@@ -570,7 +570,7 @@ class Engine:
         restored = open_log(self.store, self.journal, self._decode_snapshot)
         if restored is not None:
             voters.restore(restored.header.index, restored.header.voters)
-        self.membership.origin.prepare_for_replay(at_first=restored is None)
+        self.membership.origin.prepare_to_hash_first_entry(at_first=restored is None)
         self._build_consensus(members, random)
         self._build_snapshots(restored, random)
 

@@ -175,12 +175,12 @@ class RaftSettings:
         return self.handshake_ms_max + self.connection_retry_ms_max
 
     @property
-    def lost_leader_spread_ms(self) -> int:
+    def lost_leader_jitter_ms(self) -> int:
         """The maximum random delay that a follower adds to the minimum election timeout when its leader disconnects."""
         return self.election_timeout_ms_min // 4
 
     @property
-    def main_loop_ms_max(self) -> int:
+    def main_loop_hang_timeout_ms(self) -> int:
         """The time for which a leader's main loop may be unresponsive before the leader steps down.
 
         It exceeds the election timeout, because a slow callback has usually finished by then, and an election would
@@ -189,7 +189,7 @@ class RaftSettings:
         return 2 * self.election_timeout_ms_max
 
     @property
-    def transfer_ms_max(self) -> int:
+    def leadership_transfer_timeout_ms(self) -> int:
         """The timeout for a leadership transfer, within which the target must catch up, win the election and report
         back.
         """

@@ -391,7 +391,7 @@ class Origin:
         if founding.refuted_by:
             raise self._build_founded_twice_error(founding.refuted_by)
 
-    def prepare_for_replay(self, *, at_first: bool) -> None:
+    def prepare_to_hash_first_entry(self, *, at_first: bool) -> None:
         """Prepare to compute the hash that identifies this log, from the first entry that is applied.
 
         `at_first` is True if the node will apply the log from its start, rather than from a snapshot.

@@ -189,7 +189,7 @@ def describe_handshake_error(error: ssl.SSLError) -> str:
     return error.verify_message
 
 
-def includes_or_issued_ca(authorities: Path, others: Path) -> bool:
+def trusts_any_ca_of(authorities: Path, others: Path) -> bool:
     """Return True if a CA in the file `authorities` is also in the file `others`, or has issued a CA in it.
 
     Raises OSError if either file is unusable.

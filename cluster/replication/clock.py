@@ -99,7 +99,7 @@ class ClusterClock:
         now_ns = self._monotonic_ns()
         return self._now_ns(now_ns) >= self._credited_ns + self._grant_ns
 
-    def ms_since_confirmed(self) -> int:
+    def time_since_last_probe_ms(self) -> int:
         """Return the milliseconds since the leader sent its last recorded probe (a test that renewals get through).
 
         If there is none yet, count from `start_at`. Raise `NotLeadingError` if this node does not lead.

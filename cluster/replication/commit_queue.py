@@ -45,7 +45,7 @@ from garbagetruck.cluster.errors import (
     StorageLow,
 )
 from garbagetruck.cluster.fatal import OnFatal, make_exceptions_fatal
-from garbagetruck.cluster.machine.codec import encode_batch, encode_operations, size_bytes_max
+from garbagetruck.cluster.machine.codec import encode_batch, encode_operations, encoded_size_bytes_max
 from garbagetruck.cluster.machine.comebacks import NO_ROOM
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.operations import (
@@ -243,7 +243,7 @@ class CommitQueue:
         """The number of batches in the current Raft term that have been proposed but not applied yet."""
         return len(self._in_flight)
 
-    def latest_in_flight_ms(self) -> int | None:
+    def newest_in_flight_batch_time_ms(self) -> int | None:
         """Return the cluster time of the newest batch in flight, or None if no batch is in flight.
 
         The state machine's clock will advance to this time when that batch is applied.
@@ -625,7 +625,7 @@ class WaitingRoom:
 
         Raise `Overloaded` if there is not enough capacity for them.
         """
-        size_bytes = size_bytes_max(operations)
+        size_bytes = encoded_size_bytes_max(operations)
         items = _count_work_items(operations)
         large = items > SLICE_ITEMS
         lane: Lane = (getattr(operations[0], "namespace", ""), large)
@@ -778,7 +778,7 @@ class Proposer:
     randomly at every start (in production with a `random.SystemRandom`). So when the log is replayed, a batch of an
     earlier process is never mistaken for one of this process.
 
-    `time_of_day_to_log` takes a batch's cluster time, and returns the wall-clock time to record with it, or 0 for none.
+    `wall_clock_time_to_log` takes a batch's cluster time, and returns the wall-clock time to record with it, or 0 for none.
     """
 
     def __init__(
@@ -787,11 +787,11 @@ class Proposer:
         node_id: str,
         log: ReplicatedLog,
         random: random.Random,
-        time_of_day_to_log: Callable[[int], int],
+        wall_clock_time_to_log: Callable[[int], int],
     ) -> None:
         self.id = f"{node_id}-{random.getrandbits(PROPOSER_BITS):016x}"
         self._log = log
-        self._time_of_day_to_log = time_of_day_to_log
+        self._wall_clock_time_to_log = wall_clock_time_to_log
         self._sequence = 0
 
     def propose(self, *, epoch: int, at_ms: int, operations: Sequence[Operation]) -> int:
@@ -800,7 +800,7 @@ class Proposer:
         Raise `RaftError` if the log did not accept the batch. In that case it will never be applied.
         """
         sequence = self._sequence + 1
-        unix_ms = self._time_of_day_to_log(at_ms)
+        unix_ms = self._wall_clock_time_to_log(at_ms)
         batch = Batch(0, epoch, at_ms, self.id, sequence, tuple(operations), unix_ms)
         self._log.propose(encode_batch(batch, lowest_format=True), term=epoch)
         self._sequence = sequence

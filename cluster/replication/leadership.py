@@ -159,7 +159,7 @@ class Leadership(ApplyListener):
         return self._epoch
 
     @property
-    def has_recent_majority(self) -> bool:
+    def has_recent_majority_contact(self) -> bool:
         """True if this node leads and a majority has responded recently.
 
         This is only a hint for deciding whether to accept calls. It does not prove leadership.
@@ -177,7 +177,7 @@ class Leadership(ApplyListener):
         return self._clock.now_ms() if self._epoch else self._machine.clock_ms
 
     async def wait_changed(self) -> None:
-        """Wait until `leading`, `leader_id` or the term changes, or until `has_recent_majority` becomes True again."""
+        """Wait until `leading`, `leader_id` or the term changes, or `has_recent_majority_contact` turns True again."""
         if self._changed is None:
             self._changed = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._changed)
@@ -212,11 +212,11 @@ class Leadership(ApplyListener):
         resume, it must propose an `EnterEpoch` entry, and the Raft log drops all proposals until the transfer ends.
         """
         if self._hand_over_task is None:
-            self._hand_over_task = self._transfers.create(self._run_hand_over(to), "hand-over")
+            self._hand_over_task = self._transfers.create(self._run_leadership_transfer(to), "hand-over")
             self._stop_leading()
         return await asyncio.shield(self._hand_over_task)
 
-    async def _run_hand_over(self, to: str | None) -> bool:
+    async def _run_leadership_transfer(self, to: str | None) -> bool:
         try:
             return await self._log.transfer_leadership(to)
         except RaftError:
@@ -363,7 +363,7 @@ class Leadership(ApplyListener):
             self._wake_waiters()
 
     def _record_majority_contact(self, at_ns: int) -> None:
-        was_in_touch = self.has_recent_majority
+        was_in_touch = self.has_recent_majority_contact
         self._majority_contact_ns = max(self._majority_contact_ns, at_ns)
         if not was_in_touch:
             self._wake_waiters()
@@ -450,7 +450,7 @@ class Ticker:
             return
         self._cancel_timer()
         due_ms = self._next_tick_ms()
-        stamped_ms = self._queue.latest_in_flight_ms()
+        stamped_ms = self._queue.newest_in_flight_batch_time_ms()
         if stamped_ms is not None and stamped_ms >= due_ms:
             return  # the batch in flight advances the clock far enough, and this runs again when it is applied
         now_ms = self._clock.now_ms()

@@ -227,7 +227,7 @@ class NodeGateway(Gateway):
         leadership = self._leadership
         while True:
             leader_id = leadership.leader_id
-            if leader_id is not None and (leader_id != self._node_id or leadership.has_recent_majority):
+            if leader_id is not None and (leader_id != self._node_id or leadership.has_recent_majority_contact):
                 return leader_id
             try:
                 async with asyncio.timeout_at(deadline_s):

@@ -170,7 +170,7 @@ def find_binaries(named: Path | None = None, *, version: int | None = None) -> B
 
     Raises PostgresNotFound, and PostgresNotStarted if there is no account for the server.
     """
-    folders = [named] if named is not None else [*_find_folder_on_path(), *system_folders(), *beside_python()]
+    folders = [named] if named is not None else [*_find_postgres_folder_on_path(), *system_folders(), *beside_python()]
     account = account_for_server()
     others = []
     for folder in folders:
@@ -190,7 +190,7 @@ def find_binaries(named: Path | None = None, *, version: int | None = None) -> B
     )
 
 
-def _find_folder_on_path() -> Iterator[Path]:
+def _find_postgres_folder_on_path() -> Iterator[Path]:
     if (found := shutil.which("postgres")) is not None:
         yield Path(found).resolve().parent
 

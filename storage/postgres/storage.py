@@ -474,12 +474,12 @@ class PostgresStorage(Storage):
         await self.connections.close()
 
 
-async def check_storage(settings: PostgresSettings) -> None:
+async def check_storage_writable(settings: PostgresSettings) -> None:
     """Raise StorageFailed if a node with these settings could not write its backups. Connects, but changes nothing."""
     await _connect_and_check(settings, Schema(settings).check, "checking the storage")
 
 
-async def check_history(settings: PostgresSettings) -> None:
+async def check_history_writable(settings: PostgresSettings) -> None:
     """Raise StorageFailed if a node with these settings could not write the history. Connects, but changes nothing.
 
     A node that fails this check can still write snapshots and the archive.

@@ -8,7 +8,7 @@ from itertools import permutations
 import pytest
 
 from garbagetruck.chaos.processes.cluster import Cluster
-from garbagetruck.chaos.processes.copies import fetch_gauge, fetch_page
+from garbagetruck.chaos.processes.copies import fetch_gauge, fetch_http_body
 from garbagetruck.chaos.processes.disk import FULL, HUNG, SLOW
 from garbagetruck.chaos.processes.settings import CALM
 from garbagetruck.cluster.node.health import ROUTINE_CHECK_S, STUCK_CHECKS_MAX
@@ -31,7 +31,7 @@ async def followers(cluster):
 
 
 async def reasons(cluster, node_id):
-    return json.loads(await fetch_page(cluster, node_id, "/readyz"))["reasons"]
+    return json.loads(await fetch_http_body(cluster, node_id, "/readyz"))["reasons"]
 
 
 @pytest.mark.long
@@ -44,7 +44,7 @@ async def test_the_first_status_after_a_fault_tells_of_it(tmp_path):
         for status in await asyncio.gather(*map(cluster.status, cluster.ids)):
             assert (status.healthy, status.quorum.safe_to_stop) == (False, False)
             assert f"{one} has failed to sync a write to its data disk within 0.5 s" in status.warnings
-        assert cluster.nodes[one].disk.remove_order()
+        assert cluster.nodes[one].disk.end_fault_and_read_effects()
         await until_safe(cluster)
 
         await cluster.network.block([(one, other)], above_bytes=9_000)
@@ -81,7 +81,7 @@ async def test_a_hasty_caller_is_told_of_a_sick_node(tmp_path):
         cluster.nodes[sick].disk.write_order(HUNG)
         status = await eventually(lambda: cluster.status(sick, 0.45), 10)
         assert any(each.startswith(f"{sick} has failed to sync") for each in status.warnings)
-        cluster.nodes[sick].disk.remove_order()
+        cluster.nodes[sick].disk.end_fault_and_read_effects()
 
 
 @pytest.mark.long
@@ -110,7 +110,7 @@ async def test_a_node_whose_disk_hangs_is_not_ready(tmp_path, nodes):
         assert await eventually(lambda: reasons(cluster, sick), 10, period_s=0.1) == ["writes to the data disk hang"]
         assert await fetch_gauge(cluster, sick, FAILING) == 1
         assert not (await cluster.status(sick)).healthy
-        cluster.nodes[sick].disk.remove_order()
+        cluster.nodes[sick].disk.end_fault_and_read_effects()
 
         async def has_recovered():
             return not await reasons(cluster, sick) and await fetch_gauge(cluster, sick, FAILING) == 0
@@ -154,4 +154,4 @@ async def test_syncs_of_100_ms_are_healthy_and_many_calls_share_them(tmp_path):
         statuses = await asyncio.gather(*(cluster.status("n1") for _ in range(100)))
         assert any(each.quorum.safe_to_stop for each in statuses if each)
         assert (await cluster.status("n1")).nodes[0].commit_index < before.nodes[0].commit_index + 20
-        assert all(0 < len(each.disk.remove_order()) < 100 for each in cluster.nodes.values())
+        assert all(0 < len(each.disk.end_fault_and_read_effects()) < 100 for each in cluster.nodes.values())

@@ -58,7 +58,7 @@ async def restore_is_over(running, *_):
 async def handed_over(running):
     async with running.truck.temp_file(f"{BUCKET}/tmp/", ttl=program.TTL_S) as made:
         running.write(made.key, made.lease)
-        await temporary._hand_over(running, made, made.key)
+        await temporary._hand_over_with_ticket(running, made, made.key)
     return made.key
 
 

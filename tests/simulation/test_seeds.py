@@ -13,7 +13,7 @@ import pytest
 from pysyncobj.node import Node
 
 from garbagetruck.chaos.simulator.result import RunOutcome
-from garbagetruck.chaos.simulator.worlds import WORLDS, repeat_command
+from garbagetruck.chaos.simulator.worlds import WORLDS, format_rerun_command
 from tests.simulation.seeds import ALL_SEEDS, SEEDS
 
 
@@ -32,7 +32,7 @@ def result_of(world, seed):
 )
 def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold(world, seed):
     result = result_of(world, seed)
-    assert result.violations == (), repeat_command(world, seed)
+    assert result.violations == (), format_rerun_command(world, seed)
     assert world == "raft" or result.verdict is RunOutcome.PASSED, "its faults had no effect"
 
 
@@ -49,7 +49,7 @@ def test_seeds_differ_and_faults_take_effect(world):
 @pytest.mark.long
 @pytest.mark.parametrize("world", SEEDS)
 def test_seed_repeats_under_other_hash_seed(world, tmp_path):
-    _, *arguments = repeat_command(world, 4).replace("history.txt", str(tmp_path / "history")).split()
+    _, *arguments = format_rerun_command(world, 4).replace("history.txt", str(tmp_path / "history")).split()
     environment = {**os.environ, "PYTHONHASHSEED": "2"}
     subprocess.run([sys.executable, *arguments], check=False, env=environment)
     assert (tmp_path / "history").read_text().splitlines() == list(result_of(world, 4).history)

@@ -59,8 +59,10 @@ class Distant(Simulation):
         for _ in range(ms // 10):
             self.wait(10)
             times.append(leadership.clock_ms())
-            admits.append(leadership.has_recent_majority)
-            cleans.append(leadership.leading and clock.ms_since_confirmed() <= RaftSection().election_timeout_ms_max)
+            admits.append(leadership.has_recent_majority_contact)
+            cleans.append(
+                leadership.leading and clock.time_since_last_probe_ms() <= RaftSection().election_timeout_ms_max
+            )
         return max(times) - times[0], sum(admits) / len(admits), sum(cleans) / len(cleans)
 
     def stall_disks(self):

@@ -191,7 +191,7 @@ class MachineDriver:
     # -- batches ----------------------------------------------------------------------------------------------
 
     def write(self, *operations: Operation) -> Applied:
-        told_ms = self.machine.time_of_day_to_log(self.at_ms, self.wall_ms)
+        told_ms = self.machine.wall_clock_time_to_log_ms(self.at_ms, self.wall_ms)
         needed = required_batch_format(operations, told_ms)
         batch = Batch(needed, self.epoch, self.at_ms, EXECUTOR, len(self.payloads) + 1, operations, told_ms)
         return self.write_bytes(codec.encode_batch(batch))

@@ -88,17 +88,17 @@ class Episodes:
     async def _run_episodes_in_sequence(self, lane: Sequence[str]) -> None:
         """Run randomly chosen multi-step faults from the group `lane`, one after another, until the programs quit."""
         await asyncio.sleep(self._chance.uniform(*BETWEEN_S))
-        while (kinds := [each for each in lane if each in self._kinds]) and not self._have_programs_quit():
+        while (kinds := [each for each in lane if each in self._kinds]) and not self._is_past_quit_time():
             kind = self._chance.choice(kinds)
             if kind in STORE_EPISODES:
-                await _wait_until(lambda: self._is_store_recorded() or self._have_programs_quit())
-            if not self._have_programs_quit():
+                await _wait_until(lambda: self._is_store_recorded() or self._is_past_quit_time())
+            if not self._is_past_quit_time():
                 self._world.note(f"episode {kind} begins")
                 self._application.bitten[kind] += await getattr(self, kind)()
                 self._world.note(f"episode {kind} ends")
-            await asyncio.sleep(0 if self._have_programs_quit() else self._chance.uniform(*BETWEEN_S))
+            await asyncio.sleep(0 if self._is_past_quit_time() else self._chance.uniform(*BETWEEN_S))
 
-    def _have_programs_quit(self) -> bool:
+    def _is_past_quit_time(self) -> bool:
         return self._world.now_ns >= self._application.quit_ns
 
     # -- Alarms and quotas: these have an effect if a program resumes a running block while they apply ----------------
@@ -106,12 +106,12 @@ class Episodes:
     async def disk_alarm(self) -> bool:
         """Leave one host little disk space, while a program is cut off and resumes its session."""
         with _override_attribute(self._chance.choice(self._hosts).disk, "capacity_bytes", FULL_DISK_BYTES):
-            return await self._cut_off_resuming_program()
+            return await self._disconnect_resuming_program()
 
     async def memory_alarm(self) -> bool:
         """Fill one host's memory, while a program is cut off and resumes its session."""
         with _override_attribute(self._chance.choice(self._hosts), "is_low_on_memory", to=True):
-            return await self._cut_off_resuming_program()
+            return await self._disconnect_resuming_program()
 
     async def leases_quota(self) -> bool:
         return await self._run_under_quota(self._chance.choice(LIMITS[:2]))
@@ -122,7 +122,7 @@ class Episodes:
     async def _run_under_quota(self, limit: str) -> bool:
         """Lower one of the namespace's limits to 1, while a program is cut off and resumes its session."""
         await retry_until_answered(partial(self._truck.namespaces.set, limits=Limits(**{limit: FULL})))
-        had_effect = await self._cut_off_resuming_program()
+        had_effect = await self._disconnect_resuming_program()
         await retry_until_answered(partial(self._truck.namespaces.set, limits=Limits(**{limit: AMPLE})))
         return had_effect
 
@@ -131,7 +131,7 @@ class Episodes:
 
         A second client does this by making calls with the program's token.
         """
-        return await self._cut_off_resuming_program(beside=self._exhaust_rate_limit)
+        return await self._disconnect_resuming_program(beside=self._exhaust_rate_limit)
 
     async def _exhaust_rate_limit(self, program: Program) -> None:
         self._operator.limit_rate(program.name, FULL)
@@ -144,7 +144,7 @@ class Episodes:
         finally:
             self._operator.limit_rate(program.name, None)
 
-    async def _cut_off_resuming_program(self, beside: Callable[[Program], Awaitable[None]] | None = None) -> bool:
+    async def _disconnect_resuming_program(self, beside: Callable[[Program], Awaitable[None]] | None = None) -> bool:
         """Cut off a program whose session has `resume` for just over its TTL, and wait until the grace has passed.
 
         `beside` runs concurrently, if given. Return True if the program was still inside a `with` block when it was

@@ -112,7 +112,7 @@ class Operator:
         silence_wait_ms = int(self._application.silence_wait_s * 1_000)
         self._braked = [name for name, (_, each) in namespaces.items() if each.enabled]
 
-        async def configure(truck: Truck) -> None:
+        async def apply_namespace_and_brake_settings(truck: Truck) -> None:
             while (await truck.status()).feature_level < LEVEL_NEWEST:  # noqa: ASYNC110 - the cluster decides
                 await asyncio.sleep(RETRY_S)
             for name, (grace_s, each) in namespaces.items():
@@ -123,23 +123,25 @@ class Operator:
             )
             then()
 
-        self.run(lambda truck: retry_until_answered(partial(configure, truck), despite=Refused))
+        self.run(
+            lambda truck: retry_until_answered(partial(apply_namespace_and_brake_settings, truck), despite=Refused)
+        )
 
     def close_session(self, session_id: str) -> None:
         self.run(lambda truck: truck.sessions.close(session_id))
 
-    def read_leases(self) -> None:
+    def start_reading_leases(self) -> None:
         """Start reading recent leases at random nodes, until the simulated programs quit.
 
         The reads give the simulator's checks a chance to catch a node that returns stale data.
         """
-        self.process.loop.start(self._read_leases())
+        self.process.loop.start(self._read_leases_until_quit())
 
-    async def _read_leases(self) -> None:
+    async def _read_leases_until_quit(self) -> None:
         chance = self._world.random("reads")
         oracle = self._application.leases
 
-        async def read(truck: Truck, lease_id: str) -> None:
+        async def read_lease_ignoring_errors(truck: Truck, lease_id: str) -> None:
             with suppress(GarbageTruckError):
                 await truck.get_lease(lease_id)
 
@@ -150,7 +152,7 @@ class Operator:
                     await asyncio.sleep(chance.uniform(*READ_S))
                     latest = list(oracle.model.by_lease.values())[-RECENT:]
                     if ids := [each.lease_id for each in latest if not each.key.startswith("fleet/")]:
-                        reads.create_task(read(chance.choice(trucks), chance.choice(ids)))
+                        reads.create_task(read_lease_ignoring_errors(chance.choice(trucks), chance.choice(ids)))
 
     def write_object_with_timer_lease(self, thing: str) -> None:
         """Write an object under a short timer lease, which is left to expire."""
@@ -163,7 +165,7 @@ class Operator:
 
         self.run(acquire_and_write)
 
-    def start_tidy_up(self) -> None:
+    def start_removing_cleanup_obstacles(self) -> None:
         """Start removing whatever still delays cleanups at the end of a run. Call this only when no job is running.
 
         The operator follows the advice of `status`, ends the long graces, and uses up the remaining tickets.

@@ -14,7 +14,7 @@ from garbagetruck.chaos.simulator.raft.node import CLUSTER_ID, FOLDER
 from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import Succession
-from garbagetruck.cluster.machine.restoring import read_without_succession
+from garbagetruck.cluster.machine.restoring import read_without_finishing_restore
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.storage import Storage
@@ -73,7 +73,7 @@ class Disaster:
         pieces = build_restored_snapshot(
             storage, source, Succession(RESTORED.number, (record,), "the storage", RESTORED.id)
         )
-        state, _ = read_without_succession(reassemble_chunks(pieces))
+        state, _ = read_without_finishing_restore(reassemble_chunks(pieces))
         self._check.on_cluster_restored(state, source.last_index)
         self._write_snapshot(founder, pieces, source.last_index + 1, source.term)
         for host in self._hosts:

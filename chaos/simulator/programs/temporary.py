@@ -174,9 +174,9 @@ async def _work_on_temporary_object(
             await _keep_and_report(program, held, block, is_maker=is_maker)
             continue
         try:
-            await _hand_over(program, held, block.things[0])
+            await _hand_over_with_ticket(program, held, block.things[0])
         except (OutcomeUnknown, Unavailable):  # The manual advises retrying after these errors.
-            await _hand_over(program, held, block.things[0])
+            await _hand_over_with_ticket(program, held, block.things[0])
     await program.simulate_work(held.lease)
 
 
@@ -205,7 +205,7 @@ async def _keep_and_report(program: Program, held: AsyncTemporary, block: Block,
     return oracle.record_confirmation(intent, program.now_ns)
 
 
-async def _hand_over(program: Program, held: AsyncTemporary, thing: str) -> None:
+async def _hand_over_with_ticket(program: Program, held: AsyncTemporary, thing: str) -> None:
     """Request a ticket for an object, and report the ticket to the simulator's checker of invariants (the oracle).
 
     If the call fails, the client must cancel any ticket that the cluster has issued, unless the program stops first.

@@ -212,7 +212,7 @@ class Host:
         settle()
         self.node = None
         self.is_paused = False
-        self.speed.discard_waiting()
+        self.speed.discard_stalled_operations()
         what = "is killed" if self._kill_only else "loses power"
         self._cluster.world.note(f"{self.name} {what}")
         cluster = self._cluster
@@ -286,11 +286,11 @@ class Host:
     def fail_disk(self, operations: Mapping[str, int]) -> None:
         """Make disk operations fail from now on. `operations` maps each operation's name to its errno."""
 
-        def fault(operation: str, path: Path) -> OSError | None:
+        def error_for_operation(operation: str, path: Path) -> OSError | None:
             number = operations.get(operation)
             return None if number is None else OSError(number, os.strerror(number), str(path))
 
-        self.disk.fault = fault
+        self.disk.fault = error_for_operation
 
     def power_off_and_corrupt_disk(self) -> None:
         """Cut the power, and flip one bit on the disk."""

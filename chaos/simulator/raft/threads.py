@@ -52,7 +52,7 @@ class DiskSpeed:
         for process, do in waiting:
             process.post(0, do)
 
-    def discard_waiting(self) -> None:
+    def discard_stalled_operations(self) -> None:
         """Discard the operations that are waiting for a stalled disk."""
         self._waiting.clear()
 

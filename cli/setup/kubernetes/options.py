@@ -101,7 +101,7 @@ def parse_image(given: str) -> Image:
     return Image(found["repository"], tag + (found["digest"] or ""))
 
 
-def parse_claim(given: str) -> str:
+def parse_pvc_name(given: str) -> str:
     claim = given.strip()
     if not re.fullmatch(rf"{_LABEL}(?:\.{_LABEL})*", claim) or len(claim) > CLAIM_CHARACTERS_MAX:
         remedy = "write one name as `kubectl get pvc` shows it, without its namespace"

@@ -55,7 +55,7 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
         "incarnation": restored.incarnation,
         "node_id": restored.identity.node_id,
         "data_dir": str(restored.data_dir),
-        "source": _describe_storage_source(source) if is_stored else _describe_disk_source(source),
+        "source": _storage_source_fields(source) if is_stored else _disk_source_fields(source),
         **counts,
         "later_entries": later_entries,
         "entries_beyond_commit": 0 if is_stored else source.entries_beyond_commit,
@@ -78,7 +78,7 @@ def reword_data_loss_warning(may_be_missing: str) -> str:
     return may_be_missing.replace(WAIT_FOR_LEASES, leases).replace(PROTECTION_MISSING, protection)
 
 
-def _describe_disk_source(source: Source) -> dict[str, Any]:
+def _disk_source_fields(source: Source) -> dict[str, Any]:
     path = str(source.folder)
     location = {"file": path} if source.is_file else {"data_dir": path, "node_id": source.identity.node_id}
     return {
@@ -92,7 +92,7 @@ def _describe_disk_source(source: Source) -> dict[str, Any]:
     }
 
 
-def _describe_storage_source(source: StoredSource) -> dict[str, Any]:
+def _storage_source_fields(source: StoredSource) -> dict[str, Any]:
     return {
         "storage": source.location,
         "incarnation": source.incarnation,

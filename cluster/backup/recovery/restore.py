@@ -389,7 +389,7 @@ class RestoreRequest:
     incarnation: int | None = None
 
 
-def is_storage(source: str) -> bool:
+def is_storage_location(source: str) -> bool:
     """Return True if `source` is a PostgreSQL address or a storage folder, rather than a data folder or a file."""
     if source.partition("://")[0] in SCHEMES:
         return True
@@ -399,7 +399,7 @@ def is_storage(source: str) -> bool:
 def restore_from(settings: NodeSettings, wanted: RestoreRequest, data_dir: Path | None) -> Restored[Any]:
     """Restore a cluster from `wanted.source`, which is a storage, a data folder or a file. Raises RecoveryError."""
     random = SystemRandom()
-    if is_storage(wanted.source):
+    if is_storage_location(wanted.source):
         return restore_from_storage(settings, wanted, random=random, data_dir=data_dir)
     return restore(settings, Path(wanted.source), random=random, data_dir=data_dir, incarnation=wanted.incarnation)
 

@@ -357,7 +357,7 @@ async def read_stored_source(
                     count += 1
                     if get_checksum_if_skipped(skips, entry.index, entry.payload) is None:
                         require_readable(entry.payload, level)
-                    has_cluster = has_cluster or _creates_cluster(entry.payload)
+                    has_cluster = has_cluster or _is_create_cluster_entry(entry.payload)
                 last_index = entry.index
                 term = entry.term
                 written_ms = entry.archived_at_ms
@@ -409,7 +409,7 @@ async def _inspect_snapshot(storage: Storage, snapshot: StoredSnapshot, level: i
     return pieces.finish()
 
 
-def _creates_cluster(payload: bytes) -> bool:
+def _is_create_cluster_entry(payload: bytes) -> bool:
     """Return True if the log entry contains the `CreateCluster` operation."""
     try:
         return any(isinstance(each, CreateCluster) for each in decode_batch(payload).operations)
@@ -440,9 +440,9 @@ async def find_longest_omitted_ttls(storage: Storage, plan: Plan, source: Stored
             with suppress(Unreadable, FormatTooNew):  # internal Raft entries cannot be decoded as batches
                 asked = quarantine.ttls_in_operations(decode_batch(payload).operations)
                 ttls.update(
-                    quarantine.longest_by_namespace(each for each in asked if each[1] <= bounds.ttl_ms_max).items()
+                    quarantine.longest_ttl_by_namespace(each for each in asked if each[1] <= bounds.ttl_ms_max).items()
                 )
-    return quarantine.longest_by_namespace(ttls)
+    return quarantine.longest_ttl_by_namespace(ttls)
 
 
 async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, after_index: int) -> set[quarantine.Ttl]:

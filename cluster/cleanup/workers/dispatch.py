@@ -114,7 +114,7 @@ class Dispatcher:
         expired = [line for line, from_ns in self._overdue.items() if line.handler == name and from_ns <= now_ns]
         for line in expired:
             if self._without_worker < WITHOUT_WORKER_MAX:
-                yield from self._iter_attempts_that_fail_overdue(registered, line, choose)
+                yield from self._iter_overdue_dead_letter_attempts(registered, line, choose)
         waiting = self._ledger.waiting_by_host(name)
         hosts = self._roster.hosts(name) if isinstance(registered.handler, WorkerHandler) else ()
         for host in [each for each in hosts if each in waiting]:
@@ -228,7 +228,7 @@ class Dispatcher:
 
     # -- without a worker -------------------------------------------------------------------------------------
 
-    def _iter_attempts_that_fail_overdue(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
+    def _iter_overdue_dead_letter_attempts(self, registered: Registered, line: Line, choose: Choose) -> Iterator[Match]:
         """Yield attempts that make dead letters of the queue's cleanups that have waited too long for a worker.
 
         Yield nothing if a worker has become available.

@@ -141,10 +141,10 @@ class Worker:
     @property
     def queue_limit(self) -> int:
         """The number of attempts that may be queued at the worker beyond its concurrency."""
-        return self.pace.extra_attempts(self.offer.concurrency, asyncio.get_running_loop().time())
+        return self.pace.extra_attempts_allowed(self.offer.concurrency, asyncio.get_running_loop().time())
 
     @property
-    def is_contested(self) -> bool:
+    def has_host_id_conflict(self) -> bool:
         """True if a worker on another machine has recently tried to use this worker's host id."""
         return self.contested_until_s > asyncio.get_running_loop().time()
 
@@ -157,7 +157,7 @@ class Worker:
         is_responsive = (
             self.attempts > 0 or self.free_capacity > 0 or self.busy_until_s > asyncio.get_running_loop().time()
         )
-        return is_responsive and not self.is_contested
+        return is_responsive and not self.has_host_id_conflict
 
     def record_held_tasks(self, task_ids: Iterable[str]) -> None:
         """Record which tasks the worker reports holding, ignoring those that have just ended."""
@@ -298,7 +298,7 @@ class Roster:
         self._require_accepting_workers()
         key = (grant.name, request.worker_id)
         worker = self._workers.get(key)
-        may_begin = worker is not None and not worker.is_contested
+        may_begin = worker is not None and not worker.has_host_id_conflict
         remaining_ms = [
             _try_begin_task(self._find_open_task(key, each, grant), may_begin=may_begin) for each in request.task_ids
         ]
@@ -367,7 +367,7 @@ class Roster:
         """
         others = self.hosts(request.handler).get(request.host, [])
         if others and others[0].offer.machine != request.machine:
-            if not others[0].is_contested:
+            if not others[0].has_host_id_conflict:
                 _log.warning("worker_host_contested", **_worker_log_fields(others[0].offer), other=request.name)
             for each in others:
                 each.contested_until_s = asyncio.get_running_loop().time() + CONTESTED_S

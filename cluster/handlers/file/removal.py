@@ -651,13 +651,13 @@ class Removal:
                 raise OSError(error.errno, f"the target cannot be moved to the trash: {error.strerror}") from error
             if self._purger.floor is None:
                 raise AttemptError(
-                    f"the target cannot be moved to the trash: {error.strerror}; {self._advise_on_full_trash()}"
+                    f"the target cannot be moved to the trash: {error.strerror}; {self._format_full_trash_advice()}"
                 ) from error
             return False
         self._record_trashed(note, status)
         return True
 
-    def _advise_on_full_trash(self) -> str:
+    def _format_full_trash_advice(self) -> str:
         """Return the advice for a trash that has no room while no minimum free space is configured."""
         purge = f"garbagetruck trash purge --root {shlex.quote(self.place.root.real)} --until 1d"
         free = f"run `{purge}` (or a shorter time)" if self._purger.space.trash_entries else "free some space"

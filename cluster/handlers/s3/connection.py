@@ -177,7 +177,7 @@ class StoreConnection:
                 endpoint += f", ignoring {base.scheme}_proxy"
             raise StoreError(to_single_line(f"{operation}: {endpoint}: {type(error).__name__}: {detail}")) from None
         if HTTPStatus.MULTIPLE_CHOICES <= answer.status <= HTTPStatus.BAD_REQUEST:
-            _explain_wrong_region(answer, self._options.region)
+            _rewrite_wrong_region_message(answer, self._options.region)
         # An error response to HEAD has no body with an error code, so the caller interprets the status.
         if answer.status < HTTPStatus.MULTIPLE_CHOICES or method == "HEAD":
             return answer
@@ -187,7 +187,7 @@ class StoreConnection:
         raise refused
 
 
-def _explain_wrong_region(answer: Answer, configured: str) -> None:
+def _rewrite_wrong_region_message(answer: Answer, configured: str) -> None:
     """Rewrite the message of an error response that shows that the bucket is in another region.
 
     The store's own message does not name the bucket's region.

@@ -13,7 +13,7 @@ from http import HTTPStatus
 
 from typing_extensions import override
 
-from garbagetruck.cluster.handlers.http import asks_to_retry_later
+from garbagetruck.cluster.handlers.http import is_retry_later_response
 from garbagetruck.cluster.handlers.services import retry_after_s
 
 MESSAGE_CHARACTERS_MAX = 300
@@ -105,7 +105,7 @@ class StoreError(Exception):
         return self.error
 
     @property
-    def is_refusal(self) -> bool:
+    def is_definite_rejection(self) -> bool:
         """True if the request certainly had no effect. After a 5xx status or a timeout, the effect is unknown."""
         return self.denied or self.of_target
 
@@ -136,7 +136,7 @@ def parse_error_response(
     if code in _CHANGED:
         return ChangedError(message, of_target=True)
     again_in_s = retry_after_s(headers or {}, time.time())
-    asks_for_delay = code == "SlowDown" or asks_to_retry_later(status, again_in_s)
+    asks_for_delay = code == "SlowDown" or is_retry_later_response(status, again_in_s)
     is_unavailable = code == "ServiceUnavailable" or status == HTTPStatus.SERVICE_UNAVAILABLE
     is_protected = operation in ("delete_object", "delete_objects") and code in _PROTECTED
     return StoreError(

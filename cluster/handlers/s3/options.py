@@ -37,7 +37,7 @@ from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     read_duration_ms,
     read_options,
-    refuse_empty_secret,
+    reject_empty_secret,
     serialize_store_options,
 )
 
@@ -120,7 +120,7 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 def read_s3_options(handler: str, options: Mapping[str, object]) -> S3Options:
     """Parse and validate an `s3` handler's options, without I/O. Raise `HandlerSettingsError` if they are invalid."""
     read = read_options(handler, options, S3Options)
-    refuse_empty_secret(handler, options, "tls_authority")
+    reject_empty_secret(handler, options, "tls_authority")
     _check_endpoint(handler, read)
     _check_buckets(handler, read.buckets)
     _check_credentials(handler, read)

@@ -117,7 +117,7 @@ class Removal:
                 if isinstance(outcome, bool) or outcome.put_off or outcome.lock:
                     self._record_outcome(found, outcome)
                     settled.add(found)
-                elif outcome.retryable and not outcome.is_refusal:
+                elif outcome.retryable and not outcome.is_definite_rejection:
                     # The store did not clearly reject the request, so it may have deleted the object anyway.
                     self._in_doubt.add(found)
 
@@ -191,7 +191,7 @@ class Removal:
         it is not known whether deletions free space. It is 0 if they only hide the data behind delete markers.
         """
         sizes = [each.size for each in self._removed if isinstance(each, ObjectVersion)]
-        refused = all(error.is_refusal or error.put_off for _, error in self._errors)
+        refused = all(error.is_definite_rejection or error.put_off for _, error in self._errors)
         is_answered = refused and self._in_doubt <= self._removed
         frees = self._store.deletion_frees_space(self._place.bucket)
         has_aborted_uploads = len(sizes) < len(self._removed)
@@ -276,5 +276,5 @@ class Removal:
     @property
     def _has_deleted_nothing(self) -> bool:
         """True if this attempt has certainly deleted nothing, because the store refused all its deletions."""
-        refused = all(error.is_refusal for _, error in self._errors)
+        refused = all(error.is_definite_rejection for _, error in self._errors)
         return refused and not (self._removed or self._missing or self._in_doubt)

@@ -215,7 +215,9 @@ class Store:
         else:
             listed, more = await self.list_objects(bucket, key, 1)
         found = [
-            replace(each, key=key) for each in listed if each.key == key or self._is_object_turned_folder(each, key)
+            replace(each, key=key)
+            for each in listed
+            if each.key == key or self._was_object_converted_to_folder(each, key)
         ]
         # Longer keys sort after this key, except in SeaweedFS. Once one is listed, no version of this key can follow.
         may_key_continue = self._is_seaweedfs or len(found) == len(listed)
@@ -243,13 +245,13 @@ class Store:
         listing = self.list_versions if self._fence == "version" else self._list_current_objects
         listed, more = await listing(bucket, prefix, limit)
         key = prefix[:-1]
-        if found := [each for each in listed if not self._is_object_turned_folder(each, key)]:
+        if found := [each for each in listed if not self._was_object_converted_to_folder(each, key)]:
             return found, more
         if self._is_seaweedfs:
             objects, _ = await self.list_objects(bucket, prefix, limit)
             for each in objects:
                 left = each.key[:-1]
-                if each.key != prefix and self._is_object_turned_folder(each, left):
+                if each.key != prefix and self._was_object_converted_to_folder(each, left):
                     problem = (
                         f"the object {left!r} was not deleted: it has become a folder, and has no version to delete"
                     )
@@ -261,7 +263,7 @@ class Store:
             )
         return [], more
 
-    def _is_object_turned_folder(self, listed: ObjectVersion, key: str) -> bool:
+    def _was_object_converted_to_folder(self, listed: ObjectVersion, key: str) -> bool:
         """Return True if `listed` is the object `key`, which SeaweedFS has turned into a folder.
 
         When `a/b` is written, SeaweedFS converts an unversioned object `a` into a folder, and then lists it as `a/`.

@@ -30,7 +30,7 @@ from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     read_duration_ms,
     read_options,
-    refuse_empty_secret,
+    reject_empty_secret,
     serialize_store_options,
 )
 from garbagetruck.cluster.handlers.sql import advice, syntax
@@ -142,7 +142,7 @@ def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
     read = read_options(handler, options, SqlOptions)
     for name in read.statements:
         for query in ("observe", "keep_if", "unless"):
-            refuse_empty_secret(handler, options, "statements", name, query)
+            reject_empty_secret(handler, options, "statements", name, query)
     _check_address(handler, read)
     if not 1 <= read.connections_max <= CONNECTIONS_MAX:
         raise HandlerSettingsError(handler, "connections_max", "is out of bounds", f"write 1 to {CONNECTIONS_MAX}")
@@ -219,16 +219,16 @@ class Step:
         return syntax.only_locks(self.sql)
 
     @property
-    def compares_token(self) -> bool:
+    def uses_fencing_token(self) -> bool:
         return FENCING_TOKEN in self.sql.names
 
     @property
-    def spares_newer_rows(self) -> bool:
+    def is_safe_for_recreated_rows(self) -> bool:
         """True if a delayed run of the step cannot harm rows that were created again, even without an `observe` query.
 
         That is the case if the step uses `:fencing_token`, or only locks rows.
         """
-        return self.compares_token or self.only_locks
+        return self.uses_fencing_token or self.only_locks
 
     @cached_property
     def limits(self) -> list[int]:
@@ -287,7 +287,7 @@ class Statement:
     @property
     def compares_tokens(self) -> bool:
         """True if every step either uses `:fencing_token` or only locks rows."""
-        return all(step.spares_newer_rows for step in self.steps)
+        return all(step.is_safe_for_recreated_rows for step in self.steps)
 
     @cached_property
     def is_fenced(self) -> bool:
@@ -404,7 +404,7 @@ class _StatementParser:
     def _build_missing_fence_error(self, statement: Statement) -> HandlerSettingsError:
         if statement.observe is not None:
             return self._build_option_error("observe", advice.COUNT_IS_NO_IDENTITY, advice.OBSERVE_ONE_ROW)
-        step = next(each for each in statement.steps if not each.spares_newer_rows)
+        step = next(each for each in statement.steps if not each.is_safe_for_recreated_rows)
         problem = "has no fence: a paused leader could run it on re-created rows"
         remedy = "compare a column with :fencing_token, or give `observe`, or set `unfenced = true`"
         return self._build_option_error(step.name, problem, remedy)

@@ -53,7 +53,7 @@ def _find_step_warnings(statement: Statement, step: Step) -> Iterator[str]:
         yield f"a batch may touch more rows than its rows_max of {step.rows_max}; {advice.LIMIT_THE_BATCH}"
     if syntax.skips_locked_rows(step.sql):
         yield "with SKIP LOCKED, a batch can be empty while rows are left; remove SKIP LOCKED"
-    if not step.compares_token and any(each.compares_token for each in later):
+    if not step.uses_fencing_token and any(each.uses_fencing_token for each in later):
         yield (
             "this step's batches commit before a later step compares :fencing_token; "
             "compare the token in this step, too"

@@ -194,7 +194,7 @@ class GroupMark:
     chain: int
 
 
-def decode_mark(data: bytes, at: int, *, offset: int, seed: int) -> GroupMark | None:
+def decode_group_mark(data: bytes, at: int, *, offset: int, seed: int) -> GroupMark | None:
     """Decode the header of a group (the records that one disk sync wrote) at `data[at:]`.
 
     Return None unless the header is valid for this journal file, and for this `offset` in the file.

@@ -38,8 +38,8 @@ from garbagetruck.cluster.raft.journal.format import (
     Replay,
     SegmentHeader,
     Tip,
+    decode_group_mark,
     decode_header,
-    decode_mark,
 )
 from garbagetruck.cluster.raft.journal.writer import (
     SUFFIX,
@@ -125,7 +125,7 @@ def read_records(file: DiskFile, seed: int, on_record: OnRecord, *, until: int |
             break
         if window.needs_refill(offset, MARK_BYTES):
             continue  # the record may continue in the next window
-        mark = decode_mark(data, at, offset=offset, seed=seed)
+        mark = decode_group_mark(data, at, offset=offset, seed=seed)
         if mark is not None and mark.chain_before == chain and mark.number == groups:
             last_group = offset
             offset = offset + MARK_BYTES
@@ -148,7 +148,7 @@ def scan_remainder(file: DiskFile, end: SegmentEnd, seed: int) -> Remainder:
         is_empty = is_empty and data == zeros[: len(data)]
         at = data.find(GROUP_MAGIC)
         while at >= 0 and later_mark is None:
-            if decode_mark(data, at, offset=offset + at, seed=seed) is not None:
+            if decode_group_mark(data, at, offset=offset + at, seed=seed) is not None:
                 later_mark = offset + at
             at = data.find(GROUP_MAGIC, at + 1)
         offset += WINDOW_BYTES

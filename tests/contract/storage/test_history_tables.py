@@ -13,7 +13,7 @@ from garbagetruck.storage.errors import SchemaTooNew, StorageFailed, StorageMisc
 from garbagetruck.storage.history import Position
 from garbagetruck.storage.postgres import history as postgres_history
 from garbagetruck.storage.postgres.connections import Session
-from garbagetruck.storage.postgres.storage import check_history, check_storage
+from garbagetruck.storage.postgres.storage import check_history_writable, check_storage_writable
 from tests.cluster_fixtures.releases import ROOT, code_of
 from tests.contract.storage.processes import kill
 from tests.contract.storage.rigs import DirectoryRig, PostgresRig
@@ -45,17 +45,17 @@ async def test_missing_tables_block_only_history(older, may_migrate, why):
         await older.execute(statement)
     as_node = {"dsn": older.server.dsn.replace(f"//{USER}@", f"//{role}:w0rd@"), "migrate": may_migrate}
     async with older.open(**as_node) as storage:
-        for call in (storage.history.extent, lambda: check_history(older.settings(**as_node))):
+        for call in (storage.history.extent, lambda: check_history_writable(older.settings(**as_node))):
             with pytest.raises(StorageMisconfigured, match=f"{why}.*snapshot migrate"):
                 await call()
         await archive(storage, 4)
         await store(storage, header(4))
         await older.migrate()
-        await check_storage(older.settings(**as_node))
+        await check_storage_writable(older.settings(**as_node))
         with pytest.raises(StorageMisconfigured, match=r"lacks .* on the history's tables"):
-            await check_history(older.settings(**as_node))
+            await check_history_writable(older.settings(**as_node))
         await older.execute(grant)
-        await check_history(older.settings(**as_node))
+        await check_history_writable(older.settings(**as_node))
         await record(storage, ended("a"))
         assert await found(storage) == [ended("a")], "no restart is needed"
 
@@ -101,7 +101,7 @@ async def test_only_the_owner_migrates(without_causes):
     for what in ("SCHEMA", "ALL TABLES IN SCHEMA"):
         await rig.execute(f"GRANT ALL ON {what} {role} TO {role}")
     with pytest.raises(StorageMisconfigured, match=r"outdated, and the role may not alter them.*snapshot migrate"):
-        await check_history(rig.settings(dsn=rig.server.dsn.replace(f"//{USER}@", f"//{role}:w0rd@")))
+        await check_history_writable(rig.settings(dsn=rig.server.dsn.replace(f"//{USER}@", f"//{role}:w0rd@")))
 
 
 @pytest.mark.long

@@ -87,7 +87,7 @@ async def test_small_disk_fills_frees_and_unmounts(tmp_path: Path) -> None:
         disk.mount()
         await asyncio.to_thread(disk.fill_free_space)
         assert shutil.disk_usage(disk.path).free == 0
-        disk.free_space()
+        disk.delete_ballast_file()
         assert shutil.disk_usage(disk.path).free > 1 << 20
         disk.unmount()
         assert not disk.mounted

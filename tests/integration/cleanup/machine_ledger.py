@@ -44,11 +44,11 @@ class MachineLedger(Ledger):
 
     @override
     def waiting_by_host(self, handler: str) -> Mapping[str, int]:
-        return self.driver.machine.ready_by_host(handler)
+        return self.driver.machine.ready_counts_by_host(handler)
 
     @override
     def waiting_by_namespace(self, handler: str, host: str) -> Mapping[str, int]:
-        return self.driver.machine.ready_by_namespace(handler, host)
+        return self.driver.machine.ready_counts_by_namespace(handler, host)
 
     @override
     def waiting(self, handler: str, host: str = "") -> Mapping[str, Iterator[Resource]]:

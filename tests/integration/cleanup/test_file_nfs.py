@@ -193,7 +193,7 @@ async def test_unsafe_options_get_a_warning_and_go_on_working(tmp_path, root, mo
             "n1", NodeRole.LEADER, 1, 1, 1, "", 0, 0, spaces=await eventually(lambda: collect_disk_usage(registry))
         )
         assert registry.disabled == {}
-    said = [*notices.warn_about_store_space([status])]
+    said = [*notices.store_space_warnings([status])]
     flags = {"node.data_dir": str(tmp_path / "n1")}
     assert await asyncio.to_thread(check_configuration, tmp_path / "n1/node.toml", {}, flags, warn=said.append) == []
     assert [words in each for each in said if "is mounted with" in each] == ([True, True] if words else [])

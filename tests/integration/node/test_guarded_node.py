@@ -47,7 +47,7 @@ async def test_i12_expired_api_certificate_stops_time(tmp_path):
     async with running(place, bootstrap=True) as node:
         await node.become_ready()
         clock, step_ms = node.core.clock, node.settings.clock.step_ms
-        await eventually(lambda: clock.leading and clock.ms_since_confirmed() > 3 * step_ms)
+        await eventually(lambda: clock.leading and clock.time_since_last_probe_ms() > 3 * step_ms)
         assert node.status().clock_ms <= step_ms * node.status().term
         issuing.renew(folder, "api-localhost", now=now, days=1)
         await eventually(lambda: node.status().clock_ms > step_ms * node.status().term)

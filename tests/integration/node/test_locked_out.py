@@ -108,7 +108,7 @@ async def test_i12_certificate_expiry_protects_holders_file(site):
         wall_ms, access.wall_ms = access.wall_ms, lambda: wall_ms() + 60 * 86_400_000
         await site.until_warned("cluster time stands still")
         assert not (await site.root.status()).healthy
-        await eventually(lambda: site.node.core.clock.ms_since_confirmed() > site.node.settings.clock.step_ms)
+        await eventually(lambda: site.node.core.clock.time_since_last_probe_ms() > site.node.settings.clock.step_ms)
         issuing.renew(site.tls, "api-localhost", now=now, days=90)
         await site.until_held("gave-up")
         await site.root.renew(back, ttl=1)

@@ -11,7 +11,12 @@ import tomlkit
 import garbagetruck
 from garbagetruck.client import Truck
 from garbagetruck.cluster.backup.recovery.errors import RestoreRefused
-from garbagetruck.cluster.backup.recovery.restore import Restored, RestoreRequest, is_storage, restore_from_storage
+from garbagetruck.cluster.backup.recovery.restore import (
+    Restored,
+    RestoreRequest,
+    is_storage_location,
+    restore_from_storage,
+)
 from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource
 from garbagetruck.cluster.config.loading import load_settings
 from tests.cluster_fixtures.restored import leases_in
@@ -59,7 +64,7 @@ async def test_i2_i9_lost_disk_is_restored_from_folder(place: Place, tmp_path: P
         with pytest.raises(RestoreRefused, match="it is alive"):
             await asyncio.to_thread(restore, place, copies, new, dead=False)
     shutil.rmtree(place.folder / "n1")
-    assert is_storage(str(copies))
+    assert is_storage_location(str(copies))
     restored = await asyncio.to_thread(restore, place, copies, new)
     assert (restored.incarnation, leases_in(new)) == (2, 2 * LEASES + 1)
     assert restored.source.snapshot is not None

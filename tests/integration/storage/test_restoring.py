@@ -24,7 +24,12 @@ from garbagetruck.cluster.backup.recovery.errors import (
     SourceAway,
     SourceDamaged,
 )
-from garbagetruck.cluster.backup.recovery.restore import Restored, RestoreRequest, is_storage, restore_from_storage
+from garbagetruck.cluster.backup.recovery.restore import (
+    Restored,
+    RestoreRequest,
+    is_storage_location,
+    restore_from_storage,
+)
 from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
@@ -288,8 +293,8 @@ async def test_each_refusal_is_explained_without_a_password(server, tmp_path, cl
     cluster.config.write_text(cluster.config.read_text().replace("[node]", "[node]\nfeature_level = 2"))
     with pytest.raises(RecoveryError, match="feature_level"):
         restore(cluster, tmp_path / "new")
-    assert is_storage(cluster.server.dsn)
-    assert not is_storage(str(cluster.place.folder / "n1"))
+    assert is_storage_location(cluster.server.dsn)
+    assert not is_storage_location(str(cluster.place.folder / "n1"))
 
 
 async def test_the_command_restores_and_reports_truthfully(cluster: Kept, tmp_path: Path) -> None:

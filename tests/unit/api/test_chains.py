@@ -152,7 +152,7 @@ def test_spare_authority_expires_without_alarm(tmp_path):
     access = started(tmp_path, "leaf middle", "other:brief root")
     two_hours_pass(access)
     assert (access.certificate_valid, access.status().tls_problem) == (True, "")
-    assert not access.history.removed_authorities
+    assert not access.history.unreported_removed_authorities
 
 
 @pytest.mark.parametrize("broken", ["other:expired", "other:future", "other:expired other"])
@@ -162,7 +162,7 @@ def test_i12_invalid_copy_of_a_client_authority_is_noticed(tmp_path, broken):
     running.refresh()
     assert running.certificates.client_authority == pem("root other")
     assert "CN=other" in running.status().tls_problem
-    assert len(started(tmp_path, "leaf middle", f"root {broken}").history.removed_authorities) == 1
+    assert len(started(tmp_path, "leaf middle", f"root {broken}").history.unreported_removed_authorities) == 1
 
 
 @pytest.mark.parametrize(

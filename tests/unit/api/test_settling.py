@@ -98,7 +98,7 @@ async def test_preview_names_lasting_obstacles(api: Stand) -> None:
 async def test_preview_accounts_for_quarantine(api: Stand) -> None:
     await orphan(api, "due", "due")
     state = api.gateway.machine._state
-    state.quarantine = Quarantine(95_000, state.time_after_ms(95_000))
+    state.quarantine = Quarantine(95_000, state.deadline_after_ms(95_000))
     answer = await api.cleanups.Preview(cleanup_pb2.PreviewRequest(within_ms=600_000))
     (ahead,) = answer.cleanups
     assert (ahead.blocked_by, ahead.due_in_ms) == ("", 95_001)

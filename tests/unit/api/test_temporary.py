@@ -271,7 +271,7 @@ async def test_i1_thing_in_a_kept_folder_is_not_permanent_when_its_lease_is_lost
         async with garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("admin"), timeout=1) as hasty:
             assert (await outcome(hasty.use(str(file)))).startswith("OWNER_UNKNOWN")
         ticket = await file.hand_over("1h")
-    assert api.gateway.machine.lease(tickets.lease_id_of(ticket), 0).resource == str(file)
+    assert api.gateway.machine.lease(tickets.ticket_to_lease_id(ticket), 0).resource == str(file)
 
 
 async def test_i12_restored_owner_that_the_keeper_may_not_lease_is_held(api):

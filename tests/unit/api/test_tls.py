@@ -270,15 +270,15 @@ def test_authority_removal_persists_until_reported(tls, tmp_path):
         return closed(tmp_path, GRANTS, last_authority=tmp_path / "last.pem", history=tmp_path / "history", **more)
 
     tls.client_authority.write_bytes(AUTHORITY.pem + Authority().pem)
-    assert not started(tls=tls).history.removed_authorities
+    assert not started(tls=tls).history.unreported_removed_authorities
     tls.client_authority.write_bytes(AUTHORITY.pem)
     started(tls=tls)
     access = started(tls=tls)
-    assert len(access.history.removed_authorities) == 1
-    access.mark_removal_reported(access.history.removed_authorities)
+    assert len(access.history.unreported_removed_authorities) == 1
+    access.mark_removal_reported(access.history.unreported_removed_authorities)
     access.refresh()
-    assert not started(tls=tls).history.removed_authorities
-    assert started().history.removed_authorities, "without its port, no client with a certificate connects"
+    assert not started(tls=tls).history.unreported_removed_authorities
+    assert started().history.unreported_removed_authorities, "without its port, no client with a certificate connects"
 
 
 @pytest.mark.parametrize("feature_level", [LEVEL_NEWEST, 7])

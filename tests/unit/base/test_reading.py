@@ -71,7 +71,7 @@ def test_pem_files_accept_windows_encodings(tmp_path, monkeypatch, encoding, has
     assert tls.run_test_handshake(tls.load(tls.TlsFiles(certificate, key, authority)))[0].matches_node(
         cluster_id="c", node_id="n1"
     )
-    assert tls.includes_or_issued_ca(authority, authority)
+    assert tls.trusts_any_ca_of(authority, authority)
     assert load_certificates(ApiTls(certificate, key)).chain.split() == plain.split()
     assert isinstance(Certificate(certificate, key).get_ssl_context(), ssl.SSLContext)
     assert Credentials(token="", tls=Tls(authority, certificate, key)).uses_tls

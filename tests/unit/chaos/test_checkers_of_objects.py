@@ -8,7 +8,7 @@ from garbagetruck.chaos.checkers.objects import (
     check_nothing_in_use_is_deleted,
     check_orphans_are_deleted_in_time,
     find_kept_keys,
-    lateness_ms,
+    list_deletion_delays_ms,
 )
 from garbagetruck.chaos.history import Outcome, Verb
 from tests.unit.chaos.telling import Story
@@ -121,13 +121,13 @@ def test_i1_detects_deletion_of_untracked_object(story: Story) -> None:
     story.written("b", 5)
     story.gone("b", 10, 20)
     assert len(in_use(story)) == 1
-    assert lateness_ms(story.history) == []
+    assert list_deletion_delays_ms(story.history) == []
 
 
 def test_i4_accepts_timely_orphan_deletion(story: Story) -> None:
     story.gone("a", 1_500, 1_600)
     assert orphans(story) == []
-    (late_ms,) = lateness_ms(story.history)
+    (late_ms,) = list_deletion_delays_ms(story.history)
     assert late_ms == 590, "the lease may have been granted just before its answer came"
 
 
@@ -165,14 +165,14 @@ def test_i4_outages_do_not_count_as_lateness(story: Story) -> None:
     assert orphans(story) == []
     story.gone("a", 33_000, 33_050)
     assert len(orphans(story)) == 1
-    assert lateness_ms(story.history) == [], "what a fault delayed says nothing of a healthy cluster"
+    assert list_deletion_delays_ms(story.history) == [], "what a fault delayed says nothing of a healthy cluster"
 
 
 def test_i4_observer_stall_is_not_lateness(story: Story) -> None:
     story.stood_still(2_000, 50_000)
     story.gone("a", 51_000, 51_050)
     assert orphans(story) == []
-    assert lateness_ms(story.history) == []
+    assert list_deletion_delays_ms(story.history) == []
 
 
 def test_i4_outage_before_release_excuses_no_delay() -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.chaos.mutants import trial
 from garbagetruck.chaos.mutants.mutant import CLUSTER, Catcher, Mutant, make_cluster_catcher, mutant
-from garbagetruck.chaos.mutants.patch import Patch, patching
+from garbagetruck.chaos.mutants.patch import Patch, temporary_patch
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, run_control, run_simulated_trial
 from garbagetruck.chaos.simulator.result import Result, RunOutcome
@@ -35,7 +35,7 @@ class TestTheTable:
 
     @pytest.mark.parametrize("each", MUTANTS.values(), ids=lambda each: each.name)
     def test_mutant_can_be_applied_and_undone(self, each: Mutant) -> None:
-        with patching() as first, patching() as second:
+        with temporary_patch() as first, temporary_patch() as second:
             each.plant(first)
             planted = [vars(target)[name] for target, name, _ in first._former]
             each.plant(second)
@@ -51,7 +51,7 @@ class TestPatching:
         class Heir(Guarded):
             pass
 
-        with patching() as patch:
+        with temporary_patch() as patch:
             patch.setattr(Heir, "guard", "off")
             assert (Heir.guard, Guarded.guard) == ("off", "on")
         assert "guard" not in vars(Heir)

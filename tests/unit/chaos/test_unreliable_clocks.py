@@ -66,7 +66,7 @@ def test_wall_jump_leaves_other_clocks_unchanged(clocks: Clocks, machine: Machin
     monotonic_ns, boottime_ns, wall_ns = all_of(clocks)
     assert (monotonic_ns, boottime_ns) == all_of(machine.clocks)[:2]
     assert wall_ns == machine.clocks.wall_ns() - 86_400 * NS_PER_S
-    assert orders.remove_order() == [FOLLOWED, "wall: it was read -86400 s off"]
+    assert orders.end_fault_and_read_effects() == [FOLLOWED, "wall: it was read -86400 s off"]
     machine.later(ORDER_POLL_NS // NS_PER_MS)
     assert all_of(clocks) == all_of(machine.clocks)
 
@@ -81,7 +81,7 @@ def test_clock_drift_accumulates_without_jumps(
     machine.later(1_000)
     assert clocks.monotonic_ns() - before[0] == clocks.boottime_ns() - before[1] == ms * NS_PER_MS
     assert clocks.wall_ns() - before[2] == 1_000 * NS_PER_MS
-    assert orders.remove_order() == [FOLLOWED, f"rate: {ms - 1_000:+.3f} ms"]
+    assert orders.end_fault_and_read_effects() == [FOLLOWED, f"rate: {ms - 1_000:+.3f} ms"]
     machine.later(ORDER_POLL_NS // NS_PER_MS)
     right_again_ns = clocks.monotonic_ns()
     machine.later(1_000)

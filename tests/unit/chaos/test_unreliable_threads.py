@@ -64,12 +64,12 @@ def test_only_chosen_thread_stalls(orders: Orders, clocks: Clocks) -> None:
             clocks.monotonic_ns()  # the main thread goes on
             time.sleep(0.001)
         assert raft.readings == held_at
-        orders.remove_order()
+        orders.end_fault_and_read_effects()
         _, told = until_told(orders, 2)
         stood_ms = int(told.removeprefix("raft-thread stood still for ").removesuffix(" ms"))
         assert 200 <= stood_ms <= (time.monotonic() - began_s) * 1_000
     finally:
-        orders.remove_order()
+        orders.end_fault_and_read_effects()
         for reader in (raft, other):
             reader.end()
     assert raft.readings > held_at

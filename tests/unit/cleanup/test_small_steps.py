@@ -214,9 +214,11 @@ def clean(due_by, seconds):
         size = waiting = int(due_by(now_s)) - done
         present = (present or Backlog()) if waiting > SMALL_STEP else None
         if present:
-            size = min(present.next_step_size(waiting, 0, now_s), waiting, BATCH_MAX)
+            size = min(present.compute_attempts_to_start(waiting, 0, now_s), waiting, BATCH_MAX)
             present.record_step(waiting - size, now_s)
-            present.next_step_size(waiting - size, size, now_s)  # the executor looks again when the claims are applied
+            present.compute_attempts_to_start(
+                waiting - size, size, now_s
+            )  # the executor looks again when the claims are applied
         taken.append((now_s, waiting, size))
         now_s, done = now_s + FIXED_S + size * EACH_S, done + size
     return taken

@@ -577,4 +577,7 @@ async def test_snapshot_keeps_per_host_cleanup_order(place):
         place.orphan(path, host)
     machine = restored(place.machine)
     assert [each.name for each in machine.claimable_by_namespace("scratch", HOST_A)["default"]] == ["z", "x"]
-    assert (machine.claimable_by_namespace("scratch"), machine.ready_by_host("scratch")) == ({}, {HOST_A: 2, HOST_B: 1})
+    assert (machine.claimable_by_namespace("scratch"), machine.ready_counts_by_host("scratch")) == (
+        {},
+        {HOST_A: 2, HOST_B: 1},
+    )

@@ -102,7 +102,7 @@ async def test_command_gets_literal_path_and_no_secrets(tmp_path, monkeypatch):
 def test_i1_a_guardian_starts_nothing_after_its_deadline():
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        line = guardian.command_line(theirs.fileno(), guardian.now_ms(), 0, 0, ["true"])
+        line = guardian.build_guardian_argv(theirs.fileno(), guardian.now_ms(), 0, 0, ["true"])
         subprocess.run(line, pass_fds=[theirs.fileno()], check=True)
         assert ours.recv(1_000) == guardian.MESSAGE.pack(guardian.GuardianReport.OVERDUE, 0)
 
@@ -259,7 +259,7 @@ def test_i1_late_sigterm_does_not_delay_sigkill(tmp_path):
     with ours, theirs:
         ours.send(guardian.MESSAGE.pack(guardian.Order.LINGER, 0))
         script = ["/bin/sh", "-c", "sleep 600"]
-        line = guardian.command_line(theirs.fileno(), guardian.now_ms() - 600_000, 1, 600_000, script)
+        line = guardian.build_guardian_argv(theirs.fileno(), guardian.now_ms() - 600_000, 1, 600_000, script)
         ignoring = ["/bin/sh", "-c", "trap '' TERM; exec \"$@\"", "sh", *line]
         subprocess.run(ignoring, pass_fds=[theirs.fileno()], check=True, timeout=30, process_group=0)
         assert guardian.MESSAGE.pack(guardian.GuardianReport.KILLED, 0) in ours.recv(1_000)

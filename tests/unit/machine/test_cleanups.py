@@ -357,10 +357,10 @@ def test_i13_mostly_already_gone_is_flagged(log: MachineDriver) -> None:
     for name in ("c", "d"):
         clean(name, ReportResult.ALREADY_GONE)
     found = log.machine.cleanup_counts("default")
-    assert (found.deleted, found.already_gone, found.mostly_finds_nothing, found.example) == (1, 2, True, "d")
+    assert (found.deleted, found.already_gone, found.are_most_targets_already_gone, found.example) == (1, 2, True, "d")
     for number in range(2):
         clean(f"e{number}", ReportResult.DONE)
-    assert not log.machine.cleanup_counts("default").mostly_finds_nothing
+    assert not log.machine.cleanup_counts("default").are_most_targets_already_gone
 
 
 def test_renamed_temporary_things_neither_raise_nor_hide_the_alarm(log: MachineDriver) -> None:
@@ -368,7 +368,7 @@ def test_renamed_temporary_things_neither_raise_nor_hide_the_alarm(log: MachineD
         granted = log.one(log.acquiring(name, cleanup=file(name)))
         log.one(replace(log.releasing(granted.lease.id), moved_away=moved_away))
         log.one(log.reporting(log.claim(name).token, ReportResult.ALREADY_GONE, name))
-        return log.machine.cleanup_counts("default").mostly_finds_nothing
+        return log.machine.cleanup_counts("default").are_most_targets_already_gone
 
     assert not any(find_nothing(f"renamed{number}", moved_away=True) for number in range(5))
     assert [find_nothing(name, moved_away=False) for name in "xyz"] == [False, False, True]

@@ -49,7 +49,7 @@ def test_operation_uses_oldest_sufficient_form(operation, tag, level):
     written = codec.encode_operations([operation])
     assert (msgspec.msgpack.decode(written)[0][0], features.required_feature_level(operation)) == (tag, level)
     assert codec.decode_operations(written) == (operation,)
-    assert len(written) <= codec.size_bytes_max([operation])
+    assert len(written) <= codec.encoded_size_bytes_max([operation])
     batch = codec.encode_batch(Batch(0, 1, 0, "n1", 1, (ACQUIRE, operation)), lowest_format=True)
     assert codec.decode_batch(batch).format == level
 

@@ -110,9 +110,9 @@ def test_i6_repeated_acquire_reports_kept_again(log):
 
 def test_a_repeated_keep_takes_no_more_room(log):
     keep(log, "r", row(1), file("a"))
-    before = log.machine.keep_statistics()
+    before = log.machine.get_keep_statistics()
     keep(log, "r", row(1), file("a"))
-    assert log.machine.keep_statistics() == before
+    assert log.machine.get_keep_statistics() == before
     assert before.count == 2
 
 
@@ -199,7 +199,7 @@ def test_unkeep_all_applies_to_all_names_of_target(log):
     assert not abandon(log, "r", file("a"), unkeep=True, unkeep_all=True).kept
     assert clean(log).state is ResourceState.CLEANED
     refused(log.one(acquiring(log, "alias", existing=True)), Reason.RESOURCE_NOT_FOUND)
-    assert log.machine.keep_statistics().bytes == 0
+    assert log.machine.get_keep_statistics().bytes == 0
 
 
 def test_i1_unkeep_waits_for_the_readers(log):
@@ -285,7 +285,7 @@ def test_unkeep_of_a_large_folder_is_spread_over_batches(log):
         follower.apply(payload)
     assert follower.digest() == log.machine.digest()
     assert clean(log).state is ResourceState.CLEANED
-    assert log.machine.keep_statistics().count == 700
+    assert log.machine.get_keep_statistics().count == 700
     assert all(log.machine.is_kept(f"file:/other/{number % 7}/{number}") for number in range(700))
 
 
@@ -337,7 +337,7 @@ def test_i13_a_keep_after_a_deletion_is_a_dead_letter(log, claimed, before):
     clean(log, result=before)
     assert say_keep(log, claimed).state is ResourceState.DEAD_LETTER
     assert "a part is deleted already" in log.resource().last_error
-    assert not log.machine.keep_statistics().count
+    assert not log.machine.get_keep_statistics().count
     refused(log.one(log.acquiring()), Reason.RESOURCE_BEING_CLEANED)
 
 
@@ -367,7 +367,7 @@ def test_full_table_evicts_from_largest_namespace(log, monkeypatch):
     keep_many(log, [f"old/{number}" for number in range(256)])
     log.advance(60_000)
     keep_many(log, [f"new/{number}" for number in range(900)])
-    facts = log.machine.keep_statistics()
+    facts = log.machine.get_keep_statistics()
     assert (facts.count, facts.forgotten, facts.since_ms) == (901, 256, 2_000)
     assert facts.bytes <= facts.bytes_max
     assert log.machine.is_kept("file:/small")
@@ -376,7 +376,7 @@ def test_full_table_evicts_from_largest_namespace(log, monkeypatch):
     monkeypatch.setattr(keeps, "BLOCKS_EVICTED_PER_BATCH_MAX", 1)
     log.budget_keeps(0)
     assert log.settle() > 1
-    assert log.machine.keep_statistics().count == 0
+    assert log.machine.get_keep_statistics().count == 0
 
 
 def test_a_budget_of_zero_remembers_nothing(log):
@@ -391,7 +391,7 @@ def test_a_budget_of_zero_remembers_nothing(log):
 def test_upgraded_cluster_needs_budget_for_keeps(level):
     log = MachineDriver().begin(level=level)
     log.upgrade()
-    assert not log.machine.keep_statistics().budget_is_set
+    assert not log.machine.get_keep_statistics().budget_is_set
     writer, reader = acquire(log, "r", file("a")), acquire(log, "r")
     log.release(writer.lease.id, keep=True)
     refused(log.one(acquiring(log, "r", file("a"))), Reason.CLEANUP_CONFLICT)
@@ -403,11 +403,11 @@ def test_upgraded_cluster_needs_budget_for_keeps(level):
     log.budget_keeps(64)
     keep(log, "r", file("a"))
     assert log.machine.is_kept("file:/a")
-    assert log.machine.keep_statistics().since_ms == log.at_ms
+    assert log.machine.get_keep_statistics().since_ms == log.at_ms
 
 
 def test_a_new_cluster_remembers_every_keep(log):
-    facts = log.machine.keep_statistics()
+    facts = log.machine.get_keep_statistics()
     assert (facts.remembered, facts.bytes_max, facts.since_ms) == (True, 64 << 20, 0)
 
 

@@ -38,7 +38,7 @@ def restore(log, **fields):
     """Without the doubt, which would hide the wait."""
     restores.restore(log, **fields)
     for name in log.machine.count_in_doubt():
-        doubts.resolve_for_namespace(state_of(log.machine), name)
+        doubts.approve_cleanups_in_namespace(state_of(log.machine), name)
 
 
 def ready(log):
@@ -128,7 +128,9 @@ def test_operator_ends_the_wait_for_a_long_heartbeat(log):
     accepted(ending(log, "team"), Acknowledged)
     log.advance(RETURN_MS + 1)
     assert ready(log) == {"theirs"}
-    assert [each.namespace for each in notices._restore_wait_notices(log.machine, log.machine.clock_ms)] == ["default"]
+    assert [each.namespace for each in notices._build_restore_wait_notices(log.machine, log.machine.clock_ms)] == [
+        "default"
+    ]
 
 
 def test_neither_resume_nor_end_of_wait_does_the_other(log):

@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import LaterEntry, Succession
-from garbagetruck.cluster.machine.quarantine import longest_by_namespace, ttls_in_state
+from garbagetruck.cluster.machine.quarantine import longest_ttl_by_namespace, ttls_in_state
 from garbagetruck.cluster.machine.queries import Queries
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.snapshot import Inspection
@@ -87,7 +87,7 @@ def test_i3_i9_rebuilt_state_matches_direct_restore(histories, seed: int) -> Non
             walker.step()
         wanted = replace(NEXT, incarnation=replicas.leader.incarnation + 1)
         written = told(chunks, later(replicas.payloads[done:]), wanted)
-        former, succession = restoring.read_without_succession(written)
+        former, succession = restoring.read_without_finishing_restore(written)
         assert succession == wanted
         assert Machine(former).digest() == replicas.leader.digest()
         begun = Machine(restoring.read(written))
@@ -184,7 +184,7 @@ def test_inspection_matches_loaded_state(histories, seed: int) -> None:
         found.finish()
         assert (found.holds, found.longest_ttls) == (
             Queries(state).count_totals(),
-            longest_by_namespace(ttls_in_state(state)),
+            longest_ttl_by_namespace(ttls_in_state(state)),
         )
 
 

@@ -47,7 +47,7 @@ def restore(log: MachineDriver, incarnation: int = INCARNATION + 1) -> None:
 
 def resume(log: MachineDriver) -> None:
     """It also ends the doubt, which would hide the wait."""
-    doubts.resolve_for_namespace(state_of(log.machine), "default")
+    doubts.approve_cleanups_in_namespace(state_of(log.machine), "default")
     accepted(log.one(ResumeCleanups(log.at_ms, "", "", "operator", "looked")), Acknowledged)
 
 

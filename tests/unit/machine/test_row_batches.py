@@ -47,8 +47,8 @@ def test_i13_lost_first_report_leaves_it_partly_deleted(driver):
     claim(driver)
     lapse(driver)
     refused(driver.one(driver.acquiring()), Reason.RESOURCE_BEING_CLEANED)
-    assert translate.outcome_of(driver.resource(), driver.machine) == event_pb2.CLEANUP_OUTCOME_GOES_ON
-    assert event_pb2.CLEANUP_OUTCOME_FAILED in translate.outcomes_of(driver.resource(), driver.machine)
+    assert translate.current_cleanup_outcome(driver.resource(), driver.machine) == event_pb2.CLEANUP_OUTCOME_GOES_ON
+    assert event_pb2.CLEANUP_OUTCOME_FAILED in translate.matching_outcome_filters(driver.resource(), driver.machine)
     driver.one(driver.keeping(whole=True))
     assert driver.resource().state is ResourceState.DEAD_LETTER
 

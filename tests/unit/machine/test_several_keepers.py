@@ -49,7 +49,7 @@ def test_i14_partly_erased_name_is_not_kept_but_its_rest_is(log):
         assert log.machine.is_kept(row(1).target)
     refused(log.one(acquiring(log, "r", row(1), unkeep=True)), Reason.KEPT_BY_OTHERS)
     abandon(log, "other", row(1), unkeep=True)
-    assert log.machine.keep_statistics().bytes == 0
+    assert log.machine.get_keep_statistics().bytes == 0
 
 
 def test_i14_unkeep_all_leaves_other_namespaces_keeps(log):

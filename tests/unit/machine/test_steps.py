@@ -184,6 +184,6 @@ def test_i13_already_gone_needs_all_steps_gone(results, outcome):
     found_nothing, cleaned = outcome is CleanupOutcome.ALREADY_GONE, log.machine.cleanup_counts("default")
     assert log.events(EventType.CLEANUP_DONE)[-1].outcome is outcome
     assert (cleaned.deleted, cleaned.already_gone) == ((0, 3) if found_nothing else (3, 0))
-    assert cleaned.mostly_finds_nothing == found_nothing
+    assert cleaned.are_most_targets_already_gone == found_nothing
     recorded = [each.outcome is CleanupOutcome.DELETED for each in log.machine.deletions(bool, 0, 2).items]
     assert recorded == [each is ReportResult.DONE for each in results], "the record tells each target's own outcome"

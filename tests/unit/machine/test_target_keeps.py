@@ -109,7 +109,7 @@ def test_i12_owner_in_the_way_of_a_lost_keep_is_held(log, owned):
 def test_second_keep_leaves_the_first_name(log):
     keep(log, "first", file("a"))
     accepted(keeping(log, "a"), TargetKept)
-    assert log.machine.keep_statistics().count == 1
+    assert log.machine.get_keep_statistics().count == 1
     assert not log.one(acquiring(log, "first", file("a"), unkeep=True)).kept
 
 

@@ -109,12 +109,12 @@ async def committed(node: Node, *operations: Operation) -> None:
 async def test_a_node_that_joined_founds_no_cluster(node: Node, tmp_path: Path) -> None:
     founder = enrolment(node, tmp_path / "a", cluster_id="c1", disk_id="disk")
     joiner = enrolment(node, tmp_path / "b", cluster_id="c1", disk_id="disk", joined=True)
-    assert [type(each) for each in founder.build_first_operations()] == [CreateCluster, RegisterMember]
-    assert [type(each) for each in joiner.build_first_operations()] == [RegisterMember]
+    assert [type(each) for each in founder.build_first_batch_operations()] == [CreateCluster, RegisterMember]
+    assert [type(each) for each in joiner.build_first_batch_operations()] == [RegisterMember]
 
 
 async def test_founder_writes_only_level_1_operations(node: Node, tmp_path: Path) -> None:
-    opening = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk").build_first_operations()
+    opening = enrolment(node, tmp_path, cluster_id="c1", disk_id="disk").build_first_batch_operations()
     assert {required_feature_level(each) for each in opening} == {1}
 
 

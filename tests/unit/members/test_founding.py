@@ -21,7 +21,9 @@ def opening(tmp_path):
 
     def of(grace):
         settings = load_settings(cluster.nodes[0].config, {"GARBAGETRUCK_CLUSTER_INITIAL_GRACE_MIN": grace}).settings
-        return Enrolment(settings=settings, identity=identity, machine=Machine(), version="1").build_first_operations()
+        return Enrolment(
+            settings=settings, identity=identity, machine=Machine(), version="1"
+        ).build_first_batch_operations()
 
     return of
 

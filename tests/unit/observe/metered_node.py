@@ -68,4 +68,4 @@ def exercise(world: World) -> None:
     cleanups.handler_unknown("a client's word")
     world.metrics.log.commit_seconds.observe(0.002)
     world.metrics.log.apply_seconds.observe(0.0003)
-    world.metrics.log.proposal_failed(NotSealed, 3)
+    world.metrics.log.count_failed_proposal(NotSealed, 3)

@@ -145,7 +145,7 @@ class Site:
         if name != self.leader:
             return a_node(role=NodeRole.FOLLOWER, **common)
         hosts = {each.host for each in self.pods}
-        absent = [number for host, number in self.machine.ready_by_host(SCRATCH).items() if host not in hosts]
+        absent = [number for host, number in self.machine.ready_counts_by_host(SCRATCH).items() if host not in hosts]
         facts = HandlerFacts(
             name=SCRATCH,
             kind="worker",

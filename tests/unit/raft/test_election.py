@@ -142,7 +142,7 @@ class TestAsking:
         bench.election.on_peer_disconnected("n2")
         bench.clock.advance(MINIMUM_MS - 1)
         assert bench.election.start_prevote_if_due(FOLLOWING, PEERS) is None
-        bench.clock.advance(1 + SETTINGS.lost_leader_spread_ms)
+        bench.clock.advance(1 + SETTINGS.lost_leader_jitter_ms)
         assert bench.election.start_prevote_if_due(FOLLOWING, PEERS) is not None
 
 

@@ -16,10 +16,10 @@ def bench() -> Bench:
 class TestTheMainLoop:
     """A leader whose main loop hangs serves no calls, and its heartbeats would prevent an election."""
 
-    SILENCE_MS = SETTINGS.main_loop_ms_max + 2 * SETTINGS.heartbeat_ms
+    SILENCE_MS = SETTINGS.main_loop_hang_timeout_ms + 2 * SETTINGS.heartbeat_ms
 
     def test_leader_steps_down_if_main_loop_hangs(self, bench: Bench) -> None:
-        bench.turn_for(SETTINGS.main_loop_ms_max, main_loop_turns=False)
+        bench.turn_for(SETTINGS.main_loop_hang_timeout_ms, main_loop_turns=False)
         assert bench.consensus.role is Role.LEADER
         bench.turn_for(2 * SETTINGS.heartbeat_ms, main_loop_turns=False)
         assert (bench.consensus.role, bench.consensus.term) == (Role.FOLLOWER, 5)

@@ -110,7 +110,7 @@ class TestTransfers:
 
     def test_stalled_transfer_times_out(self, bench: Bench) -> None:
         bench.step(Transfer("n2"))
-        assert bench.step(after_ms=SETTINGS.transfer_ms_max - 1) == []
+        assert bench.step(after_ms=SETTINGS.leadership_transfer_timeout_ms - 1) == []
         assert bench.step(after_ms=1) == [Transferred(done=False)]
         bench.step(Propose(b"again", 4))
         assert bench.consensus.proposed == [b"again"]

@@ -14,7 +14,7 @@ SETTINGS = RaftSettings()
 def test_the_defaults_are_valid() -> None:
     settings = RaftSettings()
     assert settings.tick_ms < settings.heartbeat_ms
-    assert settings.lost_leader_spread_ms < settings.election_timeout_ms_min
+    assert settings.lost_leader_jitter_ms < settings.election_timeout_ms_min
 
 
 @pytest.mark.parametrize(

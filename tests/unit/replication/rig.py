@@ -195,7 +195,7 @@ class Rig:
             drift_ppm=self.clock_settings.drift_ppm_max,
         )
         self.proposer = Proposer(
-            node_id=NODE, log=self.log, random=random.Random(7), time_of_day_to_log=lambda _at_ms: 0
+            node_id=NODE, log=self.log, random=random.Random(7), wall_clock_time_to_log=lambda _at_ms: 0
         )
         self.queue = CommitQueue(
             proposer=self.proposer,

@@ -60,9 +60,9 @@ def test_i8_ack_before_pause_proves_no_leadership() -> None:
     sent_ns = monotonic()
     monotonic.advance_ms(30_000)
     assert clock.record_probe(sent_ns)
-    assert clock.ms_since_confirmed() == 30_000
+    assert clock.time_since_last_probe_ms() == 30_000
     assert clock.record_probe(monotonic())
-    assert clock.ms_since_confirmed() == 0
+    assert clock.time_since_last_probe_ms() == 0
 
 
 def test_probe_older_than_last_credit_is_ignored() -> None:

@@ -101,7 +101,7 @@ async def test_call_waits_through_brief_quorum_loss(node: Node) -> None:
     task = asyncio.create_task(node.gateway.submit((acquire(1),), timeout_s=20))
     await turns()
     assert not task.done()
-    assert not node.leadership.has_recent_majority
+    assert not node.leadership.has_recent_majority_contact
     node.log.confirms = True
     node.log.echo()
     assert isinstance((await task)[0], LeaseGranted)
