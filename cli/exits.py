@@ -30,9 +30,8 @@ class UsageError(Exception):
         self.flag = flag
 
 
-TERMINATION_SIGNALS = tuple(
-    each for each in signal.Signals if each.name in {"SIGTERM", "SIGHUP"}
-)  # Windows has no SIGHUP
+# Windows has no SIGHUP.
+TERMINATION_SIGNALS = tuple(each for each in signal.Signals if each.name in {"SIGTERM", "SIGHUP"})
 
 
 @contextlib.contextmanager

@@ -119,9 +119,8 @@ class Truck(Leases, TemporaryCalls, Openable):
             return
         try:
             if connection.is_open and self.leasing.has_sessions:
-                await connection.run(
-                    connection.postponed.finish()
-                )  # postponed releases go first, so sessions become idle
+                # Postponed releases go first, so sessions become idle.
+                await connection.run(connection.postponed.finish())
                 await connection.run(self.leasing.close_idle())
         finally:
             await connection.__aexit__(kind, error, traceback)

@@ -162,9 +162,8 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (overview.CleanupStatus, "unknown_handlers"): lambda status: {
         each.handler: each.waiting for each in status.unknown_handlers
     },
-    (overview.ClusterStatus, "age_ms"): lambda _: (
-        0
-    ),  # `cluster_status_from_response` fills this in from the response's header.
+    # `cluster_status_from_response` fills this in from the response's header.
+    (overview.ClusterStatus, "age_ms"): lambda _: 0,
     (records.ExpectedEnd, "in_ms"): _build_optional_field_reader("in_ms"),
     (HistoryRow, "removed_bytes"): _build_optional_field_reader("removed_bytes"),
     (Space, "trash_bytes"): _build_optional_field_reader("trash_bytes"),

@@ -171,9 +171,8 @@ class Registration:
                     continue  # The new session has expired too. The next renewal handles that.
                 if incarnation.follows(self._last_synced[1]):
                     await self._repeat_releases()
-                await self._record_leases_recovered(
-                    incarnation
-                )  # The loop renews again, to cover the leases acquired meanwhile.
+                # The loop renews again, to cover the leases acquired meanwhile.
+                await self._record_leases_recovered(incarnation)
             self._state.note_renewal(answer.sent_ns, answer.message.remaining_ms)
             self.stream.ensure_open(self.session_id)
             await self._reconcile_leases_and_retry_calls(answer.message, exact=self._changes_begun == ended_before)

@@ -985,9 +985,8 @@ class Temporary(ShortTracebacks, ABC):
         if not (was_open and connection.is_open):
             self._leasing.blocks.discard(self)
             if was_open:
-                await _release_leases_in_reverse(
-                    self._lease_context_managers(), error
-                )  # the client is closed, so this only reports the loss
+                # The client is closed, so this only reports the loss.
+                await _release_leases_in_reverse(self._lease_context_managers(), error)
             return
         thing = self._held[-1]
         # The disk is never accessed on the client's thread, where a hanging disk would stop the heartbeats.

@@ -25,9 +25,8 @@ LAYERS_MAX = 8
 
 def flush(descriptors: Collection[int]) -> None:
     """Write the buffers of these descriptors to their files. Raises `OSError` if such a file cannot be written."""
-    files = set(
-        filter(os.path.isfile, descriptors)
-    )  # flushing a pipe could block, and a descriptor may be closed by now
+    # Flushing a pipe could block, and a descriptor may be closed by now.
+    files = set(filter(os.path.isfile, descriptors))
     for buffer in _all_buffers():
         with suppress(ValueError, AttributeError):  # the buffer is closed, detached or not fully initialized
             if _underlying_descriptor(buffer) in files:

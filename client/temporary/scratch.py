@@ -197,9 +197,8 @@ async def delete_or_release_all(unused: list[Scratch], *, on_thread: bool) -> No
         delete_or_release_each()
         return
     try:
-        ending = ThreadPoolExecutor(1).submit(
-            delete_or_release_each
-        )  # the event loop's default thread pool may be full
+        # The event loop's default thread pool may be full.
+        ending = ThreadPoolExecutor(1).submit(delete_or_release_each)
     except RuntimeError:  # the interpreter is shutting down, or cannot start another thread
         delete_or_release_each()
     else:

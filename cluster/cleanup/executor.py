@@ -470,9 +470,8 @@ class CleanupExecutor:
     def _open_breaker_if_failing(self, handler: str) -> None:
         """Propose to open the handler's circuit breaker if too many of the handler's attempts fail."""
         if self._ledger.has_breaker(handler):
-            self._watch.reset_counts(
-                handler
-            )  # otherwise old failures would reopen the breaker as soon as a successful attempt closes it
+            # Otherwise old failures would reopen the breaker as soon as a successful attempt closes it.
+            self._watch.reset_counts(handler)
             return
         leadership = self._leadership
         why = self._watch.get_reason_to_open(handler)

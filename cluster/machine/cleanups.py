@@ -883,9 +883,8 @@ def mark_restored(state: State) -> None:
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
     for resource in map(state.resources.get_by_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
-            row_batches.record_batches_used_by_claim(
-                state, resource, None
-            )  # None, because the backup does not show how many batches of rows were deleted after it
+            # None, because the backup does not show how many batches of rows were deleted after it.
+            row_batches.record_batches_used_by_claim(state, resource, None)
             _recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
 
 

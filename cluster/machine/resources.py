@@ -617,9 +617,8 @@ def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int
     The result can be later if someone other than its holder ended a lease, because such a lease still protects the
     resource until its original deadline.
     """
-    due_ms = (
-        since_ms + grace_ms + 1 if grace_ms else since_ms
-    )  # `State.deadline_after_ms` explains the extra millisecond.
+    # `State.deadline_after_ms` explains the extra millisecond.
+    due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms
     # If someone other than its holder ended a lease, the holder may still rely on it. So the lease protects the
     # resource until its original deadline.
     if ends is not None and ends.relied_until_ms:

@@ -778,7 +778,7 @@ class Proposer:
     randomly at every start (in production with a `random.SystemRandom`). So when the log is replayed, a batch of an
     earlier process is never mistaken for one of this process.
 
-    `wall_clock_time_to_log` takes a batch's cluster time, and returns the wall-clock time to record with it, or 0 for none.
+    `wall_clock_time_to_log` takes a batch's cluster time, and returns the time to record with it, or 0 for none.
     """
 
     def __init__(

@@ -176,9 +176,8 @@ async def test_i7_i8_leader_without_quorum_cleans_nothing(
             f"it was refused after {time.monotonic() - stopped_s:.2f} s, of {REFUSED_S_MAX} s that the caller would have waited"
         )
         await shared.until_status(leader, lambda status: not status.healthy and status.leader_id == "")
-        await asyncio.sleep(
-            max(0.0, KEPT_TTL_S + GRACE_S + 1 - (time.monotonic() - stopped_s))
-        )  # longer than the lease and the grace
+        # Longer than the lease and the grace.
+        await asyncio.sleep(max(0.0, KEPT_TTL_S + GRACE_S + 1 - (time.monotonic() - stopped_s)))
         assert (shared.files / "busy").exists()
         for node_id in followers:
             shared.signal(node_id, signal.SIGCONT)

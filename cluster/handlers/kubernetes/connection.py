@@ -281,9 +281,8 @@ class _ExecPlugInAuth(httpx2.Auth):
     def __init__(self, plug_in: Any, folder: Path, spec: Mapping[str, object]) -> None:
         self._plug_in = plug_in
         exec_info = {"apiVersion": plug_in.apiVersion, "kind": "ExecCredential", "spec": {"interactive": False, **spec}}
-        self._exec_info_json = json.dumps(
-            exec_info, default=str
-        )  # YAML values may be dates, which JSON cannot represent
+        # YAML values may be dates, which JSON cannot represent.
+        self._exec_info_json = json.dumps(exec_info, default=str)
         self._program = str(folder / plug_in.command) if "/" in plug_in.command else plug_in.command
         self._token = ""
         self._renewing = asyncio.Lock()

@@ -82,9 +82,8 @@ async def test_renamed_things_raise_no_alarm_but_those_in_a_copy_of_the_root_do(
         assert (tally.moved_away, tally.sample_size) == (6, 1), "only the source of the copy was left to delete"
 
         (copy := tmp_path / "copy").mkdir()
-        monkeypatch.setattr(
-            places, "to_local_path", lambda each: copy / each.path
-        )  # as a mount at the root's path does
+        # As a mount at the root's path does.
+        monkeypatch.setattr(places, "to_local_path", lambda each: copy / each.path)
         for _ in range(3):
             async with truck.temp_file() as made:
                 made.path.write_text("leaks")

@@ -216,9 +216,8 @@ def clean(due_by, seconds):
         if present:
             size = min(present.compute_attempts_to_start(waiting, 0, now_s), waiting, BATCH_MAX)
             present.record_step(waiting - size, now_s)
-            present.compute_attempts_to_start(
-                waiting - size, size, now_s
-            )  # the executor looks again when the claims are applied
+            # The executor looks again when the claims are applied.
+            present.compute_attempts_to_start(waiting - size, size, now_s)
         taken.append((now_s, waiting, size))
         now_s, done = now_s + FIXED_S + size * EACH_S, done + size
     return taken

@@ -219,9 +219,8 @@ def test_i9_open_claim_blocks_retry_until_deadline(log: MachineDriver) -> None:
     refused(log.one(log.reporting(claim.token)), Reason.CLAIM_NOT_CURRENT)
     refused(log.one(log.acquiring("r")), Reason.RESOURCE_BEING_CLEANED)
     resume(log)
-    accepted(
-        log.one(log.retrying("r")), ResourceChanged
-    )  # not even an operator's impatience brings two attempts together
+    # Not even an operator's impatience brings two attempts together.
+    accepted(log.one(log.retrying("r")), ResourceChanged)
     log.at_ms = claim.deadline_ms
     refused(log.one(log.claiming("r")), Reason.CLEANUPS_PAUSED)
     log.at_ms += 1

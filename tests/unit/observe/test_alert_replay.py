@@ -159,9 +159,8 @@ def test_deployments_and_scale_ins_raise_no_critical_alert(tmp_path, nodes, days
     for day in range(days):
         ordinary_day(site, ("sigkill", "sigterm")[day % 2], size_at_night=day % 3)
     assert site.log.machine.summary().deleted > 40 * days
-    site.scrapes.assert_raised(
-        tmp_path, warning=["BrakeEngaged", "OrphansNotReclaimed"]
-    )  # killed pods had no replacement
+    # Killed pods had no replacement.
+    site.scrapes.assert_raised(tmp_path, warning=["BrakeEngaged", "OrphansNotReclaimed"])
 
 
 def test_graceful_changes_raise_no_alert_at_all(tmp_path):
