@@ -25,7 +25,7 @@ CLOCK_CHECK_S_MAX = 1.0
 NOT_RENEWED = "its TTL ran out before a renewal was acknowledged"
 NO_HEARTBEAT = (
     f"{NOT_RENEWED}: the cluster was out of reach, this process was paused, or a native call kept Python's GIL "
-    "(use resume=True, make such a call in another process, or choose a TTL of twice its duration)"
+    "(use resume=True, make such a call in another process, or choose a TTL twice as long as that call)"
 )
 
 

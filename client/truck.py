@@ -560,7 +560,7 @@ def _require_same_event_history(former: Incarnation, incarnation: Incarnation) -
 
     Such a cluster uses the same event indexes for other events, so the watch cannot resume.
     """
-    remedy = "read the state anew, then watch from there"
+    remedy = "read the current state again, then start a new watch from there"
     if incarnation.follows(former):
         raise EventsLost(
             f"the cluster was restored as incarnation {incarnation.number}, and events of incarnation {former.number} "

@@ -349,7 +349,7 @@ class Cluster:
         if self._entered is None or self._process is None or not self._process.is_running:
             raise ClusterError("the test cluster is not running; use it within its test, or its `with` block")
         if self._is_advancing:
-            raise ClusterError("`advance` has not returned yet; do this before or after it")
+            raise ClusterError("`advance` has not returned yet; make this call before or after `advance`")
         return self._process
 
     def _send_request(self, request: messages.Request, answer: Callable[[messages.Call], bytes] | None = None) -> None:

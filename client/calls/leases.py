@@ -621,7 +621,7 @@ def format_similar_name_warning(lease: Lease) -> str:
     """
     return (
         f"the lease made a new resource {lease.resource!a} and does not protect {lease.similar_resource!a}; "
-        "if you meant that one, use its exact name"
+        "if you meant the existing resource, use its exact name"
     )
 
 

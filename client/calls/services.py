@@ -349,7 +349,7 @@ class Resources(Service):
         if duration_ms and not placed.timed:
             raise GarbageTruckError(
                 f"hold {placed.hold_id} was placed without an end, because node {placed.header.node_id} is older than "
-                "version 0.4; remove it when its time is over",
+                "version 0.4; remove the hold yourself when you no longer need it",
                 metadata={"hold_id": placed.hold_id},
             )
         return placed.hold_id
@@ -646,7 +646,10 @@ class Cleanups(Service):
             if labels and not all(each.HasField("expected_end") for each in page.cleanups):
                 raise FeatureNotBuilt(f"node {page.header.node_id} cannot preview by label; upgrade it to version 0.4")
             if with_timers and not page.with_timers and not page.next_page_token:
-                logger.warning("node %s is older than version 0.4, so its preview lacks timers", page.header.node_id)
+                logger.warning(
+                    "node %s is older than version 0.4, so the preview omits resources whose timers will expire",
+                    page.header.node_id,
+                )
             return records_from_messages(PendingCleanup, page.cleanups)
 
         return self._caller.build_listing(

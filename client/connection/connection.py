@@ -989,7 +989,7 @@ def choose_error_to_raise(last: GarbageTruckError, *, unknown: bool) -> GarbageT
     is_definite = not is_undecided and last.reason not in EARLY_REFUSAL_REASONS
     if not unknown or is_definite or isinstance(last, OutcomeUnknown):
         return last
-    message = f"it may have been applied: an attempt got no answer, and the last error was: {last.message}"
+    message = f"the call may have been applied: an attempt got no answer, and the last error was: {last.message}"
     return OutcomeUnknown(message, metadata=last.metadata)
 
 

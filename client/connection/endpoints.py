@@ -187,7 +187,7 @@ class Endpoints:
         ):
             logger.warning("the token travels unencrypted; use TLS and the nodes' TLS ports")
         if self._credentials.token_problem:
-            logger.warning("%s; until then calls are sent without a token", self._credentials.token_problem)
+            logger.warning("%s; until that is fixed, calls are sent without a token", self._credentials.token_problem)
         # A random start spreads clients over the nodes.
         self._current = self._world.random.randrange(len(self._endpoints))
 

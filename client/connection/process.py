@@ -33,7 +33,7 @@ from garbagetruck.client.world import monotonic_s
 
 FORKED = (
     "this process was forked while its parent had a gRPC connection open, and gRPC does not survive that: "
-    "connect only after forking, close first, or use spawn"
+    "connect only after forking, close the client before forking, or use the start method 'spawn'"
 )
 FORKED_FROM_C = (
     "this process was forked from C, as by uWSGI, after its parent had used the client, and gRPC does not survive "

@@ -20,7 +20,7 @@ const BATCH_ITEMS_MAX = 1000;
 const TURNS_MAX = 128; // further calls wait
 const UNWANTED_TICKET_MS = 60_000;
 const GRACE_WARNINGS_MAX = 128;
-const NOT_ENDED_YET = "a ticket is not ended yet, so its thing may stay until it expires";
+const NOT_ENDED_YET = "a ticket could not be ended yet, and may stay open until it expires";
 const TICKET_AS_NAME =
   "the resource's name looks like a ticket. A lease on that name does not protect the ticket's file, and shows the " +
   "ticket to everybody who may list leases; to protect the file, call use(ticket, body)";

@@ -57,7 +57,8 @@ const KINDS = {
 };
 
 const noMember = ({ address }) => new GarbageTruckError("unavailable", `${address} no longer answers for this cluster`);
-const unknownAfter = (error) => new GarbageTruckError("outcome-unknown", `it may have been applied: ${error.message}`);
+const unknownAfter = (error) =>
+  new GarbageTruckError("outcome-unknown", `the call may have been applied: ${error.message}`);
 const isReady = (client) => client?.getChannel().getConnectivityState(true) === grpc.connectivityState.READY;
 const same = (each) => each;
 const pathOf = (method) => `/garbagetruck.v1.${method.parent.name}/${method.name}`;

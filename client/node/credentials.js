@@ -33,7 +33,7 @@ class Credentials {
       this.#readToken();
     } catch (error) {
       if (!options.tokenFile) throw error;
-      warn(`${error.message}; until then calls are sent without a token`);
+      warn(`${error.message}; until that is fixed, calls are sent without a token`);
     }
     this.#readTls();
     this.#reloadedAt = performance.now();

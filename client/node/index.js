@@ -91,7 +91,7 @@ class Truck {
     request.resource = check("resource", resource, TEXT);
     const { holdId, timed } = await this.#thread.run("read", ["ResourceService.Hold", request, timeoutMs]);
     if (timed || !request.durationMs) return holdId;
-    const why = "because the node is older than version 0.4; remove it when its time is over";
+    const why = "because the node is older than version 0.4; remove the hold yourself when you no longer need it";
     throw new GarbageTruckError("server-fault", `hold ${holdId} was placed without an end, ${why}`);
   }
 

@@ -37,12 +37,12 @@ const systemError = (code, text, file) => Object.assign(new Error(`${code}: ${fi
 const taken = (file) => systemError("EEXIST", "exists, and a folder cannot replace it; choose another name", file);
 
 function otherMount(source, destination) {
-  const problem = `${destination} is on another mount than ${source}; only a file is copied, and only into a root`;
+  const problem = `${destination} is on another mount than ${source}; keepAs copies only files, and only into a root`;
   return invalid("path", `${problem}. Use \`dir\` to create the temporary file or folder in a root on that mount`);
 }
 
 function sharedFolder(source) {
-  const problem = `${source} is a folder that another block has made, or that has a ticket or another holder`;
+  const problem = `${source} cannot be renamed: another block made this folder, or it has a ticket or another holder`;
   return invalid("keepAs", `${problem}; keep() it where it is, or copy it into a tempDir and keepAs that`);
 }
 

@@ -150,7 +150,7 @@ const readMark = shared(async (name) => {
   } catch ({ code }) {
     const isClosed = ["EACCES", "EPERM", "ERR_ACCESS_DENIED"].includes(code) && !(await isThere(name));
     if (isClosed || [...NOT_THERE, "ELOOP", "EINVAL"].includes(code)) return "";
-    throw invalid(name, `says whether that folder is a root, but cannot be read (${code}); fix that, and try again`);
+    throw invalid(name, `shows whether its folder is a root, but cannot be read (${code}); make it readable`);
   } finally {
     await file?.close();
   }
@@ -190,7 +190,7 @@ async function sightProblem(place, asked) {
 /** Why a cluster that does not know a thing cannot call it permanent; empty if it can. */
 async function clusterProblem({ root, host }, clusterId) {
   const other = host ? await mark(root, CLUSTER_FILE) : "";
-  const remedy = `connect to that cluster, or if it is gone for good, delete ${CLUSTER_FILE} there`;
+  const remedy = `connect to that cluster, or if it is gone for good, delete ${CLUSTER_FILE} in that root`;
   return !other || other === clusterId ? "" : `${root} is a root of another cluster, '${other}'; ${remedy}`;
 }
 
@@ -198,7 +198,7 @@ async function clusterProblem({ root, host }, clusterId) {
 async function accessProblem(location, choices, forFolders, access = {}) {
   for (const folder of location.startsWith("/") ? upwards(location).reverse() : []) {
     if (await fs.stat(`${folder}/.`).then(() => false, ({ code }) => code === "EACCES")) {
-      const remedy = forFolders ? await remedyOf(choices, access) : "add this user to its group";
+      const remedy = forFolders ? await remedyOf(choices, access) : "add this user to the folder's group";
       return `this user has no permission to enter ${folder}; ${remedy}`;
     }
   }
@@ -248,7 +248,7 @@ async function cleanerProblem(folder, forFolders, owner = process.geteuid?.(), a
     return `${cleaner} could not delete the private folders of user ${owner}; ${await remedyOf(choices, access)}`;
   }
   const closed = closedFolder(present, uid, gids, present.length < wanted.length);
-  const remedy = `share its group, with mode 2770; your roots are: ${choices}`;
+  const remedy = `give it mode 2770 and a group of both users; your roots are: ${choices}`;
   return closed ? `${cleaner} could not delete files in ${closed.folder}; ${remedy}` : "";
 }
 

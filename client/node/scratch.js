@@ -133,7 +133,7 @@ async function find(location, place) {
     // `run` outlasts this process, so it counts as a block that never ends.
     if (each in ofRun) return new Scratch(each, ofRun[each]);
     if (places.DRAWN_NAME.test(path.basename(each)) && (await places.isThere(markerOf(each)))) {
-      const problem = `${each} is private scratch of another process or thread, which deletes it even while in use`;
+      const problem = `${each} is private to another process or thread, which will delete it even if it is in use`;
       throw invalid("path", `${problem}; leave \`fallback\` out in that process or thread`);
     }
   }
@@ -175,7 +175,7 @@ function checkFolder(location) {
 async function checkKeepAs(source, destination) {
   const found = await fs.promises.stat(source).catch(() => undefined);
   if (found?.isDirectory()) {
-    throw refusal("keepAs", "keepAs cannot keep a folder from it", "keep its files, with `use` and keepAs");
+    throw refusal("keepAs", "it cannot be kept as a whole folder", "keep its files, with `use` and keepAs");
   }
   if (!destination.root) {
     throw refusal("path", `it cannot be kept as ${destination.path}, outside the roots`, "give a path in a root");
@@ -190,7 +190,7 @@ async function checkDestination(destination) {
   const location = places.locationOf(destination);
   const around = await find(location, destination);
   if (!around || around.isLeased) return;
-  const text = `${location} would be deleted with the scratch ${around.path}; give a path outside it`;
+  const text = `${location} would be deleted with the temporary ${around.path}; give a path outside it`;
   throw new GarbageTruckError("refused", text, { reason: "TARGET_OVERLAPS" });
 }
 
@@ -201,7 +201,7 @@ async function checkDestination(destination) {
  * @param {string} remedy
  */
 function refusal(field, problem, remedy) {
-  const rule = "a block with `fallback` is private scratch";
+  const rule = "a file or folder made with `fallback` is private to its block";
   return invalid(field, `${rule}, so ${problem}; ${remedy}, or leave \`fallback\` out`);
 }
 

@@ -116,7 +116,7 @@ function observed(result, recorded) {
   const identity = typeof result === "bigint" || Number.isSafeInteger(result) ? String(result) : (result ?? "");
   if (typeof identity !== "string" || identity !== printable(identity)) {
     const wanted = `printable text of at most ${TEXT_CHARACTERS_MAX} characters`;
-    throw new TypeError(`observe returned no ${wanted}; return the target's id or a hash, or null`);
+    throw new TypeError(`observe's result must be ${wanted}; return the target's id or a hash, or null`);
   }
   return answer("OBSERVED", "", { identity });
 }

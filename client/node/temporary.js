@@ -218,8 +218,8 @@ class Block {
     this.requireThing("keep");
     if (this.scratch) throw scratch.refusal("keep", "it cannot be kept where it is", "call keepAs for a file");
     if (this.isKept) return;
-    const remedy = isInBucket(this.place) ? "copy it to a key outside it" : "use keepAs";
-    if (this.isPart) throw invalid("keep", `${location} is a part of a leased folder; keep that, or ${remedy}`);
+    const remedy = isInBucket(this.place) ? "copy it to a key outside the folder" : "use keepAs";
+    if (this.isPart) throw invalid("keep", `${location} is part of a leased folder; keep the folder, or ${remedy}`);
     this.mayRename = false;
     this.#keeping ??= (this.lease ? this.leasing.thread.beforeClose(this.#keepByLease()) : this.#keepByTarget())
       .then(() => void (this.isKept = true))

@@ -16,7 +16,7 @@ const SILENCE = { firstMsMax: 5000, silenceMsMax: 30_000 }; // the API promises 
 function checkHistory(header, earlier) {
   if (!earlier || !header?.incarnation || (isSameCluster(header, earlier) && !follows(header, earlier))) return;
   const change = isSameCluster(header, earlier) ? "was restored" : "was replaced by another";
-  throw new EventsLost(`the cluster ${change}, and has other events now; read the state anew, then watch from now`);
+  throw new EventsLost(`the cluster ${change}, and has other events now; read the state again, then watch from now`);
 }
 
 /** Yields the events of each response, until `signal` is aborted. */

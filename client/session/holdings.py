@@ -378,5 +378,5 @@ def _build_unconfirmed_keeps_error(leases: list[TrackedLease]) -> OutcomeUnknown
     others = f" and {len(leases) - 1} more" if len(leases) > 1 else ""
     return OutcomeUnknown(
         f"the session was closed before the cluster confirmed the keep of {leases[0].lease.resource!r}{others}; "
-        "acquire it again with existing=True before its grace is over, and keep it"
+        "acquire each such resource again with existing=True before its grace is over, and keep it"
     )

@@ -89,7 +89,7 @@ USED_BEFORE = (
 STAYS_OPEN = "stays open, because a call in its `with` block has failed; if the job is done anyway, call end_ticket"
 STILL_OPEN = (
     "is still open for writing, so a receiver may get only a part; close it before hand_over. Otherwise the client"
-    " has to search all Python objects to flush it, which takes about 0.1 s for each million"
+    " has to search all Python objects to flush it, which takes about 0.1 s per million objects"
 )
 AVOID_LINK = "replace the link by a copy, or make it relative if it points within the folder"
 NOT_THERE = (
@@ -440,8 +440,12 @@ class Temporary(ShortTracebacks, ABC):
                     "keep", "it cannot be kept where it is", "call keep_as for a file"
                 )
             if self._held[-1].is_part and not self._is_kept:
-                remedy = "copy it to a key outside it" if places.is_in_bucket(self._require_place()) else "use keep_as"
-                raise invalid("keep", f"{self} is a part of a leased folder; keep that, or {remedy}")
+                remedy = (
+                    "copy it to a key outside the folder"
+                    if places.is_in_bucket(self._require_place())
+                    else "use keep_as"
+                )
+                raise invalid("keep", f"{self} is part of a leased folder; keep the folder, or {remedy}")
         return cast("None", self._run_or_return_coroutine(call, partial(self._keep_and_check, timeout)))
 
     async def _keep_and_check(self, timeout: float | None) -> None:
@@ -763,7 +767,7 @@ class Temporary(ShortTracebacks, ABC):
     def _end_ticket_later(self) -> None:
         connection = self._leasing.caller.connection
         if self._block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire
-            logger.warning("the ticket of %s is not ended yet, and may stay until it expires", self)
+            logger.warning("the ticket of %s could not be ended yet, and may stay open until it expires", self)
         # If a test is simulating the outage, leave it to the next heartbeat to end the ticket. The test's fake clock
         # triggers only heartbeats, and not postponed calls.
         if connection.outage.fail_fast and not connection.observer.outage:
@@ -795,7 +799,7 @@ class Temporary(ShortTracebacks, ABC):
     def _require_open_and_not_renamed(self, method: str) -> None:
         self._require_open(method)
         if renamed_to := self._calls.renamed_to:  # the old path may now have another, incomplete file
-            remedy = f"make a new one, or write `with garbagetruck.use({str(renamed_to)!r})`"
+            remedy = f"make a new temp_file or temp_dir, or write `with garbagetruck.use({str(renamed_to)!r})`"
             raise invalid(method, f"keep_as has renamed {self}, so it is no longer temporary; {remedy}")
 
     def _require_lease(self, method: str) -> None:

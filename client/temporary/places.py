@@ -187,8 +187,8 @@ def _read_marker(root: str, name: str) -> str:
         is_closed = isinstance(error, PermissionError) and not os.path.lexists(f"{root}/{name}")
         if is_closed or error.errno in (*NOT_THERE, errno.ELOOP, errno.EINVAL):
             return ""
-        problem = f"{root}/{name} says whether that folder is a root, but cannot be read: {error.strerror}"
-        raise invalid("", f"{problem}; fix that, and try again") from error
+        problem = f"{root}/{name} shows whether its folder is a root, but cannot be read: {error.strerror}"
+        raise invalid("", f"{problem}; make it readable") from error
 
 
 def _open_nonblocking(path: str, flags: int) -> int:
@@ -242,8 +242,9 @@ def lock_against_deletion(place: Place, *, is_part: bool = False) -> Lock:
 @cache
 def _warn_once_that_locking_failed(reason: str) -> None:
     lock_logger.warning(
-        "this program cannot lock its files: %s. Its leases still protect them, but it can lose them if it is stopped"
-        " or cut off for longer than the silence wait; see `garbagetruck docs lifetimes`",
+        "this program cannot lock its files: %s. Leases still protect the files, but they can be deleted if the"
+        " program is stopped or cut off for longer than the cluster waits for silent holders;"
+        " see `garbagetruck docs lifetimes`",
         reason,
     )
 
@@ -315,7 +316,7 @@ def describe_cluster_mismatch(place: Place, cluster_id: str) -> str:
     other = _read_marker(place.root, CLUSTER_FILE) if place.host else ""
     if other in ("", cluster_id):
         return ""
-    remedy = f"connect to that cluster, or if it is gone for good, delete {CLUSTER_FILE} there"
+    remedy = f"connect to that cluster, or if it is gone for good, delete {CLUSTER_FILE} in that root"
     return f"{place.root} is a root of another cluster, {other!r}; {remedy}"
 
 
@@ -329,7 +330,7 @@ def describe_inaccessible_folder(location: str, choices: str, *, for_folders: bo
         return ""
     for folder in reversed((Path(location), *Path(location).parents)):
         if os.path.isdir(folder) and not os.access(folder, os.X_OK):  # noqa: PTH112 - never raises
-            remedy = _suggest_worker_command(choices, *access) if for_folders else "add this user to its group"
+            remedy = _suggest_worker_command(choices, *access) if for_folders else "add this user to the folder's group"
             return f"this user has no permission to enter {folder}; {remedy}"
     return ""
 
@@ -386,7 +387,7 @@ def describe_why_folder_cannot_be_cleaned(
     closed = _find_folder_denying_deletion(root, present, uid, gids, is_new=present != wanted)
     if not closed:
         return ""
-    return f"{cleaner} could not delete files in {closed}; share its group, with mode 2770; {choices}"
+    return f"{cleaner} could not delete files in {closed}; give it mode 2770 and a group of both users; {choices}"
 
 
 def _suggest_worker_command(choices: str, endpoints: str, has_credentials: bool) -> str:

@@ -56,7 +56,7 @@ def is_on_same_mount(one: Path, other: Path) -> bool:
 
 
 def build_other_mount_error(source: Path, destination: Path) -> InvalidArgument:
-    problem = f"{destination} is on another mount than {source}; only a file is copied, and only into a root"
+    problem = f"{destination} is on another mount than {source}; keep_as copies only files, and only into a root"
     return invalid("path", f"{problem}. Use `dir` to create the temporary file or folder in a root on that mount")
 
 

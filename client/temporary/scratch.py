@@ -173,7 +173,7 @@ def find_containing_scratch(location: str, place: Place) -> Scratch | None:
         if each in run_folders:  # `garbagetruck run` uses this folder for longer than this process lives
             return Scratch(each, is_leased=run_folders[each])
         if DRAWN_NAME.search(Path(each).name) and os.path.lexists(_marker_path(Path(each))):
-            problem = f"{each} is private scratch of another process, which deletes it even while in use"
+            problem = f"{each} is private to another process, which will delete it even if it is in use"
             raise invalid("path", f"{problem}; leave `fallback` out in that process")
     return None
 
@@ -234,7 +234,7 @@ def check_keep_as(source: Path, destination: Place) -> None:
     """
     if source.is_dir():
         raise build_fallback_forbids_error(
-            "keep_as", "keep_as cannot keep a folder from it", "keep its files, with `use(work / name)` and keep_as"
+            "keep_as", "it cannot be kept as a whole folder", "keep its files, with `use(work / name)` and keep_as"
         )
     if not destination.root:
         raise build_fallback_forbids_error(
@@ -250,13 +250,15 @@ def check_destination(destination: Place) -> None:
     location = places.format_path_or_url(destination)
     around = find_containing_scratch(location, destination)
     if around is not None and not around.is_leased:
-        raise TargetOverlaps(f"{location} would be deleted with the scratch {around.path}; give a path outside it")
+        raise TargetOverlaps(f"{location} would be deleted with the temporary {around.path}; give a path outside it")
 
 
 def build_fallback_forbids_error(field: str, problem: str, remedy: str) -> InvalidArgument:
     """Return the error for an operation that needs a leased file, and is therefore forbidden with `fallback=True`."""
     return invalid(
-        field, f"a block with `fallback` is private scratch, so {problem}; {remedy}, or leave `fallback` out"
+        field,
+        f"a file or folder made with `fallback` is private to its block, so {problem};"
+        f" {remedy}, or leave `fallback` out",
     )
 
 

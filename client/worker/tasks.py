@@ -517,6 +517,6 @@ def _format_identity(result: object) -> str:
     text = result.decode("utf-8", "surrogateescape") if isinstance(result, bytes) else str(result)
     if len(text) > TEXT_CHARACTERS_MAX or not text.isprintable():
         raise ValueError(
-            f"observe returned no printable text of at most {TEXT_CHARACTERS_MAX} characters; return an id or a hash"
+            f"observe's result must be printable text of at most {TEXT_CHARACTERS_MAX} characters; return an id or hash"
         )
     return text

@@ -79,7 +79,7 @@ def find_conflicts(settings: NodeSettings) -> Iterator[Problem]:
         needed = Features.skipped_entries.level
         yield Problem(
             "node.skip_entries",
-            f"a state in which an entry was skipped needs feature level {needed}",
+            f"skipping a log entry needs feature level {needed}",
             f"set node.feature_level to {needed} or more, on every node",
         )
     if settings.queue.batch_operations_max > settings.queue.operations_max:
@@ -100,7 +100,8 @@ def find_settings_warnings(settings: NodeSettings) -> Iterator[str]:
     if outside and settings.access.mode != "enforce":
         yield (
             f"the API listens on {outside}, which can be reached from outside, and access.mode is"
-            f" {settings.access.mode}: any caller can get anything deleted; see `garbagetruck docs security`"
+            f" {settings.access.mode}: any caller can make the cluster delete any target;"
+            " see `garbagetruck docs security`"
         )
 
 
@@ -127,7 +128,9 @@ def _check_access_and_tls_files(settings: NodeSettings) -> Iterator[Problem]:
         ("client_authority", tls.client_authority, tls.certificates_listen, "api_tls.certificates_listen"),
     ):
         if needed and path is None:
-            yield Problem(f"api_tls.{key}", f"it is missing, and {users} needs it", "`garbagetruck tls init` makes it")
+            yield Problem(
+                f"api_tls.{key}", f"it is missing, and {users} needs it", "create it with `garbagetruck tls init`"
+            )
         elif path is not None and not needed:
             yield Problem(f"api_tls.{key}", "it is set, but nothing uses it", f"set {users}, or remove it")
 
@@ -137,7 +140,7 @@ def _check_insecure_remote_addresses(settings: NodeSettings) -> Iterator[Problem
     if allows_remote_members(settings):
         return
     remedy = (
-        "its traffic is not encrypted: use a loopback address, as in 127.0.0.1; or give raft.tls_certificate,"
+        "traffic between nodes is not encrypted: use a loopback address, as in 127.0.0.1; or give raft.tls_certificate,"
         " raft.tls_key and raft.tls_authority (`garbagetruck tls init` makes them); "
     )
     if settings.access.mode == "enforce":
@@ -153,7 +156,7 @@ def _check_insecure_remote_addresses(settings: NodeSettings) -> Iterator[Problem
     ):
         for member_id, address in routes.items():
             if not address.is_loopback:
-                yield Problem(key, f"{address}, of {member_id}, is not on this machine", remedy)
+                yield Problem(key, f"the address {address} of {member_id} is not on this machine", remedy)
     for position, member in enumerate(settings.cluster.members):
         for part, address in (("raft", member.raft), ("peer", member.peer)):
             if not address.is_loopback:
@@ -282,12 +285,16 @@ def check_storage(storage: StorageSection) -> Iterator[Problem]:
     """Yield the conflicts within the `storage` section. Some conflicts hide others until they are fixed."""
     least_ms = max(PAUSE_AFTER_MS_MIN, PAUSE_AFTER_INTERVALS * storage.archive_interval_ms)
     if storage.cleanups_pause_after_ms and not storage.is_used:
-        yield Problem("storage.cleanups_pause_after", "no storage is configured", "configure one, or use 0s")
+        yield Problem(
+            "storage.cleanups_pause_after", "no storage is configured", "configure a storage, or set this to 0s"
+        )
     elif 0 < storage.cleanups_pause_after_ms < least_ms:
         reason = "it would pause the cleanups of an idle cluster, which writes rarely"
         yield Problem("storage.cleanups_pause_after", reason, f"use at least {format_duration(least_ms)}, or 0s")
     if storage.kind == "postgres" and storage.dsn is None:
-        yield Problem("storage.dsn", "it is missing, and storage.kind is postgres", "name the server")
+        yield Problem(
+            "storage.dsn", "it is missing, and storage.kind is postgres", "give the URL of the PostgreSQL database"
+        )
         return
     if storage.snapshots_min > storage.snapshots_max:
         yield Problem(
@@ -310,7 +317,7 @@ def check_storage(storage: StorageSection) -> Iterator[Problem]:
 
 def postgres_settings(storage: StorageSection, *, application_name: str = "garbagetruck") -> PostgresSettings:
     """Build the settings of the PostgreSQL storage. Raise `ValueError`, without any secret in it, if they conflict."""
-    assert storage.dsn is not None, "postgres has an address"
+    assert storage.dsn is not None, "storage.dsn must be set for PostgreSQL"
     return PostgresSettings(
         dsn=storage.dsn.value,
         password_file=storage.password_file,

@@ -14,10 +14,10 @@ While the cluster is busy, API calls take priority over cleanups.
 """
 MARGIN_MS = 1_000
 """How much longer a cleanup's claim lasts than the timeout of its attempt."""
-assert Bounds().claim_ms_max >= ATTEMPT_TIMEOUT_MS_MAX + MARGIN_MS, "every feature level grants such a claim"
+assert Bounds().claim_ms_max >= ATTEMPT_TIMEOUT_MS_MAX + MARGIN_MS, "a claim must be able to outlast an attempt"
 LONG_ATTEMPT_MS_MAX = 24 * 3_600_000
 """The largest `attempt_timeout` that a handler's table in the configuration may set."""
-assert LONG_CLAIM_MS_MAX >= LONG_ATTEMPT_MS_MAX + MARGIN_MS, "the machine grants the longest claim"
+assert LONG_CLAIM_MS_MAX >= LONG_ATTEMPT_MS_MAX + MARGIN_MS, "a long claim must be able to outlast a long attempt"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

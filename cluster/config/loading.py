@@ -141,7 +141,7 @@ def load_settings(
     for key, leaf in known.items():
         if key not in raw:
             if leaf.default is MISSING:
-                remedy = f"set it in the file, or {leaf.variable}"
+                remedy = f"set it in the file, or in the variable {leaf.variable}"
                 problems.append(Problem(key, "must be given and has no default", remedy))
         elif leaf.kind is not HANDLERS:
             section, name = leaf.path
@@ -150,7 +150,7 @@ def load_settings(
                 sections[section][name] = _make_path_absolute(leaf.kind.parse(value), origin)
     handler_problems: list[Problem] = []
     further = sections["cleanup"].get("handlers_file")
-    assert further is None or isinstance(further, Path), "cleanup.handlers_file is parsed as a path"
+    assert further is None or isinstance(further, Path), "cleanup.handlers_file must have been parsed as a path"
     tables = _collect_handler_tables(*raw.get("handlers", ({}, DEFAULT)), further, handler_problems)
     handlers = _parse_handlers(tables, environment, handler_problems)
     if problems:
@@ -179,7 +179,7 @@ def read_handlers_file(file: Path, *, has_file_handler: bool) -> Mapping[str, An
     own = tables.get("file", {}) if has_file_handler else {}
     if not isinstance(own, dict) or "roots" in own or own.get("kind", "file") != "file":
         problem = "[handlers.file] is already defined, so this file cannot change its `roots` or `kind`"
-        remedy = "give further roots to a handler of another name, or with `up --file-root`"
+        remedy = "define a handler with another name for further roots, or add them with `up --file-root`"
         raise SettingsError((Problem(str(file), problem, remedy),))
     return tables
 

@@ -150,7 +150,7 @@ def parse_handler(name: str, table: object) -> HandlerSettings:
         given = _parse_known_table_values(table, {"kind": NAME, **LIMITS})
         if "burst" in given:
             if "rate" not in given:
-                raise InvalidValueError("a burst needs a rate", "give `rate`, too, or leave it out", at=".burst")
+                raise InvalidValueError("a burst needs a rate", "set `rate` too, or remove `burst`", at=".burst")
             given["rate"] = replace(given["rate"], burst=given["burst"])
     return HandlerSettings(
         name=name,

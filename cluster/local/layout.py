@@ -166,7 +166,7 @@ def plan_cluster(options: UpOptions, *, new_cluster_id: str) -> LocalCluster:
     if earlier is not None and earlier["nodes"] != options.nodes:
         raise UpError(
             f"{folder} holds a cluster of {earlier['nodes']} nodes, and {options.nodes} were asked for;"
-            f" use --nodes {earlier['nodes']}, another --data-dir, or --fresh to begin anew"
+            f" use --nodes {earlier['nodes']}, another --data-dir, or --fresh to start a new cluster"
         )
     nodes = tuple(_plan_node(options, folder, number, served=served) for number in range(1, options.nodes + 1))
     cluster_id = new_cluster_id if earlier is None else earlier["id"]
@@ -245,7 +245,7 @@ def check_ports(cluster: LocalCluster) -> None:
     if taken:
         leftovers = _describe_leftover_processes(cluster.folder)
         raise UpError(
-            f"in use already: {', '.join(taken)}; stop what listens there{leftovers},"
+            f"these addresses are already in use: {', '.join(taken)}; stop what listens there{leftovers},"
             " or choose other ports with --base-port"
         )
 
@@ -278,10 +278,10 @@ def _read_earlier_cluster(folder: Path) -> dict[str, Any] | None:
     except FileError as error:
         if error.is_missing:
             return None
-        raise UpError(f"{error.what}; bring it back, or use --fresh to begin anew") from error
+        raise UpError(f"{error.what}; restore the file, or use --fresh to start a new cluster") from error
     types: dict[str, type] = {"id": str, "nodes": int, "served": bool}
     if set(content) != set(types) or any(type(content[name]) is not kind for name, kind in types.items()):
-        raise UpError(f"{path} is not what `up` writes; bring it back, or use --fresh to begin anew")
+        raise UpError(f"{path} is damaged or not from `up`; restore the file, or use --fresh to start a new cluster")
     return content
 
 

@@ -320,7 +320,7 @@ class Supervisor:
             tokens, certificates = (",".join(node.tls[name] for node in nodes) for name in nodes[0].tls)
             files = self.cluster.folder / layout.TLS_FOLDER
             self._print_message(
-                f"TLS with tokens at {tokens}, with client certificates at {certificates}; files in {files}"
+                f"TLS endpoints for tokens: {tokens}; for client certificates: {certificates}; TLS files in {files}"
             )
         if self.greeting:
             self._print_message(self.greeting)

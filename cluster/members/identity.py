@@ -159,8 +159,8 @@ class DataFolder:
         """
         if not self._is_folder_unused():
             raise FolderTakenError(
-                f"{self.path} is not empty, and nothing is ever written over; name an empty folder. If the folder has"
-                f" no {_IDENTITY} and was left by an interrupted restore, it can be deleted"
+                f"{self.path} is not empty, and a restore never overwrites files; name an empty folder. If the folder"
+                f" has no {_IDENTITY} and was left by an interrupted restore, it can be deleted"
             )
         self._lock_exclusive()
         try:
@@ -323,7 +323,7 @@ class DataFolder:
         if self.has_lost_journal(found):
             raise IdentityError(
                 f"the journal of node {node_id} is gone from {self.raft}, so the node has lost its votes and"
-                " log entries; bring it back, or take this node out of the cluster and add a new one"
+                " log entries; restore the journal, or take this node out of the cluster and add a new one"
             )
         return found
 
@@ -338,7 +338,7 @@ class DataFolder:
                 " name the right folder in node.data_dir, or bring the file back"
             ) from error
         except (OSError, ValueError) as error:
-            raise IdentityError(f"{path} cannot be read ({error}); bring it back from a copy") from error
+            raise IdentityError(f"{path} cannot be read ({error}); restore it from a copy") from error
         return _decode_identity(content, path)
 
     def _write_identity(self, identity: NodeIdentity) -> None:
@@ -356,7 +356,9 @@ class DataFolder:
             replace_file(file, content)
             sync_folder(self.path.parent)
         except OSError as error:
-            raise IdentityError(f"{self.path} cannot be written: {error.strerror}; check its space") from error
+            raise IdentityError(
+                f"{self.path} cannot be written: {error.strerror}; check its permissions and free space"
+            ) from error
 
 
 def _decode_identity(content: Any, path: Path) -> NodeIdentity:
@@ -365,7 +367,7 @@ def _decode_identity(content: Any, path: Path) -> NodeIdentity:
     Raise `IdentityError` for an unknown format or field.
     """
     if not isinstance(content, dict):
-        raise IdentityError(f"{path} is damaged: it is not a JSON object; bring it back from a copy")
+        raise IdentityError(f"{path} is damaged: it is not a JSON object; restore it from a copy")
     file_format = content.pop("format", None)
     if file_format not in range(1, IDENTITY_FORMAT + 1):
         raise IdentityError(
@@ -378,7 +380,7 @@ def _decode_identity(content: Any, path: Path) -> NodeIdentity:
             del types[name]
     has_expected_fields = set(content) == set(types)
     if not has_expected_fields or any(type(content[name]) is not kind for name, kind in types.items()):
-        raise IdentityError(f"{path} is damaged: it has invalid or missing fields; bring it back from a copy")
+        raise IdentityError(f"{path} is damaged: it has invalid or missing fields; restore it from a copy")
     return NodeIdentity(**content)
 
 
@@ -390,6 +392,6 @@ def _flock(fd: int, kind: int, folder: Path) -> None:
         holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
         os.close(fd)
         raise FolderServedError(
-            f"{folder} is in use by another process (pid {holder}); stop that one first. On NFS, the lock of a dead"
+            f"{folder} is in use by another process (pid {holder}); stop that process first. On NFS, the lock of a dead"
             " machine stays until the server frees it"
         ) from error

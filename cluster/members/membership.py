@@ -384,7 +384,7 @@ class Enrolment(ApplyListener):
             if self._foreign_changes >= CHANGES_MAX:
                 stored = self._get_stored_record()
                 address = stored.api if stored else "nothing"
-                raise CopyServed(f"its member record keeps changing to {address}")
+                raise CopyServed(f"the address in this node's member record keeps changing to {address}")
             try:
                 (outcome,) = await gateway.submit((RegisterMember(self.record),), timeout_s=REGISTER_TIMEOUT_S)
             except OperatingError:
@@ -427,7 +427,7 @@ class Enrolment(ApplyListener):
         # is checked by the leader, not here.
         if stored is not None and stored.disk_id not in ("", identity.disk_id) and not identity.joined:
             raise IdentityError(
-                f"the cluster knows node {identity.node_id} with disk {stored.disk_id}, and this folder is disk"
+                f"the cluster knows node {identity.node_id} with disk {stored.disk_id}, but this folder has the disk id"
                 f" {identity.disk_id}; bring the old folder back, or take the node out of the cluster and add a new one"
             )
 

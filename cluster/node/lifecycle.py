@@ -185,7 +185,7 @@ async def _run_node(
     with _create_thread_pools() as threads:
         with _translate_settings_conflicts():
             real = real_world(settings, identity, threads=threads, on_fatal=die)
-            assert real.memory is not None, "a process measures its memory"
+            assert real.memory is not None, "a real process must be able to measure its memory"
             world = replace(real, disk=disk, clocks=clocks)
             node = ServerNode(cap_raft_log_size_settings(real.memory.limit_bytes(), settings), identity, world)
         for difference in node.core.directory.find_configuration_mismatches():

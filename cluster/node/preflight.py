@@ -177,8 +177,8 @@ def _handler_warnings(settings: NodeSettings) -> Iterator[str]:
         elif each.kind == "s3" and options.get("endpoint_url") and "uploads" not in options:
             # A store's responses do not show whether it has the flaw described below, so warn for any custom endpoint.
             yield (
-                f"handlers.{each.name}: a store that lists unfinished uploads by exact key only, as MinIO does after a"
-                " restart, keeps them when a prefix is cleaned; let the store expire them, and set uploads = true"
+                f"handlers.{each.name}: cleaning a prefix leaves unfinished uploads behind if the store lists them by"
+                " exact key only, as MinIO does after a restart; let the store expire them, and set uploads = true"
                 " to end this warning"
             )
 

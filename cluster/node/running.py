@@ -237,7 +237,10 @@ class ServerNode(Node):
             **{key: str(address) for key, address in settings.client_listeners.items() if key != "node.api"},
         )
         if all(each.is_loopback for each in settings.client_listeners.values()):
-            _log.info("loopback_only", note="only this machine reaches the API; for others, set [api_tls] and [access]")
+            _log.info(
+                "loopback_only",
+                note="the API accepts only local connections; for remote ones, set [api_tls] and [access]",
+            )
         self.tasks.start(self.api.run_health_updates(), "follow-readiness")
         self.tasks.start(self.api.report_lockouts(), "report-lockouts")
         self.tasks.start(self.board.run_periodic_checks(self.health), "routine-checks")

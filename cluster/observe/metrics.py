@@ -149,7 +149,7 @@ def _collect_state_metrics(status: NodeStatus, machine: Machine) -> Iterable[Met
     summary = machine.summary()
     yield _build_gauge("leases", "Active leases.", summary.leases)
     yield _build_gauge("sessions", "Active sessions.", summary.sessions)
-    yield _build_gauge("resources", "Resources that are not cleaned.", summary.resources)
+    yield _build_gauge("resources", "Resources that have not been cleaned yet.", summary.resources)
     yield _build_gauge("resources_held", "Resources with a hold and no lease.", summary.held)
     yield _build_gauge(
         "resources_held_by_refusal",
@@ -451,7 +451,8 @@ def _collect_access_metrics(access: AccessFacts | None) -> Iterable[Metric]:
 def _collect_archive_metrics(archive: ArchiveFacts) -> Iterable[Metric]:
     yield _build_gauge(
         "snapshot_archive_lag_seconds",
-        "The age of the oldest applied entry that is not archived. Losing every disk would lose about this much.",
+        "The age of the oldest applied entry that is not archived. Losing every disk would lose the changes"
+        " made since then.",
         archive.lag_s,
     )
     yield _build_gauge(

@@ -652,7 +652,7 @@ class Peering:
 
         `network` is for simulators; by default it is TCP, with TLS where the settings name certificates.
         """
-        assert self._own is not None, "this node is among its members"
+        assert self._own is not None, "this node must be one of the members"
         self._network = network = network or self._make_network()
         await network.listen(self._own, self.connections)
         self._is_listening = True

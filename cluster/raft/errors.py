@@ -102,7 +102,7 @@ class SnapshotTooNew(StorageRefused):
     """A snapshot is intact, but too new for this node. Falling back to an older one would not help."""
 
     def __init__(self, path: Path, reason: str) -> None:
-        super().__init__(path, f"{path} is too new: {reason}. The node exits, because it cannot read it")
+        super().__init__(path, f"{path} is too new: {reason}. The node exits, because it cannot read this snapshot")
 
 
 class JournalForeign(StorageRefused):

@@ -246,7 +246,7 @@ def to_wire_message(message: Mapping[str, Any], term: int) -> wire.RaftMessage |
     """
     match message["type"]:
         case "append_entries":
-            assert "entries" in message, "pysyncobj wants to send part of an entry; there are none"
+            assert "entries" in message, "pysyncobj must not send an entry in parts"
             # prevLogIdx is None if the previous entry is not in the log. We send that as index 0, which no log has.
             return wire.AppendEntries(
                 message["term"],
@@ -436,7 +436,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
             conf=self._build_conf(settings),
             transport=self.transport,
         )
-        assert len(self._idToMethod) == 1, "a second replicated method would renumber those in every journal"
+        assert len(self._idToMethod) == 1, "a second replicated method would change the method ids in every journal"
 
     def _build_conf(self, settings: RaftSettings) -> SyncObjConf:
         return SyncObjConf(

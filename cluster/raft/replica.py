@@ -164,7 +164,7 @@ class Replica:
         Raises StorageRefused if the data folder is unsafe to use, DiskFailed if it cannot be read, and OSError if the
         port cannot be used. Raises FoundedTwice if a peer has reported that this node was bootstrapped a second time.
         """
-        assert self._thread is None, "a replica is started once"
+        assert self._thread is None, "a replica must be started only once"
         self._listener = listener
         self._loop = asyncio.get_running_loop()
         self._opened = self._loop.create_future()
@@ -410,7 +410,7 @@ class Replica:
                 else:
                     changed.set_exception(failure)
             case SnapshotDue():
-                assert self._capturing is None or self._capturing.done(), "one snapshot at a time"
+                assert self._capturing is None or self._capturing.done(), "the previous snapshot must be finished"
                 self._capturing = asyncio.get_running_loop().create_task(self._write_snapshot(), name="snapshot")
 
     async def _write_snapshot(self) -> None:

@@ -140,7 +140,7 @@ class Credentials:
             try:
                 self._contexts = _validate_contexts(load(self._files))
             except OSError as error:
-                _log.warning("tls_files_not_taken", reason=str(error), going_on_with="those that were read before")
+                _log.warning("tls_files_not_taken", reason=str(error), going_on_with="the previous TLS files")
             else:
                 _log.info("tls_files_taken", certificate=str(self._files.certificate))
         return self._contexts

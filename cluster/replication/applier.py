@@ -165,8 +165,8 @@ class Applier(LogListener):
     def on_restored(self, state: object, index: int) -> None:
         if self._has_failed:
             return
-        assert index >= self._applied_index, "a snapshot never goes back"
-        assert isinstance(state, State), "the log restores what this node's own machine decoded"
+        assert index >= self._applied_index, "a snapshot must not be older than the applied state"
+        assert isinstance(state, State), "the restored state must come from this node's state machine"
         self._backlog.clear()  # the snapshot already includes these entries
         self._machine.restore(state)
         self._applied_index = index
@@ -236,9 +236,9 @@ class Applier(LogListener):
             self._notify_listeners("on_progress")
 
     def _apply_entry(self, index: int, payload: bytes | None, arrived_ns: int) -> None:
-        assert index >= self._applied_index, "the log never goes back"
+        assert index >= self._applied_index, "log indexes must not decrease"
         if payload is not None:
-            assert index > self._applied_index, "the log hands each entry over once"
+            assert index > self._applied_index, "an entry must not be applied twice"
             began_ns = self._monotonic_ns()
             applied = self._apply_or_skip(index, payload)
             self._meter((self._monotonic_ns() - began_ns) / NS_PER_S)

@@ -76,7 +76,7 @@ class ClusterClock:
 
     def start_at(self, clock_ms: int) -> None:
         """Start the clock at `clock_ms`: the state machine's time after `EnterEpoch`, this leader's first log entry."""
-        assert not self._leading, "a clock leads one epoch at a time"
+        assert not self._leading, "the clock of the previous epoch must have been stopped"
         self._leading = True
         self._credited_ns = clock_ms * NS_PER_MS
         self._credited_at_ns = self._proved_at_ns = self._monotonic_ns()

@@ -255,7 +255,7 @@ class CommitQueue:
 
         Before this call, the term's first log entry must have been applied, and the cluster clock must be running.
         """
-        assert self._epoch == 0 < epoch, "a queue serves one epoch at a time"
+        assert self._epoch == 0 < epoch, "the queue must be closed, and the new epoch positive"
         self._epoch = epoch
 
     def close(self) -> None:
@@ -367,7 +367,7 @@ class CommitQueue:
 
     def fail_pending_after_snapshot(self) -> None:
         """Fail all proposed operations with `OutcomeUnknown`, because a newly installed snapshot may include them."""
-        assert not self._in_flight, "a leader's log is never replaced"
+        assert not self._in_flight, "a snapshot must not be installed while batches are in flight"
         unknown = self._outcome_unknown
         self._outcome_unknown = {}
         for batch in unknown.values():
@@ -522,7 +522,7 @@ class CommitQueue:
                 submission.future.set_result(tuple(submission.outcomes))
             start = end
         batch.record_latency()
-        assert start == len(applied.outcomes), "there is one outcome for each operation"
+        assert start == len(applied.outcomes), "there must be one outcome for each operation"
         _complete_probes(batch.probes)
 
     def _fail_batch(self, batch: _Batch, error: Callable[[], OperatingError]) -> None:

@@ -35,7 +35,7 @@ class Sums:
         """Yield a line that summarizes the totals, or nothing if all of them are zero."""
         parts = {
             f"{format_bytes(self.deleted_bytes)} freed": self.deleted_bytes,
-            f"{format_bytes(self.trashed_bytes)} moved to a trash, which only a purge frees": self.trashed_bytes,
+            f"{format_bytes(self.trashed_bytes)} moved to a trash (not freed until it is purged)": self.trashed_bytes,
             f"{counted(self.unknown_sizes, 'cleanup')} of unknown size": self.unknown_sizes,
         }
         if any(parts.values()):
@@ -78,4 +78,4 @@ def suggest_search_tips(target: str) -> Iterator[str]:
     A partial path would not match the cleanup of a parent folder, which deleted the file too.
     """
     if target and not target.startswith("/") and ":" not in target:
-        yield "To learn whether a folder above it was deleted, search for the whole path."
+        yield "To learn whether a parent folder of the target was deleted, search for the whole path."

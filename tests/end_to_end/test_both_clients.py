@@ -115,7 +115,7 @@ def test_names_in_a_bucket(app, admin, folder):
         refuses("use its `bucket` and `key`", upload.get, "path")
         refuses("^INVALID_ARGUMENT .*a bucket cannot rename", upload.keep_as, folder / "new")
     with app.temp_dir("s3://media/tmp") as work, app.use(f"{work}a") as part:
-        refuses("part of a leased folder; keep that, or copy it to a key outside it", part.keep)
+        refuses("part of a leased folder; keep the folder, or copy it to a key outside the folder", part.keep)
         assert (prefix := work.get("key")).endswith("/")
         assert admin.resources.get(part.lease.resource).cleanup.parameters["prefix"] == prefix
     refuses("s3://media/tmp/", app.temp_file, "s3://media/other/")

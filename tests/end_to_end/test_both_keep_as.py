@@ -81,8 +81,8 @@ def test_i1_use_takes_nothing_out_of_its_grace_or_its_folder(app, folder, tmp_pa
         (work / "part").write_text("part")
     with app.use(file) as read, app.use(work) as listed, app.use(work / "part") as part:
         read.keep_as(folder / "export")
-        refuses("^INVALID_ARGUMENT .*another block has made", listed.keep_as, folder / "site")
-        refuses("^INVALID_ARGUMENT .*is a part of a leased folder", part.keep)
+        refuses("^INVALID_ARGUMENT .*another block made", listed.keep_as, folder / "site")
+        refuses("^INVALID_ARGUMENT .*is part of a leased folder", part.keep)
         part.keep_as(outside := tmp_path / work.path.name)
     assert (file.path.exists(), (work / "part").exists(), outside.read_text()) == (True, True, "part")
 

@@ -111,7 +111,7 @@ def test_i14_file_is_copied_from_another_mount_into_a_root(mounted, node, admin,
             file.keep_as(folder / "result")
             assert (file.path.read_text(), contents(node.flat)) == ("new", [file.path])
             with app.temp_dir(folder) as work:
-                refuses("^INVALID_ARGUMENT .*only a file is copied", work.keep_as, node.flat / "site")
+                refuses("^INVALID_ARGUMENT .*copies only files", work.keep_as, node.flat / "site")
                 used.keep_as(node.flat / "copy")
         goes(file.path, work.path)
         until(lambda: not [each for each in admin.resources.list() if "/.gt0" in each.name])
@@ -207,7 +207,7 @@ def test_i17_what_cannot_be_read_is_not_missing(new_app, open_folder):
     with ordinary(new_app) as app:
         refuses("^EACCES", app.use, open_folder / "closed/file")
         refuses("^ELOOP", app.use, open_folder / "loop")
-        refuses("says whether that folder is a root, but cannot be read", app.use, open_folder / "marked/file")
+        refuses("shows whether its folder is a root, but cannot be read", app.use, open_folder / "marked/file")
 
 
 def test_another_user_than_the_cleaner_is_refused(app, open_folder):

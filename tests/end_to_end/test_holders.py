@@ -62,7 +62,7 @@ def seen_by_children(cluster, scenario):
 
 def test_i1_forked_child_fails_without_harming_parent(shared):
     seen = seen_by_children(shared, "connected")
-    assert ["connect only after forking, close first, or use spawn" in line for line in seen] == [True] * 4, seen
+    assert ["connect only after forking, close the client before forking" in line for line in seen] == [True] * 4, seen
 
 
 @pytest.mark.long

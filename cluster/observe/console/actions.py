@@ -121,7 +121,7 @@ async def plan_pause(visit: Visit) -> Plan:
     waiting = sum(sum_usage_by_namespace(namespaces, "orphaned", "due").values())
     claimed = sum(sum_usage_by_namespace(namespaces, "claimed").values())
     effects = (
-        f"No cleanup begins in {where} until somebody resumes. This holds back {counted(waiting, 'cleanup')} now.",
+        f"No cleanup begins in {where} until the pause is ended. This holds back {counted(waiting, 'cleanup')} now.",
         f"Cleanups that have begun ({claimed:,}) still finish. Leases are taken, renewed and expire as usual.",
     )
     run = _make_api_call_runner(visit, f"Cleanups are paused in {where}", "CleanupService.Pause", **fields)
@@ -158,7 +158,7 @@ async def plan_resume(visit: Visit, *, release_brake: bool = False) -> Plan:
         scope = f"-n {visit.get('ns')}" if visit.get("ns") else "-A"
         effects[0] = (
             f"This preview covers only a part of {where}: in it, up to {counted(len(to_delete), 'resource')} will be "
-            f"deleted within the hour. {sum(orphans.values()):,} have no lease; "
+            f"deleted within the hour. Resources without a lease: {sum(orphans.values()):,}; "
             f"`garbagetruck cleanup preview {scope} --within 1h` lists everything that will be deleted."
         )
     effects.append("A resource whose last lease or timer ends meanwhile is deleted as well, and is not counted here.")
@@ -195,7 +195,7 @@ async def plan_close_breaker(visit: Visit) -> Plan:
     if breaker is None:
         raise from_refusal(Refused(Reason.NOT_PAUSED, f"the breaker of handler {handler!r} is not open"))
     effects = (
-        f"The due cleanups of handler {handler} run again at once. The cluster has {status.due:,} due in all.",
+        f"The due cleanups of handler {handler} run again at once. Due cleanups in the cluster: {status.due:,}.",
         "If the handler still fails, they use up attempts until the breaker opens again.",
     )
     fields = {"handler": handler, "reason": visit.get("reason")}
@@ -278,7 +278,9 @@ async def plan_timed_hold(visit: Visit) -> Plan:
     found, fields, back, _ = await _fetch_selected_resource(visit)
     duration_ms = visit.parse_duration_ms("duration")
     if not 0 < duration_ms <= KEEP_MS_MAX:
-        raise invalid("duration", "must be more than zero, and at most ten years; a hold has no end")
+        raise invalid(
+            "duration", "must be more than zero, and at most ten years; for no time limit, place a hold instead"
+        )
     until = f"until {format_timestamp(time.time_ns() // 1_000_000 + duration_ms)} UTC"
 
     async def run_action() -> Result:
@@ -423,13 +425,13 @@ ACTIONS: Mapping[str, Callable[[Visit], Awaitable[Plan]]] = {
     "release-brake": partial(plan_resume, release_brake=True),
     "close-breaker": plan_close_breaker,
     "retry": partial(
-        plan_decision_on_cleanups, cleanup_pb2.VERDICT_RETRY, "Fix the cause of the error first, or it will fail again."
+        plan_decision_on_cleanups, cleanup_pb2.VERDICT_RETRY, "Fix the cause first, or the cleanup will fail again."
     ),
     "finish": partial(
-        plan_decision_on_cleanups, cleanup_pb2.VERDICT_DONE, "Where there are further steps, the next one runs."
+        plan_decision_on_cleanups, cleanup_pb2.VERDICT_DONE, "If a cleanup has further steps, its next step runs."
     ),
     "give-up": partial(
-        plan_decision_on_cleanups, cleanup_pb2.VERDICT_ABANDONED, "Earlier attempts may have deleted a part."
+        plan_decision_on_cleanups, cleanup_pb2.VERDICT_ABANDONED, "Earlier attempts may have deleted part of a target."
     ),
     "now": partial(
         plan_decision_on_cleanups,

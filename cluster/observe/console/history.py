@@ -87,11 +87,11 @@ class FinishedCleanups:
         elif self.is_latest_first:
             yield "These are only the latest deletions. To find earlier ones, enter a search text or a period."
         elif answer.record_since_wall_ms:
-            yield f"The record reaches back to {format_timestamp(answer.record_since_wall_ms + 999)}, and no further."
+            yield f"Deletions before {format_timestamp(answer.record_since_wall_ms + 999)} are not on record."
         elif answer.record_since_ms:
-            yield "The record reaches back to an unknown time."
+            yield "Older deletions are not on record, and the start of the record is unknown."
         else:
-            yield "The record is empty."
+            yield "No deletions are on record."
 
     def describe_totals(self) -> Iterator[str]:
         """Return sentences that sum up the rows' outcomes and sizes. Only rows from the history are counted."""

@@ -43,7 +43,7 @@ BRAKE_ADVICE = (
     "holders are gone."
 )
 NOTICES = {
-    Wait.FLEET_BRAKE: ("The fleet's brake holds cleanups back", BRAKE_ADVICE),
+    Wait.FLEET_BRAKE: ("The cluster-wide brake holds cleanups back", BRAKE_ADVICE),
     Wait.BRAKE: ("A brake holds cleanups back", BRAKE_ADVICE),
     Wait.SILENT: (
         "Holders have gone silent",
@@ -55,7 +55,7 @@ NOTICES = {
     ),
     Wait.PAUSED: (
         "Cleanups are paused",
-        "No cleanup begins there until somebody resumes. A trash can still be purged.",
+        "No paused cleanup starts until somebody ends the pause. A trash can still be purged.",
     ),
     Wait.BREAKER: (
         "A handler keeps failing",
@@ -71,7 +71,7 @@ NOTICES = {
         "A dead letter is not retried automatically, so its target may still exist.",
     ),
     Wait.CONTAINS_KEPT: (
-        "Some orphans stay, because they contain a keep",
+        "Some orphans stay, because they contain something kept",
         "Nothing inside these orphans is deleted. Either erase each orphan completely, or forget it.",
     ),
     Wait.NOT_YET: ("Some cleanups are postponed", ""),
@@ -227,7 +227,7 @@ def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
         if action and not each.go_on:  # Omit the standard advice if no command can currently end this wait.
             meaning = ""
         if each.kind == Wait.RESTORED and each.go_on:
-            meaning = f"Once nobody needs what waits, `{each.go_on}` ends the wait."
+            meaning = f"Once nobody needs the waiting resources, `{each.go_on}` ends the wait."
         if each.keep_all:
             meaning = f"To keep them all, run `{each.keep_all}`. {meaning}"
         found.append(Problem(_severity_css_class(each), title, each.description, *button, meaning, each.kind))
@@ -554,7 +554,7 @@ async def _call_with_short_timeout(visit: Visit, method: str, **fields: Any) -> 
         async with asyncio.timeout(ANSWER_WAIT_S):
             return await visit.call(method, **fields), ""
     except (CallError, TimeoutError) as error:
-        return None, str(error) or "it did not answer in time"
+        return None, str(error) or "the cluster did not answer in time"
 
 
 def _may_read_anything(visit: Visit) -> bool:

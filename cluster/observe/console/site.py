@@ -160,7 +160,9 @@ class Console:
         """
         host = _parse_host_header(request)
         if host not in self._hosts and _parse_ip_address(host) is None:
-            raise web.HTTPMisdirectedRequest(text="This Host is unknown. Add its name to console.hosts.\n")
+            raise web.HTTPMisdirectedRequest(
+                text="This host name is not allowed. Add it to the setting console.hosts.\n"
+            )
         if self._has_tls and not request.secure:
             raise web.HTTPSeeOther(f"https://{request.host}{request.rel_url}")
         if request.method == "POST" and not _is_same_origin(request):
@@ -209,7 +211,7 @@ class Console:
             reason = ""
         elif visit.get("seen").split() != plan.seen.split():  # Ignore whitespace: browsers change line endings.
             code = 409
-            problem = "This changed while you were looking, so nothing was done. Check it again."
+            problem = "The state changed after the page was loaded, so nothing was done. Check it, and confirm again."
         elif (plan.needs_reason and not reason.strip()) or len(reason.encode()) > REASON_BYTES_MAX:
             code = 400
             problem = f"Give a reason, of at most {REASON_BYTES_MAX:,} bytes."
@@ -369,5 +371,5 @@ def _get_read_only_reason(request: web.Request, visit: Visit) -> str:
     if _is_local_browser(request):
         return ""
     if visit.who.mode == "off":
-        return "Actions work only on loopback while [access] is off."
+        return "While access.mode is off, actions work only from the node's own machine (loopback)."
     return "Log in to act."

@@ -67,7 +67,7 @@ def test_program_ends_although_the_outage_lasts(app, proxy, admin):
     app.process.stdin.close()
     assert app.process.wait(4) == 0
     assert "garbagetruck/ticket" in holders(admin, path)
-    assert any("not ended yet" in each for each in app.warnings)
+    assert any("could not be ended yet" in each for each in app.warnings)
 
 
 @long

@@ -22,7 +22,7 @@ from tests.support.waiting import until
 from tests.unit.api.callers import token
 
 long = pytest.mark.long
-PRIVATE = "INVALID_ARGUMENT.*private scratch"
+PRIVATE = "INVALID_ARGUMENT.*private to"
 BACKGROUND = {"Check", "ListMembers", "RenewSession", "AttachSession"}
 
 
@@ -180,7 +180,7 @@ def test_i1_other_program_is_refused_if_tmpdir_is_a_leased_folder(new_app, proxy
                 proxy.fault = ""
                 assert work.path.parent == outer.path
                 owner.use(work / "part").leave()
-                refuses("INVALID_ARGUMENT.*scratch of another process", other.use, work / "part")
+                refuses("INVALID_ARGUMENT.*private to another process", other.use, work / "part")
             assert os.listdir(outer) == []  # noqa: PTH208 - it is no Path
 
 

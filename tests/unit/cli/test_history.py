@@ -127,7 +127,7 @@ async def test_i13_unknown_and_trashed_bytes_are_not_freed(api, recorded):
     said = await output_of(api, "cleanup history")
     sizes = {"big": "2.0 KiB", "empty": "0 B", "unsized": "unknown", "kept": "-", "trashed": "100 B to the trash"}
     assert dict(re.findall(r"file:/files/(\w+) +(.*?)  ", said)) == sizes
-    assert "2.0 KiB freed; 100 B moved to a trash, which only a purge frees; 1 cleanup of unknown size." in said
+    assert "2.0 KiB freed; 100 B moved to a trash (not freed until it is purged); 1 cleanup of unknown size." in said
     found = await fields(api, "cleanup history")
     assert [each["removed_bytes"] for each in found["cleanups"]] == [100, None, None, 0, 2_048]
     assert (found["deleted_bytes"], found["trashed_bytes"], found["unknown_sizes"]) == (2_048, 100, 1)

@@ -21,6 +21,6 @@ async def test_preview_without_timers_warns_and_without_labels_raises(caplog):
     async with nodes(1) as running, truck_of(running, time.monotonic_ns) as truck:
         running[0].answer("Preview", cleanup_pb2.PreviewResponse(cleanups=[{"resource": "r"}]))
         assert [each.expected_end async for each in truck.cleanups.preview(within=60)] == [None]
-        assert "lacks timers" in caplog.text
+        assert "omits resources whose timers" in caplog.text
         with pytest.raises(FeatureNotBuilt):
             await truck.cleanups.preview(within=60, labels={"owner": "ada"}).page("")

@@ -59,7 +59,7 @@ def test_malformed_rate_is_refused_with_example(rate: object) -> None:
         ("attempts = 0", "attempts", ""),
         ("attempts = 1001", "attempts", ""),
         ('attempt_timeout = "25h"', "attempt_timeout", "out of bounds"),
-        ("burst = 5", "burst", "give `rate`, too"),
+        ("burst = 5", "burst", "set `rate` too"),
         ('rate = "1/s"\nburst = 0', "burst", ""),
         ('rate = "fast"', "rate", "is not a rate"),
     ],

@@ -49,7 +49,7 @@ def enrolment(
 @pytest.mark.parametrize(
     ("cluster_id", "disk_id", "told"),
     [
-        ("c1", "another", "knows node n1 with disk disk, and this folder is disk another"),
+        ("c1", "another", "knows node n1 with disk disk, but this folder has the disk id another"),
         ("c2", "disk", "the log is that of cluster c1, and this folder belongs to c2"),
     ],
 )

@@ -182,7 +182,7 @@ def test_inspection_locks_folder_without_changing_it(tmp_path: Path) -> None:
     before = contents(tmp_path)
     with DataFolder(tmp_path) as folder:
         assert folder.lock_and_read_identity() == made
-        with pytest.raises(FolderServedError, match="stop that one first"):
+        with pytest.raises(FolderServedError, match="stop that process first"):
             serve(tmp_path)
     assert contents(tmp_path) == before
     assert serve(tmp_path) == made
@@ -212,7 +212,7 @@ def test_a_founded_folder_is_served_by_its_node(tmp_path: Path) -> None:
 
 def test_founding_refuses_used_folder(tmp_path: Path) -> None:
     bootstrap(tmp_path)
-    with pytest.raises(FolderTakenError, match="nothing is ever written over"):
+    with pytest.raises(FolderTakenError, match="never overwrites files"):
         DataFolder(tmp_path).create(SECOND, lambda raft: (raft / "log").touch())
     assert serve(tmp_path).node_id == "n1"
 

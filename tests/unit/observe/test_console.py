@@ -228,10 +228,10 @@ async def test_unknown_outcome_is_shown_as_unknown(site):
 
 
 async def test_search_finds_cleaned_resource_with_outcome(site):
-    assert "The record is empty" in (await site.get("/search?q=other")).text
+    assert "No deletions are on record" in (await site.get("/search?q=other")).text
     await orphan(site.api, "reel", "films/typo")
     report(site, "reel", ReportResult.ALREADY_GONE)
-    assert "The record reaches back to" in (await site.get("/search?q=other")).text
+    assert "are not on record" in (await site.get("/search?q=other")).text
     for path in "/", "/search?q=reel", "/search?q=typo", "/events?type=cleanup+done&resource=reel":
         text = (await site.get(path)).text
         assert ("already gone" in text, "file:/films/typo" in text) == (True, True), path

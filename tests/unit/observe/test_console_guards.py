@@ -61,7 +61,7 @@ async def test_with_access_off_actions_work_on_loopback_only(site, monkeypatch):
         for proxied in {"X-Forwarded-For": "192.0.2.7"}, {"Host": "truck.example.org"}:
             assert (await site.confirm(asked, headers=OWN_PAGE | proxied)).status == 403
         come_from_the_network(monkeypatch)
-        assert "only on loopback" in (await site.confirm(asked)).text
+        assert "actions work only from" in (await site.confirm(asked)).text
         page = await site.get("/")
         assert (page.status, page.links("/do/")) == (200, [])
 

@@ -123,7 +123,7 @@ async def test_without_storage_the_recent_record_is_searched(site, monkeypatch):
         await orphan(site.api, name, name)
         delete(site, name)
     first = await site.get("/history?since=2000-01-01")
-    assert ("has no storage" in first.text, "The record reaches back to" in first.text) == (True, True)
+    assert ("has no storage" in first.text, "are not on record" in first.text) == (True, True)
     assert names(first) + names(await site.get(first.links("later=")[0])) == ["a", "b", "c"]
     assert [names(await site.get(path)) for path in ("/", "/history")] == [["c", "b", "a"], ["c", "b"]]
     assert names(await site.get("/search?q=a&later=:old")) == ["a"]

@@ -133,7 +133,7 @@ async def test_applier_advances_to_restored_index(rig: Rig, snapshots: MachineSn
     other.applier.on_restored(snapshots.decode(iter(pieces)), index)
     await waiting
     assert (other.applier.applied_index, other.machine.digest()) == (index, digest)
-    with pytest.raises(AssertionError, match="never goes back"):
+    with pytest.raises(AssertionError, match="must not be older"):
         other.applier.on_restored(snapshots.decode(iter(pieces)), index - 1)
 
 
