@@ -76,7 +76,7 @@ async def test_i1_sabotaged_run_reports_violations(folder: Path, seed: int) -> N
     print(*report.format_lines(), sep="\n")
     assert report.verdict is RunOutcome.VIOLATED
     assert any(violation.startswith("I1: shared-") for violation in report.violations)
-    assert any("no node ended by itself; gone: n" in violation for violation in report.violations)
+    assert any("no node may exit unexpectedly; exited: n" in violation for violation in report.violations)
     assert (folder / "cluster/n1.log").exists(), "of a run that did not pass everything stays"
 
 
@@ -146,7 +146,8 @@ def test_i2_failed_fsync_stops_node_without_loss(folder: Path, seed: int) -> Non
     report = play(folder, "fsync-fails", "--seed", str(seed))
     assert report["verdict"] == "passed"
     assert report["faults"] == 2
-    assert sum("holds: it ended with 74, and said why" in line for line in report["timeline"]) == 2
+    exited = r"holds: n\d must log the disk failure and exit with code 74; its exit code was 74"
+    assert len(re.findall(exited, "\n".join(report["timeline"]))) == 2
 
 
 @pytest.mark.parametrize(("name", "stops"), [("hung-disk", False), ("starved-node", False), ("sick-of-five", True)])

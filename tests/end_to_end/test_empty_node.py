@@ -59,9 +59,9 @@ def test_without_a_member_the_empty_node_says_what_it_is(growing, with_dead_addr
         endpoints.append(f"127.0.0.1:{growing.base_port + 3}")
     status = Line(growing).json("status", "--endpoints", ",".join(endpoints), exits=1)
     assert len(status["warnings"]) == 2
-    assert "n2 has no state of a cluster yet" in status["warnings"][1]
+    assert "n2 has no cluster state yet" in status["warnings"][1]
 
 
 def test_its_console_says_so_too(growing):
     with build_opener(ProxyHandler({})).open(f"http://{growing.nodes['n2'].http}/cluster") as answer:
-        assert b"n2 has no state of a cluster yet" in answer.read()
+        assert b"n2 has no cluster state yet" in answer.read()

@@ -106,7 +106,7 @@ async def test_upgrade_and_rollback_lose_nothing(
     assert await asyncio.to_thread(process.wait, 40) == 65
     last = cluster.log_of(follower)[-1]
     assert last["event"] == "too_new"
-    assert "batch of format 2, this node reads up to 1" in str(last["reason"])
+    assert "batch has format 2, but this node reads formats up to 1" in str(last["reason"])
     assert str(last["reason"]).endswith("set node.feature_level to 2, or more")
     cluster.serve(follower, **NEWER)
     await cluster.until_all_serve()

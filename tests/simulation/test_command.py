@@ -35,5 +35,5 @@ def test_run_without_effective_fault_is_undecided(monkeypatch: pytest.MonkeyPatc
 
 
 def test_an_unknown_kind_of_fault_is_refused() -> None:
-    with pytest.raises(ValueError, match=r"known are .*kill.*split.*upload"):
+    with pytest.raises(ValueError, match=r"choose from .*kill.*split.*upload"):
         main(["--seeds", "1", "--faults", "cosmic-rays"])

@@ -55,7 +55,7 @@ def test_i14_the_last_certain_intent_decides(oracle, violations, confirmed, eras
 def test_i14_a_deleted_thing_cannot_be_confirmed(oracle, violations):
     oracle.confirmations.append(Intent("gone", ["gone"], 1))
     oracle.record_confirmation(oracle.confirmations[0], 2)
-    assert violations == ["I14: gone was deleted, and then confirmed"]
+    assert violations == ["I14: gone was deleted, and then confirmed as permanent"]
 
 
 @pytest.mark.parametrize(("name", "ends_all", "is_kept"), [("a", False, True), ("b", False, True), ("a", True, False)])
@@ -142,13 +142,13 @@ def test_i14_a_kept_name_must_be_readable(oracle, violations):
     oracle.confirmations.append(Intent(PHOTO, [PHOTO], 1, 3))
     oracle.check_read_refusal(PHOTO, 2, "too early")
     oracle.check_read_refusal(PHOTO, 4, "an embargo")
-    assert violations == [f"I14: {PHOTO} is kept, and cannot be read: an embargo"]
+    assert violations == [f"I14: {PHOTO} is kept, but cannot be read: an embargo"]
 
 
 def test_i13_what_is_called_cleaned_must_be_gone(oracle, violations):
     oracle.check_reported_cleaned("gone")
     oracle.check_reported_cleaned(PHOTO)
-    assert violations == [f"I13: {PHOTO} was called cleaned, and is still in the application's store"]
+    assert violations == [f"I13: {PHOTO} was reported as cleaned, but is still in the application's store"]
 
 
 def test_leftovers_named_by_status_are_allowed(oracle):

@@ -87,7 +87,9 @@ def test_i14_own_resource_does_not_excuse_a_refused_repeat(result_of, monkeypatc
             spoil_repeats(monkeypatch, generation=0)
         await restore_is_over(running)
 
-    assert ["confirmed, and then deleted" in each for each in result_of(job).violations] == [True] * has_bug
+    assert ["confirmed as permanent, and then deleted" in each for each in result_of(job).violations] == [
+        True
+    ] * has_bug
 
 
 def test_restored_folder_excuses_a_refused_repeat(result_of):

@@ -41,4 +41,4 @@ def test_a_mutant_of_workers_is_caught(name):
 def test_attempt_lost_before_begin_is_violation(monkeypatch):
     monkeypatch.setattr(Assignment, "_not_started_error", lambda self: OSError("it counts"))
     violations = (each for seed in SEEDS for each in simulate(seed, KINDS).violations)
-    assert "lost an attempt that no worker began" in next(violations)
+    assert "used up a cleanup attempt that no worker began" in next(violations)

@@ -23,7 +23,7 @@ from tests.support.waiting import eventually
 
 HERE = {"path": "uploads/42"}
 TREE = {"path": "uploads/tree"}
-ELSEWHERE = r"lies on another device than its root, or is a mount point"
+ELSEWHERE = r"is on a different device from its root, or is a mount point"
 
 
 @pytest.fixture

@@ -101,7 +101,7 @@ async def test_i1_another_device_is_not_entered(
     monkeypatch.setattr(walk, "device_of", device_of)
     result = await handler.clean(call_of(handler, HERE, identity=identity))
     assert (result.verdict, result.retryable) == (Verdict.FAILED, False)
-    assert "another device" in result.error
+    assert "a different device" in result.error
     assert target.exists()
 
 
@@ -111,7 +111,7 @@ async def test_i1_file_on_other_device_is_refused(
     mounted = target.stat().st_ino
     monkeypatch.setattr(os, "major", lambda _device: 8)  # a disk, also where the tests run on overlayfs
     monkeypatch.setattr(walk, "device_of", lambda status: 99 if status.st_ino == mounted else status.st_dev)
-    with pytest.raises(ObservationError, match="another device"):
+    with pytest.raises(ObservationError, match="a different device"):
         await handler.observe(HERE)
 
 

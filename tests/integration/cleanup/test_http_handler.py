@@ -157,7 +157,7 @@ async def test_i4_response_without_answer_header_fails(service: Service, status:
     async with http_handler(service.url, answer_header="X-Index") as handler:
         result = await handler.clean(call_of(handler, ROW))
         assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-        assert f"{status}: the answer lacks X-Index" in result.error
+        assert f"{status}: the response lacks the header X-Index" in result.error
         service.headers = {"x-index": "1"}
         assert "lacks" not in (await handler.clean(call_of(handler, ROW))).error
 
@@ -234,7 +234,7 @@ async def test_silent_service_times_out_at_deadline(service: Service) -> None:
     async with http_handler(service.url) as handler:
         result = await handler.clean(call_of(handler, ROW, remaining_s=lambda: 0.1))
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-    assert "no answer in time" in result.error
+    assert "the request timed out" in result.error
 
 
 async def test_unreachable_service_is_retryable_failure(service: Service, closed_port) -> None:

@@ -85,7 +85,7 @@ async def test_redirect_is_not_followed(service: Service) -> None:
             result = await handler.clean(call_of(handler, ROW))
         assert inside.requests == []
     assert (result.verdict, result.retryable) == (Verdict.FAILED, False)
-    assert "redirects" in result.error
+    assert "sent a redirect" in result.error
 
 
 async def test_proxy_variables_are_ignored(service: Service, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +176,7 @@ async def test_incomplete_response_head_times_out(begun: bytes) -> None:
     async with raw_server(begun) as url, http_handler(url) as handler:
         result = await asyncio.wait_for(handler.clean(call_of(handler, ROW, remaining_s=lambda: 0.2)), 10)
     assert (result.verdict, result.retryable) == (Verdict.FAILED, True)
-    assert "no answer in time" in result.error
+    assert "the request timed out" in result.error
 
 
 async def test_status_counts_when_body_never_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -266,7 +266,7 @@ async def test_stalled_tls_handshake_times_out(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(http, "CONNECT_TIMEOUT_S", 0.2)
     async with raw_server(b"") as url, http_handler(url.replace("http:", "https:")) as handler:
         result = await asyncio.wait_for(handler.clean(call_of(handler, ROW)), 10)
-    assert "no answer in time" in result.error
+    assert "the request timed out" in result.error
 
 
 # -- check ------------------------------------------------------------------------------------------------------

@@ -222,7 +222,7 @@ async def test_failed_start_raises_and_leaves_no_thread(monkeypatch: pytest.Monk
     with pytest.raises(OSError, match="no disk"):
         await OnOwnLoop(Refusing(), "probe", make_thread).start()
     monkeypatch.setattr(wrappers, "START_S_MAX", 0.1)
-    with pytest.raises(OSError, match=r"handlers\.probe: it did not start in"):
+    with pytest.raises(OSError, match=r"handlers\.probe: the plug-in did not start in"):
         await OnOwnLoop(Hanging(), "probe", make_thread).start()
     await its_thread_has_ended()
 

@@ -119,7 +119,7 @@ async def test_observe_of_many_rows(database, selected, mended):
         (statement(BATCHED | {"sql": ALL_PARTS["sql"]}), advice.LIMIT_THE_BATCH, statement()),
         (statement(BATCHED | {"rows_min": 1}), "steps[0].rows_min: cannot be combined", statement()),
         (statement(BATCHED | {"batches_max": 0}), "steps[0].batches_max: is out of bounds", statement()),
-        (statement(LOCK | {"batches_max": 9}), "give it to the step that deletes", statement()),
+        (statement(LOCK | {"batches_max": 9}), "move `batches_max` to the step that deletes", statement()),
         (statement(PARENT, BATCHED), "move it after", statement(BATCHED, PARENT)),
         (statement(observe="SELECT count(*) FROM parts HAVING count(*) > 0"), advice.OBSERVE_ONE_ROW, statement()),
         (statement(observe=""), "or give `observe`", statement()),
@@ -150,7 +150,7 @@ async def test_mended_statement_cleans(database, wrong, told, mended):
         (statement(PARENT, observe="SELECT COUNT(id) AS n FROM uploads"), advice.OBSERVE_ONE_ROW, statement()),
         (statement({"sql": "SELECT nextval('refunds')"}, BATCHED), "move it after", statement()),
         (statement(BATCHED | {"rows_max": 1}), advice.LIMIT_THE_BATCH, statement()),
-        (statement(BATCHED | {"sql": TEN_PARTS[:-1] + " FOR UPDATE SKIP LOCKED)"}), "remove these words", statement()),
+        (statement(BATCHED | {"sql": TEN_PARTS[:-1] + " FOR UPDATE SKIP LOCKED)"}), "remove SKIP LOCKED", statement()),
         (
             statement(BATCHED, FENCED_PARENT),
             "compare the token in this step, too",

@@ -54,7 +54,7 @@ async def test_level_2_entry_stops_level_1_node(place: Place) -> None:
         await eventually(lambda: bool(place.died))
         assert node.core.applier.applied_index < index
     assert isinstance(place.died[0], EntryTooNew)
-    assert f"entry {place.died[0].index} of the log is too new: batch of format 2" in str(place.died[0])
+    assert f"entry {place.died[0].index} of the log is too new: batch has format 2" in str(place.died[0])
     assert "set node.feature_level to 2" in str(place.died[0])
     place.died.clear()
     async with running(place, bootstrap=False) as node:
@@ -69,7 +69,7 @@ async def test_leaders_own_entry_stops_previous_level_node(place: Place) -> None
     async with running(place, bootstrap=False, node=BEFORE_CHRONICLES):
         await eventually(lambda: bool(place.died))
     assert isinstance(place.died[0], EntryTooNew)
-    assert f"batch of format {LEVEL_NEWEST}, this node reads up to 3" in str(place.died[0])
+    assert f"batch has format {LEVEL_NEWEST}, but this node reads formats up to 3" in str(place.died[0])
     assert f"set node.feature_level to {LEVEL_NEWEST}" in str(place.died[0])
 
 
@@ -82,7 +82,7 @@ async def test_level_1_node_refuses_level_2_snapshot(place: Place) -> None:
             while len(list(snapshots.glob("*.snap"))) < 2:
                 await truck.acquire(f"r/{node.core.applier.applied_index}", holder="h", ttl=600.0)
     before = sorted(path.name for path in snapshots.iterdir())
-    with pytest.raises(SnapshotTooNew, match="too new: snapshot of format 2, this node reads up to 1"):
+    with pytest.raises(SnapshotTooNew, match="too new: snapshot has format 2, but this node reads formats up to 1"):
         async with running(place, bootstrap=False, node=OLDER):
             raise AssertionError("it started")
     assert sorted(path.name for path in snapshots.iterdir()) == before, "nothing was set aside as damaged"

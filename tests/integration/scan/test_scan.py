@@ -275,7 +275,7 @@ def test_references_all_outside_are_a_doubt(site):
         ("--references - --references -", 2, "only one list"),
         ("--references used --column a --column b", 2, "once for each list"),
         ("--cleanup file:path={path}.bak", 2, "given twice"),
-        ("--listing used", 2, "name one store"),
+        ("--listing used", 2, "specify exactly one store"),
         ("--name x", 2, "no placeholder"),
         ("--name {id}", 2, "only a listing has columns"),
         ("-o name", 2, "not supported"),

@@ -66,7 +66,7 @@ def test_wall_jump_leaves_other_clocks_unchanged(clocks: Clocks, machine: Machin
     monotonic_ns, boottime_ns, wall_ns = all_of(clocks)
     assert (monotonic_ns, boottime_ns) == all_of(machine.clocks)[:2]
     assert wall_ns == machine.clocks.wall_ns() - 86_400 * NS_PER_S
-    assert orders.end_fault_and_read_effects() == [FOLLOWED, "wall: it was read -86400 s off"]
+    assert orders.end_fault_and_read_effects() == [FOLLOWED, "wall: the clock was read with an offset of -86400 s"]
     machine.later(ORDER_POLL_NS // NS_PER_MS)
     assert all_of(clocks) == all_of(machine.clocks)
 
