@@ -950,7 +950,7 @@ async def test_function_receives_observed_identity(janitor, closed):
     await janitor("work", janitor.handler("observing"), observe=True)
     *ends, error = await ends_of(closed.operator, made)
     assert ends == ["deleted", "deleted", "already_gone", "kept"]
-    assert "observe returned" in error
+    assert re.search("observe returned|observe's result must be", error)  # Python's words, or those of Node.js
     identities = {each["path"]: each["identity"] for each in await janitor("calls")}
     assert identities == {made[0]: f"id of {made[0]}", made[1]: "1", made[2]: ""}
 
