@@ -4,8 +4,8 @@ Most methods are derived at import time from the asynchronous method of the same
 share its signature and docstring. Any thread may call them. Heartbeats run on the client's background thread, whatever
 the caller is doing.
 
-Editors that use Jedi cannot follow that derivation. So each derived method is followed by a one-line summary, and the
-main methods are also declared under `TYPE_CHECKING`. A test checks that those declarations match the real signatures.
+Editors that use Jedi cannot follow that derivation. So the main methods are declared under `TYPE_CHECKING`, and each
+of the others is followed by a one-line summary. A test checks that those declarations match the real signatures.
 """
 
 import asyncio

@@ -74,8 +74,8 @@ class SnapshotStorage(Protocol):
         """Start writing a snapshot, and delete this node's unfinished snapshots that have the same
         `header.incarnation`.
 
-        The incarnation is a number that each restore of the cluster increases. Raises Fenced if it is not the highest
-        one that is reserved in the storage, and SnapshotTaken if the snapshot's id is in use.
+        Each restore of the cluster begins a new incarnation. Raises Fenced if this one is not the latest that is
+        reserved in the storage, and SnapshotTaken if the snapshot's id is in use.
         """
 
     async def list_complete(self) -> Sequence[StoredSnapshot]:

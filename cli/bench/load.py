@@ -28,7 +28,7 @@ WARM_UP_S = 1.0
 WARM_UP_CALLS_MAX = 500
 
 Call = Callable[[], Awaitable[int | None]]
-"""A function that makes one gRPC call. For a batch call, it returns the number of items that were refused."""
+"""A function that performs one measured operation. For a batch, it returns the number of items that were refused."""
 Row = dict[str, object]
 Span = tuple[int, int]
 """A time interval, as (start, end) values of `time.perf_counter_ns`."""

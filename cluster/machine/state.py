@@ -1046,7 +1046,8 @@ def compute_digest(state: State) -> int:
 # therefore stores time notes, which pair a cluster time with the wall-clock time. A batch includes the wall-clock time
 # whenever extrapolating from the last note would be too inaccurate. An idle cluster writes no notes.
 #
-# Wall-clock time can only cause a hold to be placed (see `lockouts`). It never ends anything (I7).
+# Wall-clock time never ends a lease or a session (I7). It can only delay a cleanup: see the holds of `lockouts`, and
+# the root conflicts of `cleanup/root_watch.py`.
 # A cluster time before the oldest note is converted to 0, which means unknown, rather than to an estimate.
 
 OFF_MS_MAX = 1_000

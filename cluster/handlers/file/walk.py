@@ -45,7 +45,7 @@ from garbagetruck.cluster.handlers.interface import ObservationError
 #   mount of the same device is not.
 
 _RENAME_NOREPLACE = 1
-_SYSCALL_OPENAT2 = 437  # This system call has the same number on every architecture.
+_SYSCALL_OPENAT2 = 437  # This system call has the same number on all common architectures.
 _RESOLVE_NO_XDEV = 0x01
 _RESOLVE_NO_MAGICLINKS = 0x02
 _RESOLVE_NO_SYMLINKS = 0x04
