@@ -319,10 +319,10 @@ class LeasedByOtherTenant(PermissionDenied, TargetInUse):
 
 
 class Unanswered(Unavailable, DeadlineExceeded):
-    """A read timed out, and the cluster should be treated as unavailable.
+    """A call timed out without changing anything, and the cluster should be treated as unavailable.
 
-    This error is raised instead of a plain `DeadlineExceeded` in two cases: the read was made for `temp_file` or a
-    related function, or the node had just been unavailable.
+    This error is raised instead of a plain `DeadlineExceeded` in three cases: a read was made for `temp_file` or a
+    related function, the node had just been unavailable, or a change timed out before it was sent.
     """
 
     @classmethod

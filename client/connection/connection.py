@@ -575,7 +575,7 @@ class Connection:
             Refused: A node refused the request. This is raised immediately.
             OutcomeUnknown: The timeout passed, and the mutation may have been applied.
             Unavailable: The timeout passed, and nothing was applied.
-            DeadlineExceeded: The timeout passed, and the node reported no error but did not answer.
+            DeadlineExceeded: The timeout of a read passed, and the node reported no error but did not answer.
         """
 
         async def send() -> Reply[ResponseT]:
@@ -659,7 +659,7 @@ class Connection:
             return _build_reply(*late, attempts)
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         self.outage.record_call_timeout(last, timeout_s, deadline, renews=renews)
-        raise choose_error_to_raise(last, unknown=mutates and attempts.uncertain_since_ns is not None)
+        raise _choose_timeout_error(last, attempts, mutates=mutates)
 
     def _should_skip_empty_node(self, response: object) -> bool:
         """Return True if the responding node has no cluster state yet, and there are other nodes to try."""
@@ -977,6 +977,17 @@ def _choose_node_error_to_report(earlier: GarbageTruckError | None, latest: Garb
     if isinstance(earlier, Unavailable) and isinstance(latest, DeadlineExceeded):
         return Unanswered.like(earlier)
     return latest
+
+
+def _choose_timeout_error(last: GarbageTruckError, attempts: Attempts[Any], *, mutates: bool) -> GarbageTruckError:
+    """Return the error to raise for a call whose timeout has passed. `last` is the error of the last attempt."""
+    if not mutates:
+        return last
+    unknown = attempts.uncertain_since_ns is not None
+    if isinstance(last, DeadlineExceeded) and not unknown:
+        # The attempt timed out while it was still connecting, so nothing was applied.
+        return Unanswered.like(last)
+    return choose_error_to_raise(last, unknown=unknown)
 
 
 def choose_error_to_raise(last: GarbageTruckError, *, unknown: bool) -> GarbageTruckError:

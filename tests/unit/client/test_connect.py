@@ -1,5 +1,6 @@
 """Where a client connects, what it presents there, and the forms of arguments that it takes."""
 
+import asyncio
 import datetime as dt
 import socket
 import time
@@ -10,8 +11,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-from garbagetruck import Cleanup, InvalidArgument, Tls, Unauthenticated, Unavailable, connect
+from garbagetruck import Cleanup, DeadlineExceeded, InvalidArgument, Tls, Unauthenticated, Unavailable, connect
 from garbagetruck.base.hosts import get_holder_hostname
+from garbagetruck.client.connection import Connection
+from garbagetruck.client.connection.failures import build_not_sent_error
 from garbagetruck.client.world import boottime_ns, real_world
 from garbagetruck.v1 import cluster_pb2, lease_pb2, session_pb2
 from tests.support.silent_proxy import behind
@@ -70,6 +73,28 @@ async def test_i11_unconnected_call_raises_unavailable(clock):
             async with connect(address) as truck:
                 with pytest.raises(Unavailable, match="cannot connect"):
                     await truck.acquire("a", timeout=0.1)
+
+
+async def test_i11_change_that_times_out_unsent_raises_unavailable(monkeypatch, closed_port):
+    """The channel is ready, but its first health check gets no answer, so the request itself is never sent."""
+    given_up = asyncio.Event()
+
+    async def fail_to_connect(*_):
+        await given_up.wait()
+        raise build_not_sent_error("cannot connect")
+
+    def give_up(*_):
+        given_up.set()
+        return True
+
+    monkeypatch.setattr(Connection, "_send_attempt", fail_to_connect)
+    monkeypatch.setattr(Connection, "_may_time_out_attempt", give_up)
+    monkeypatch.setattr("garbagetruck.client.connection.connection.attempt_timeout_s", lambda *_, **__: 0.0)
+    monkeypatch.setattr("garbagetruck.client.connection.connection.LAST_ATTEMPT_S_MIN", 3_600.0)
+    async with connect(f"127.0.0.1:{closed_port}") as truck:
+        with pytest.raises(Unavailable) as raised:
+            await truck.acquire("a", timeout=60)
+    assert isinstance(raised.value, DeadlineExceeded)  # which earlier versions raised
 
 
 async def test_a_slow_link_connects():
