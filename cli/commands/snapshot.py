@@ -651,7 +651,7 @@ def _build_post_restore_commands(restored: Fields, config: Path, settings: "Node
     check_commands = "; ".join(format_command(there, each) for each in ("status", "lease list -A", "cleanup list -A"))
     return [
         serve,
-        f"{check_commands}  # {first}check that the restored state is what you expect",
+        f"{check_commands}  # {first}check that it is what you expect",
         f"{resume}  # when holders and handlers are back; cleanups begin {wait}",
         last,
     ]

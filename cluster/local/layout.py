@@ -245,7 +245,7 @@ def check_ports(cluster: LocalCluster) -> None:
     if taken:
         leftovers = _describe_leftover_processes(cluster.folder)
         raise UpError(
-            f"these addresses are already in use: {', '.join(taken)}; stop what listens there{leftovers},"
+            f"these addresses are in use already: {', '.join(taken)}; stop what listens there{leftovers},"
             " or choose other ports with --base-port"
         )
 

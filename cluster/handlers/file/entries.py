@@ -149,7 +149,7 @@ class RootTrash:
             if shard.lstat(entry.name) is None:
                 raise TrashError("another process has just purged or restored this entry")
             if shard.is_partly_purged(entry.key):
-                raise TrashError("this entry is already partly purged")
+                raise TrashError("it is partly purged")
             with self._open_parent_folder(parents, note, f"{RESERVED_PREFIX}new-{entry.key}".encode()) as parent:
                 assert parent is not None, "the missing parent folders must have been created"
                 if lstat_at(parent, name) is not None:
@@ -175,7 +175,7 @@ class RootTrash:
         if entry.note is None:
             raise TrashError("this entry's metadata is damaged, so its original path is unknown")
         if entry.is_purging:
-            raise TrashError("this entry is already partly purged")
+            raise TrashError("it is partly purged")
         *parents, name = (each.encode() for each in self.to_relative_path(entry.path).split("/"))
         if len(parents) != len(entry.note.parents):
             raise TrashError("this entry's metadata is damaged")
