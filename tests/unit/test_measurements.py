@@ -196,7 +196,7 @@ def test_command_that_hangs_is_a_failure(tmp_path, monkeypatch):
         ({"errors": 2}, ""),
         ({"renewal_errors": 1}, ""),
         ({"leader_changed": True}, ""),
-        ({}, "Warning: n2 leads now, not n1: discard these figures"),
+        ({}, "Warning: the leader changed from n1 to n2: discard these figures"),
     ],
 )
 def test_bench_with_errors_or_a_new_leader_is_refused(fields, notes):

@@ -44,12 +44,12 @@ def test_truncated_message_error_names_field() -> None:
 @pytest.mark.parametrize(
     ("item", "field", "problem"),
     [
-        (b"\x0a\x09r", "items[0].resource", "is announced as 9 bytes long, but only 1 are left"),
+        (b"\x0a\x09r", "items[0].resource", "is truncated: it should be 9 bytes long, but only 1 are left"),
         (b"\x18\xff", "items[0].ttl_ms", "ends in the middle of a number"),
-        (b"\x2a\x03\x0a\x09f", "items[0].cleanup.handler", "is announced as 9 bytes long"),
-        (b"\x2a\x04\x12\x02\x0a\x07", "items[0].cleanup.parameters", "is announced as 7 bytes long"),
-        (b"\x0f", "items[0].resource", "is of wire type 7, which no field has"),
-        (b"\xfa\x01\x09", "items[0].field 31", "is announced as 9 bytes long"),
+        (b"\x2a\x03\x0a\x09f", "items[0].cleanup.handler", "is truncated: it should be 9 bytes long"),
+        (b"\x2a\x04\x12\x02\x0a\x07", "items[0].cleanup.parameters", "is truncated: it should be 7 bytes long"),
+        (b"\x0f", "items[0].resource", "has the unsupported protobuf wire type 7"),
+        (b"\xfa\x01\x09", "items[0].field 31", "is truncated: it should be 9 bytes long"),
         (b"\x00", "items[0]", "no field begins at byte 0"),
     ],
 )
@@ -85,7 +85,8 @@ def test_error_outside_fields_names_no_field() -> None:
         read(b"\xff")
     assert told.value.field == ""
     assert told.value.message == (
-        "the request is not a garbagetruck.v1.HoldRequest: no field begins at byte 0; send it with the generated code"
+        "the request is not a garbagetruck.v1.HoldRequest: no field begins at byte 0; "
+        "serialize the request with this API's generated code"
     )
 
 

@@ -95,7 +95,7 @@ async def test_i16_object_is_made_where_its_cleanup_points(api):
 @pytest.mark.parametrize("spelling", ["/ours/{}", "./ours/{}", "x/../ours/{}", "ours%2F{}", "ours\\{}"])
 async def test_i17_other_spelling_of_a_key_is_refused(api, spelling):
     for name in (DRAWN, "named"):
-        assert "another spelling" in await outcome(api.admin.use(f"s3://media/{spelling.format(name)}"))
+        assert "refers to the same object" in await outcome(api.admin.use(f"s3://media/{spelling.format(name)}"))
 
 
 @pytest.mark.parametrize("bucket", ["key@media", "host:9000/media", "media.s3.amazonaws.com", "/media", "MEDIA"])
@@ -457,7 +457,7 @@ async def test_i13_keep_that_comes_after_the_deletion_is_refused(api, caplog):
     truck.keeps.latest = late
     async with truck:
         await settled(truck)
-    assert "it was cleaned after the restore" in caplog.text
+    assert "the resource was cleaned after the restore" in caplog.text
     assert not api.gateway.machine.is_kept("s3:/media/media/ours/late")
 
 

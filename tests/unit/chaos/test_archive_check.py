@@ -59,18 +59,18 @@ def test_intact_archive_restores_without_failure(stand: Stand) -> None:
 def test_i3_detects_wrong_archived_payload(stand: Stand) -> None:
     stand.payloads[stand.end] = b"what was applied"
     stand.archive_check.check_restore()
-    assert stand.failures == [f"I3: entry {stand.end} is archived with another payload than the nodes applied"]
+    assert stand.failures == [f"I3: entry {stand.end} in the archive differs from the entry that the nodes applied"]
 
 
 def test_i3_detects_wrong_restored_state(stand: Stand) -> None:
     stand.digests[stand.end] += 1
     stand.archive_check.check_restore()
-    assert stand.failures == [f"I3: a restore gives another state behind {stand.end} than the nodes had"]
+    assert stand.failures == [f"I3: the restored state differs from the nodes' state after entry {stand.end}"]
 
 
 def test_i4_detects_unarchived_entry(stand: Stand) -> None:
     stand.archive_check.check_at_end(stand.end + 1)
-    assert stand.failures == [f"I4: of {stand.end + 1} entries {stand.end} are archived, long after the last fault"]
+    assert stand.failures == [f"I4: {stand.end} of {stand.end + 1} entries are archived, long after the last fault"]
 
 
 def test_unapplied_entry_is_compared_later(stand: Stand) -> None:

@@ -107,7 +107,7 @@ def test_i1_detects_deletion_of_kept_resource(story: Story) -> None:
     assert in_use(story) == []
     story.gone("a", 100_000, 100_050)
     assert len(in_use(story)) == 1
-    assert "off the books" in in_use(story)[0]
+    assert "had kept it" in in_use(story)[0]
 
 
 def test_i1_a_keep_of_unknown_outcome_promises_nothing(story: Story) -> None:
@@ -228,4 +228,6 @@ def test_i13_only_newer_object_may_outlast_cleanup(story, present_ms, claim_toke
 def test_i13_detects_leftover_reported_as_cleaned(story):
     story.cleaned("a", 100, token=2)
     story.left("a", 300)
-    assert [*check_cleaned_objects_are_gone(story.history)] == ["I13: a#1 was there 200 ms after it was called cleaned"]
+    assert [*check_cleaned_objects_are_gone(story.history)] == [
+        "I13: a#1 still existed 200 ms after it was reported as cleaned"
+    ]

@@ -95,5 +95,5 @@ def test_plug_in_is_found_only_on_sys_path(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(sys, "path", [*sys.path, str(tmp_path / "plug-ins")])
     factory = load_installed_handler_factory(vault_handler.KIND)
     assert factory is vault_handler.create_handler
-    with pytest.raises(ValueError, match="needs exactly the option folder"):
+    with pytest.raises(ValueError, match="needs the option `folder`, and accepts no other"):
         factory({}, "vault")

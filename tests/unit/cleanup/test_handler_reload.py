@@ -188,7 +188,9 @@ async def test_swap_of_a_config_maps_link_is_noticed(node):
 
 
 @pytest.mark.parametrize(
-    ("tables", "told"), [(MOVED, "changed from index.example.org"), ("", "it was removed")], ids=["moved", "removed"]
+    ("tables", "told"),
+    [(MOVED, "changed from index.example.org"), ("", "the handler was removed")],
+    ids=["moved", "removed"],
 )
 async def test_unrecorded_handler_in_use_is_neither_moved_nor_removed(node, tables, told):
     async with node.running(INDEX) as registry:

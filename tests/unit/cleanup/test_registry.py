@@ -56,7 +56,7 @@ def test_plug_in_overrides_newer_built_in_kind(kind: str) -> None:
 
 def test_unknown_handler_error_lists_known_ones() -> None:
     registry = build(settings("one"), settings("two"), factory=make_probe)
-    with pytest.raises(UnknownHandlerError, match="registered are one, two") as caught:
+    with pytest.raises(UnknownHandlerError, match="registered handlers: one, two") as caught:
         registry.resolve_cleanup("three", {})
     assert (caught.value.handler, caught.value.known) == ("three", ("one", "two"))
     assert registry.find("three") is None
@@ -106,8 +106,8 @@ def test_overlong_target_is_client_error(target: str, monkeypatch: pytest.Monkey
         (settings("f", "file"), "handlers.f: .*roots"),
         (settings("f", "file", roots="/srv"), "handlers.f.roots: "),
         (settings("f", "file", roots=[]), "handlers.f.roots: has 0 entries"),
-        (settings("f", "file", roots=["srv"]), "handlers.f.roots: 'srv' is not an absolute folder"),
-        (settings("f", "file", roots=["/"]), "is not an absolute folder below /"),
+        (settings("f", "file", roots=["srv"]), "handlers.f.roots: 'srv' is not the absolute path of a folder"),
+        (settings("f", "file", roots=["/"]), "is not the absolute path of a folder below /"),
         (settings("f", "file", roots=["/a/../b"]), "without `..`"),
         (settings("f", "file", roots=["/a/x", "/b/x"]), "two roots are called 'x'"),
         (settings("f", "file", roots=["/a/x", "/a/x/y"]), "lies within"),
@@ -159,7 +159,7 @@ def test_raising_check_does_not_stop_other_checks() -> None:
     other = ProbeHandler()
     other.problems = ("the folder is away",)
     registry = HandlerRegistry([Registered(settings("a"), Broken()), Registered(settings("b"), other)])
-    assert registry.check() == [("a", "its own check raised RuntimeError('boom')"), ("b", "the folder is away")]
+    assert registry.check() == [("a", "the handler's check() raised RuntimeError('boom')"), ("b", "the folder is away")]
 
 
 # -- entry points -----------------------------------------------------------------------------------------------

@@ -103,7 +103,7 @@ async def test_poll_does_not_wait_for_a_deposed_leader(follower):
     await follower.place.turns()
     follower.leader_id = "n3"
     follower.changed.set()
-    with pytest.raises(NoLeader, match="it no longer leads"):
+    with pytest.raises(NoLeader, match="that node is no longer the leader"):
         await polling
 
 

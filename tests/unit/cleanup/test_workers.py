@@ -548,7 +548,7 @@ async def test_i4_long_absence_makes_dead_letters(host, named):
         assert place.machine.usage("default").dead_letters == 0
         await place.pass_s(35)
         assert place.machine.usage("default").dead_letters == 40
-        assert f"it has waited 1m, and no worker of {named} is available" in place.find("0").last_error
+        assert f"the cleanup has waited 1m, and no worker of {named} is available" in place.find("0").last_error
         assert place.find("young").state is ResourceState.DUE
         assert can_be_leased(place, "0")
 

@@ -141,7 +141,7 @@ async def test_empty_result_still_shows_coverage(api, recorded, output):
     assert "may lack cleanups from 2020-01-01 12:00:01+00:00 to 2020-01-01 12:00:03+00:00: lost" in said
     assert "Only namespace default" in said
     assert "search for the whole path" in said
-    assert "have deleted only a part" in said
+    assert "have deleted only part of their data" in said
 
 
 async def test_i13_coverage_leaves_out_its_first_and_last_millisecond(api, recorded):

@@ -40,7 +40,7 @@ def test_a_public_address_is_allowed(address: str) -> None:
         ("169.254.1.1", "a link-local address"),
         ("fe80::1", "a link-local address"),
         ("fe80::1%eth0", "a link-local address"),
-        ("100.64.0.1", "a carrier's shared address"),
+        ("100.64.0.1", "a carrier-grade NAT address"),
         ("0.0.0.0", "the unspecified address"),
         ("::", "the unspecified address"),
         ("224.0.0.1", "a multicast address"),

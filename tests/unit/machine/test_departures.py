@@ -161,7 +161,7 @@ def test_missing_holders_are_counted_by_their_fate():
     pods.replace(0, "before", killed=range(7), cut=range(7, 10))
     assert pods.log.machine.count_missing_holders("default") == (3, 7)
     brake = pods.log.machine.build_story("default", "r0", pods.log.at_ms).obstacles[0]
-    assert brake.description.endswith("it waits for 3 silent holders that may be cut off, and 7 more exited")
+    assert brake.description.endswith("the brake waits for 3 silent holders that may be cut off, and 7 more exited")
 
 
 @pytest.mark.parametrize("namespaces", [1, 10])

@@ -138,7 +138,7 @@ def test_older_node_rejects_only_newer_batches() -> None:
     assert machine.apply(codec.encode_batch(plain)).refused is None
     digest = machine.digest()
     newer = Batch(2, log.epoch, 2_000, "n1", 91, (NOTE,))
-    with pytest.raises(FormatTooNew, match="batch of format 2, this node reads up to 1"):
+    with pytest.raises(FormatTooNew, match="batch has format 2, but this node reads formats up to 1"):
         machine.apply(codec.encode_batch(newer))
     assert machine.digest() == digest
 

@@ -150,7 +150,7 @@ def test_leaving_member_can_be_readded_with_disk(log: MachineDriver) -> None:
     """The way out when a removal can never be done: another one died meanwhile."""
     log.one(log.removing("n3"))
     other = refused(log.one(log.adding(member(3, disk_id="other"))), Reason.MEMBERSHIP_CHANGE_PENDING)
-    assert "to cancel the removal, name its data folder, disk-3, as disk_id" in other.message
+    assert "to cancel the removal, set disk_id to disk-3, the id of its data folder" in other.message
     elsewhere = replace(member(3, disk_id="disk-3"), raft="127.0.0.1:9303")
     back = accepted(log.one(log.adding(elsewhere)), MemberChanged).member
     assert back == record(log, "n3") == replace(elsewhere, version="1.0.0", feature_level=LEVEL_NEWEST, role=LEARNER)

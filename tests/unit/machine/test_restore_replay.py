@@ -119,7 +119,9 @@ def test_entry_marked_to_skip_is_skipped(log: MachineDriver) -> None:
 
 
 def test_older_node_raises_format_too_new(log: MachineDriver) -> None:
-    with pytest.raises(FormatTooNew, match=f"snapshot of format {Features.successions.level}, this node reads up to 5"):
+    with pytest.raises(
+        FormatTooNew, match=f"snapshot has format {Features.successions.level}, but this node reads formats up to 5"
+    ):
         restoring.read(told(list(snapshot.write(state_of(log.machine), 7, 1)), []), Features.successions.level - 1)
 
 

@@ -234,7 +234,7 @@ async def test_too_new_entry_is_fatal_and_unapplied() -> None:
     (ending,) = rig.fatal
     assert isinstance(ending, EntryTooNew)
     assert str(ending) == (
-        "entry 2 of the log is too new: batch of format 2, this node reads up to 1. The node exits without "
+        "entry 2 of the log is too new: batch has format 2, but this node reads formats up to 1. The node exits without "
         "applying it. To go on, set node.feature_level to 2, or more"
     )
     assert (rig.applier.applied_index, rig.machine.epoch) == (1, 1)

@@ -141,5 +141,5 @@ async def test_newer_format_raises_state_too_new(rig: Rig, snapshots: MachineSna
     rig.machine.skip(5, 7)
     pieces = [piece async for piece in snapshots.capture().chunks]
     lower = MachineSnapshots(Machine(level=1), rig.applier, executor, call)
-    with pytest.raises(StateTooNew, match="snapshot of format 2, this node reads up to 1; set node"):
+    with pytest.raises(StateTooNew, match="snapshot has format 2, but this node reads formats up to 1; set node"):
         lower.decode(iter(pieces))
