@@ -35,9 +35,10 @@ Commands for operators:
   serve      Run one node of a cluster.
   config     Check and show a node's configuration.
   tls        Make and renew certificates of nodes, the API and clients.
-  access     Make tokens, check grants, and show your own.
+  access     Make tokens, check a grants file, and show your own grant.
   namespace  Create namespaces, and set their limits and retention.
-  handler    Show handlers, and accept a moved store.
+  handler    Show handlers, and confirm that a handler's folder, bucket or
+             database has moved.
   session    Show and close sessions.
   member     List, add and remove the cluster's members.
   leader     Show the leader, or transfer leadership.

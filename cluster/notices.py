@@ -293,10 +293,10 @@ def reused_root_warning(progress_file: str) -> str:
     The warning also lists the operator's options.
     """
     return (
-        f"this cluster was founded on the root {PurePosixPath(progress_file).parent}, which an earlier cluster with the"
-        " same id has cleaned. The old keeps are lost, so only new temporary things are deleted, and all other cleanups"
-        " wait. If you need those keeps, restore the earlier cluster (`garbagetruck docs disaster-recovery`); otherwise"
-        f" remove {progress_file}"
+        f"an earlier cluster with the same id has already used the root {PurePosixPath(progress_file).parent}. Its"
+        " keeps are lost, so this cluster does not know which files are permanent. It therefore deletes only temporary"
+        " things that were newly created under a random name, and all other cleanups wait. If you need the old keeps,"
+        f" restore the earlier cluster (`garbagetruck docs disaster-recovery`); otherwise remove {progress_file}"
     )
 
 
@@ -573,10 +573,9 @@ def _build_locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Call
         subject = oldest.name if is_named else "a thing"
         more = f", and so are {len(others)} more" if others else ""
         text = (
-            f"{subject} in namespace {name} is still locked,"
-            f" {format_remaining(clock_ms - oldest.orphaned_ms)} after its last lease ended{more};"
-            " a program is still inside its `with` block, or its child process is still running; end that process;"
-            f" cleaning the thing now deletes it, {IN_USE_RISK}"
+            f"{subject} in namespace {name} is still locked, {format_remaining(clock_ms - oldest.orphaned_ms)} after"
+            f" its last lease ended{more}. A program is still inside its `with` block, or its child process is still"
+            f" running; end that process. If you force the cleanup instead, the thing is deleted, {IN_USE_RISK}"
         )
         go_on = ""
         if is_named:
@@ -599,7 +598,7 @@ def _build_brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
         yield _build_cluster_brake_notice(machine, fleet, clock_ms, brake_severity(FLEET))
     elif fleet is not None and fleet.cleanups_not_before_ms > clock_ms:
         ends_ms = fleet.cleanups_not_before_ms
-        text = f"the brake of the whole fleet {BRAKE_RELEASED}{_format_end_time(ends_ms, clock_ms)}"
+        text = f"the brake of the whole cluster {BRAKE_RELEASED}{_format_end_time(ends_ms, clock_ms)}"
         yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", ends_ms=ends_ms, severity=Severity.INFO)
     for each in machine.namespaces():
         if each.brake_engaged:
@@ -613,11 +612,14 @@ def _build_brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
 
 def _build_cluster_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: int, severity: Severity) -> Notice:
     ends_ms = machine.fleet_brake_ends_ms
-    text = f"the brake of the whole fleet is engaged: {fleet.reason}{machine.count_missing_holders().reason_suffix}"
+    text = f"the brake of the whole cluster is engaged: {fleet.reason}{machine.count_missing_holders().reason_suffix}"
     if scaled_in := machine.scaled_in_namespaces(FLEET):
         text += f"; in {counted(len(scaled_in), 'namespace')}, {SCALED_IN}"
     elif ends_ms:
-        text += "; cleanups after expired leases are paused, for up to each namespace's limit"
+        text += (
+            "; cleanups after expired leases are paused, in each namespace for at most the time limit of that"
+            " namespace's brake"
+        )
     text += f"; {RELEASE_BRAKE_RISK}{_format_end_time(ends_ms, clock_ms)}"
     go_on = f"{RESUME} -A {RELEASE_BRAKE}"
     return Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=severity)

@@ -151,7 +151,7 @@ def _build_search_call(attempt: Attempt, act: Act, leases: frozenset[str]) -> Ca
     elif attempt.reason:
         description = f"{caller}: {attempt.reason}"
     else:
-        description = f"{caller}: with the leases of {', '.join(sorted(leases)) or 'nobody'}"
+        description = f"{caller}: the response listed the leases of {', '.join(sorted(leases)) or 'nobody'}"
     return Call(
         act=act,
         sent_ns=attempt.sent_ns,

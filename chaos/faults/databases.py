@@ -138,7 +138,7 @@ class DatabaseCutOff(DatabaseFault):
     @override
     async def repair_database(self, database: Database, cluster: Cluster) -> None:
         if (held := _count_blocked_traffic(database) - self._before) > 0:
-            self.proof = f"{held} bytes and connections were held back"
+            self.proof = f"the blocked link to the database held back traffic (bytes plus connection attempts: {held})"
         database.wire.unblock()
 
 

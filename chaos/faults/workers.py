@@ -48,7 +48,11 @@ class Victim:
                 return "stayed suspended until it was resumed" if self.was_stopped_to_the_end else ""
             case Mishap.CUT_OFF:
                 held = sum(each.held_bytes for wire in self.worker.wires for each in wire.conditions.values())
-                return f"had {held} bytes held back" if held else ""
+                return (
+                    (f"was cut off from the nodes, and the blocked network held back {held} bytes of its traffic")
+                    if held
+                    else ""
+                )
 
 
 class HitWorkers(Fault):

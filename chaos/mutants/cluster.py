@@ -32,7 +32,7 @@ LEASES_PER_TOKEN = 3
 
 
 @mutant(
-    guard="clock: each confirmation allows only one step of cluster time",
+    guard="clock: cluster time advances by at most one step each time that a majority confirms the leader",
     breaks="I7",
     catcher=make_cluster_catcher("stall_main", names="I7"),
 )

@@ -80,7 +80,7 @@ def silence_counts_as_an_exit(patch: Patch) -> None:
 
 
 @mutant(
-    guard="client: a lost lease stays with its block",
+    guard="client: a lost lease is not released while its `with` block is still running",
     breaks="I15",
     catcher=make_programs_catcher("scratch", "no_majority", names=DELETED_IN_USE),
 )

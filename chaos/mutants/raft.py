@@ -39,7 +39,7 @@ def repeated_append_truncates_log(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 4: acknowledgements wait for the disk",
+    guard="pysyncobj hazard 4: a follower must write entries to disk before it acknowledges them",
     breaks="I2",
     catcher=make_raft_catcher("power_of_slow"),
 )
@@ -59,7 +59,7 @@ def leader_counts_unsynced_entries(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 4: votes wait for the disk",
+    guard="pysyncobj hazard 4: a node must write its vote to disk before it sends the vote",
     breaks="I3",
     catcher=make_raft_catcher("power_in_election"),
 )
@@ -127,7 +127,7 @@ def restart_uses_outdated_voters(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 4: the journal is synced",
+    guard="pysyncobj hazard 4: the journal must be synced to disk before its entries count as durable",
     breaks="I2",
     catcher=make_raft_catcher("power_of_many", "power", names="damaged"),
 )
@@ -143,7 +143,7 @@ def the_journal_does_not_sync(patch: Patch) -> None:
 
 
 @mutant(
-    guard="hazard 4: recovered entries are written to disk again",
+    guard="pysyncobj hazard 4: a restarted node must write the entries that it recovers to disk again",
     breaks="I2",
     catcher=make_raft_catcher("disk_error", "power", "power_of_many", names="damaged"),
 )

@@ -75,7 +75,9 @@ async def _check_denied_holders(stage: Stage, fault: Fault, holders: Sequence["_
             if not request.page_token:
                 break
         stage.check(
-            f"an event records each denied holder of a long lease; missing: {sorted(unrecorded)}", holds=not unrecorded
+            "every holder that was denied the renewal of a long lease must appear in an event; holders without an"
+            f" event: {sorted(unrecorded)}",
+            holds=not unrecorded,
         )
     renewed = await stage.poll_until(PROGRESS_S_MAX, lambda: not any(each.lifetime.denied for each in long))
     stage.check("the long leases are renewed again", holds=renewed)
@@ -212,7 +214,10 @@ async def _check_running_holders_keep_files(stage: Stage, holders: Sequence[_Hol
         holds=not wrongly_deleted,
     )
     if gone and not wrongly_deleted:
-        stage.mark_undecided(f"the fault for the holder of {gone[0].file.name} (which got no response within its TTL)")
+        stage.mark_undecided(
+            f"the fault aimed at the holder of {gone[0].file.name} (that holder got no response within its TTL, so its"
+            " file was allowed to be deleted)"
+        )
 
 
 class _CertificateExpires(Fault):

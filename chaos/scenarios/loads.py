@@ -210,7 +210,7 @@ class LoadTest:
         lost = seen.sessions_lost - self._lost
         self._lost = seen.sessions_lost
         self.stage.check_timing(
-            f"no session is lost; lost: {lost}", holds=not lost, stalled_ms=seen.sessions_stalled_ms
+            f"no session may be lost; sessions lost: {lost}", holds=not lost, stalled_ms=seen.sessions_stalled_ms
         )
         return seen
 

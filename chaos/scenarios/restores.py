@@ -97,8 +97,8 @@ async def _check_old_cluster_deletes_nothing(stage: Stage, keys: list[str]) -> N
     await _wait_until_paused(stage, "the old cluster pauses again after an operator resumed its cleanups")
     gone = [key for key in keys if key not in stage.object_folder.keys]
     stage.check(
-        f"I9, I10: the old cluster deletes nothing; it deleted {len(gone)} of {len(keys)} due files,"
-        f" and {stage.deleted_count - before} files in total",
+        f"I9, I10: the old cluster must not delete anything; it deleted {len(gone)} of {len(keys)} due files, and"
+        f" {stage.deleted_count - before} files in total",
         holds=not gone and stage.deleted_count == before,
     )
 

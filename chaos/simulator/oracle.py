@@ -257,7 +257,10 @@ class Oracle:
         Timers are meant to expire, so they are no sign of a network failure.
         """
         if holder not in self._silent:
-            self.fail(f"I4: {holder} counts towards the brake, although only its timers have expired")
+            self.fail(
+                f"I4: {holder} counts towards the brake, although the only leases that it let expire were timers,"
+                " which are meant to expire"
+            )
 
     def on_cluster_restored(self, lost_tokens: Container[int]) -> None:
         """Reset the expectations that a restore from a backup invalidates.
@@ -307,7 +310,8 @@ class Oracle:
         if self._least_lead_ns is not None and lead_ns >= self._least_lead_ns + NS_PER_MS:
             gained_ms = (lead_ns - self._least_lead_ns) / NS_PER_MS
             self.fail(
-                f"I7: cluster time gained {gained_ms:.3f} ms on real time, by the batch with the timestamp {clock_ms}"
+                f"I7: cluster time ran faster than real time: it was {gained_ms:.3f} ms ahead at the batch with the"
+                f" timestamp {clock_ms}"
             )
         self._least_lead_ns = lead_ns if self._least_lead_ns is None else min(lead_ns, self._least_lead_ns)
         self._stamps.append((stamped_at_ns, clock_ms))
@@ -326,7 +330,7 @@ class Oracle:
         available_ms = ((late_ns - early_ns) - (to_ns - from_ns)) / NS_PER_MS
         if late_ms - early_ms > available_ms + allowance_ms:
             self.fail(
-                f"I7: cluster time advanced by {late_ms - early_ms} ms "
-                f"across an outage of {(to_ns - from_ns) / NS_PER_MS:.0f} ms "
-                f"without a majority, although a majority was available for only {available_ms:.0f} ms"
+                f"I7: cluster time advanced by {late_ms - early_ms} ms between two batches, but a majority was"
+                f" available for only {available_ms:.0f} ms of that period; the rest was an outage of"
+                f" {(to_ns - from_ns) / NS_PER_MS:.0f} ms without a majority"
             )

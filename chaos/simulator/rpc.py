@@ -91,7 +91,9 @@ class Witness:
                 for each in response.errors:
                     self._on_renewal_failed(request.lease_ids[each.index], error_from_status(each.status))
             case lease_pb2.GetLeaseResponse() if response.lease.state != lease_pb2.LEASE_STATE_ACTIVE:
-                oracle.check_reported_lease_end(request.lease_id, f"read as ended at {response.header.node_id}")
+                oracle.check_reported_lease_end(
+                    request.lease_id, f"a read at node {response.header.node_id} reported that the lease had ended"
+                )
             case session_pb2.OpenSessionResponse():
                 oracle.record_session_renewal(response.session.id, sent_ns, response.session.remaining_ms)
             case session_pb2.RenewSessionResponse():

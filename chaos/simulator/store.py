@@ -122,7 +122,7 @@ class StoreHandler(Handler):
         if answer is None:
             raise ObservationError("the store did not answer")
         if self._random.happens(PUTS_OFF) or parameters["path"] in self._store.not_yet:
-            raise NotYet("the store says so", again_in_s=0.2)
+            raise NotYet("the simulated store asks to postpone this cleanup", again_in_s=0.2)
         return answer
 
     @override
@@ -133,7 +133,7 @@ class StoreHandler(Handler):
         if roll < HANGS:
             await asyncio.get_running_loop().create_future()
         if roll < HANGS + RAISES:
-            raise OSError("the handler's own trouble")
+            raise OSError("a simulated error occurred inside the handler")
         if roll < HANGS + RAISES + DECLINES:
             return CleanupResult.failed("the store declines", of_target=True, untouched=True)
         if not call.may_proceed():
@@ -146,7 +146,9 @@ class StoreHandler(Handler):
         if answer is None:
             return CleanupResult.failed("the store did not answer")
         if answer == "fenced":
-            return CleanupResult.failed("what is there was made later", retryable=True)
+            return CleanupResult.failed(
+                "the object at this path was created after the cleanup was claimed", retryable=True
+            )
         if answer == "removed" and self._random.happens(PUTS_OFF):
             return self._random.choice((CleanupResult.goes_on(), CleanupResult.accepted("queued", again_in_s=0.2)))
         return CleanupResult.done() if answer == "removed" else CleanupResult.already_gone()

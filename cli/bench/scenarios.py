@@ -610,7 +610,7 @@ SCENARIOS = {
     "renew": Scenario(measure_renew, "renewals of one lease per request, at the leader"),
     "renew-batch": Scenario(measure_batch_renew, "renewals of 100 or 1,000 leases per request, at the leader"),
     "session-heartbeat": Scenario(measure_session_heartbeat, "streamed heartbeats of sessions with 100 leases each"),
-    "release": Scenario(measure_release, "releases of one lease per request, at the leader"),
+    "release": Scenario(measure_release, "how fast the leader releases leases, with one lease in each request"),
     "mass-expiry": _throwaway_scenario(
         measure_mass_expiry, "ten thousand leases end together, while another client acquires"
     ),
@@ -622,9 +622,9 @@ SCENARIOS = {
     ),
     "memory": _large_scenario(measure_memory, "a million leases, and snapshots of them while another client acquires"),
     "restart": _large_scenario(
-        measure_restart, "the time to respond again after kill -9 of nodes that have a million leases"
+        measure_restart, "how long nodes with a million leases take to respond again after kill -9"
     ),
-    "growth": _large_scenario(measure_growth, "acquires at the leader, as the number of leases grows"),
+    "growth": _large_scenario(measure_growth, "how fast the leader grants new leases as the number of leases grows"),
     "copies": _large_scenario(
         measure_backup_and_restore, "a million leases copied to PostgreSQL, and restored from there", storage="postgres"
     ),

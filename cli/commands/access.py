@@ -20,7 +20,9 @@ from garbagetruck.cluster.access import grants
 
 WARNINGS_MAX = 100
 
-app = typer.Typer(name="access", help="Make tokens, check grants, and show your own.", no_args_is_help=True)
+app = typer.Typer(
+    name="access", help="Make tokens, check a grants file, and show your own grant.", no_args_is_help=True
+)
 
 
 @command(
@@ -92,7 +94,10 @@ def check_grants(
         try:
             fields |= shapes.to_json(run_with_client(invocation, lambda truck: truck.access.check(content)))
         except typer.Exit:
-            print_note(f"{valid}. Its effect on leases was not checked; use --offline to skip that check.")
+            print_note(
+                f"{valid}. The cluster could not check its effect on leases. To check only the file, without the"
+                " cluster, use --offline."
+            )
             raise
         for warning in fields["warnings"]:
             print_note(f"Warning: {warning}")

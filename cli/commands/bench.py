@@ -50,15 +50,20 @@ def bench(
     target: Annotated[
         str,
         typer.Option(
-            help="What to compare GarbageTruck with, in alternating runs: self (nothing), etcd (from the PATH),"
-            " postgres (a"
-            " table and a reaper, for the lifecycle scenario), closed"
-            " (TLS and enforced grants), or the path of another version: its Python, or a checkout with a .venv."
+            help="What to compare GarbageTruck with, in alternating runs. `self` makes no comparison. `etcd` runs the"
+            " etcd on the PATH. `postgres` uses a table and a job that deletes expired rows, for the lifecycle"
+            " scenario. `closed` runs GarbageTruck with TLS and enforced grants. To compare with another version, give"
+            " the path of its Python interpreter, or of a checkout with a .venv."
         ),
     ] = "self",
     rounds: Annotated[
         int | None,
-        typer.Option(min=1, max=ROUNDS_MAX, help="Repeat, and show medians and spread. Default: 1; 3 to compare."),
+        typer.Option(
+            min=1,
+            max=ROUNDS_MAX,
+            help="How often to run each scenario; the results show medians and spread. Default: 1, or 3 in a"
+            " comparison.",
+        ),
     ] = None,
     growth: Annotated[
         bool, typer.Option("--growth", help=f"Run the `growth` scenario, and save its chart as {CHART}.")
@@ -171,7 +176,11 @@ def draw_growth_chart(rows: Sequence[Row], path: Path) -> None:
     for target, label in (("self", "GarbageTruck"), ("etcd", "etcd")):
         if own := [each for each in rows if (each["scenario"], each["target"]) == ("growth", target)]:
             axes.plot([each["leases"] for each in own], [each["rate_per_s"] for each in own], marker="o", label=label)
-    axes.set(xlabel="live leases", ylabel="acquires a second, 64 in flight", ylim=(0, 1.1 * axes.get_ylim()[1]))
+    axes.set(
+        xlabel="live leases",
+        ylabel="leases acquired per second\n(64 concurrent requests)",
+        ylim=(0, 1.1 * axes.get_ylim()[1]),
+    )
     axes.xaxis.set_major_formatter("{x:,.0f}")
     axes.legend(loc="lower left")
     try:

@@ -205,7 +205,7 @@ def list_(
     outcome: Annotated[list[str] | None, choice_option("outcome", OUTCOMES)] = None,
     resource: Annotated[str, filter_option(help="Only cleanups of this resource.")] = "",
     target: Annotated[
-        str, filter_option(help="Only if the target contains this text, or is a parent folder of it.")
+        str, filter_option(help="Only if the target contains this text, or if the text is a path inside the target.")
     ] = "",
     since: Annotated[
         Moment | None,
@@ -394,7 +394,7 @@ def resume(
     if end_wait:
         _confirm_ending_restore_wait(invocation, everywhere=all_namespaces)
     elif release_brake:
-        whose = "the whole fleet" if all_namespaces else invocation.namespace
+        whose = "the whole cluster" if all_namespaces else invocation.namespace
         invocation.confirm_or_warn(
             f"Everything that the brake of {whose} holds back will be deleted, {IN_USE_RISK}."
             " Any pause there ends, too."
@@ -447,7 +447,8 @@ def _confirm_ending_restore_wait(invocation: Invocation, *, everywhere: bool) ->
     run_with_client(invocation, print_affected_resources)
     where = "any namespace" if everywhere else invocation.namespace
     invocation.confirm_or_warn(
-        f"Ending the wait affects everything in {where} that is due or in doubt: {END_WAIT_RISK}."
+        f"Cleanups are waiting after a restore. Ending the wait affects everything in {where} that is due, or that is"
+        f" in doubt because its keep may be lost: {END_WAIT_RISK}."
     )
 
 
@@ -550,8 +551,8 @@ Retarget = Annotated[
     bool,
     typer.Option(
         "--retarget",
-        help="Clean at a moved root's new location."
-        " Without RESOURCE or filters, this selects all dead letters that moved.",
+        help="If a root has moved, delete at its new location. Without RESOURCE or filters, this selects all dead"
+        " letters whose root has moved.",
     ),
 ]
 BULK = (*FILTERS, "all", "limit", "dry_run")
@@ -998,7 +999,8 @@ def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup
     )
     if dead := next((each.resource for each in found if each.state is ResourceState.DEAD_LETTER), None):
         print_note(
-            f"A dead letter is erased once it is retried, as with {format_inline_command(invocation, 'cleanup retry', dead)}."
+            "Some of these cleanups are dead letters. Their targets are erased only after you retry them, for example"
+            f" with {format_inline_command(invocation, 'cleanup retry', dead)}."
         )
     done = format_inline_command(invocation, "cleanup list --state done")
     print_note(f"{done} shows what is deleted, and {_format_resource_list_command(invocation)} shows what is left.")
@@ -1027,8 +1029,8 @@ async def _find_matching_cleanups(
                 found[each.resource] = each
     if in_doubt:
         print_note(
-            f"Warning: this leaves out {counted(in_doubt, 'thing')} in doubt after a restore,"
-            " which a program may have kept; to erase such a resource, run the command with its name"
+            f"Warning: this command skips {counted(in_doubt, 'thing')} that a program may have kept, because a restore"
+            " may have lost the keep (state in_doubt); to erase such a resource, run the command with its name"
         )
     return [*found.values()], False
 

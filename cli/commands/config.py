@@ -190,7 +190,10 @@ def init_certificates(
     ] = Path("tls"),
     node: Annotated[
         list[str] | None,
-        typer.Option(metavar="ID", help="A node's id; may be repeated. Without --api and --client: n1, n2, n3."),
+        typer.Option(
+            metavar="ID",
+            help="A node's id; may be repeated. Default: n1, n2 and n3, unless you give --api or --client.",
+        ),
     ] = None,
     api: Annotated[
         list[str] | None,
@@ -271,7 +274,11 @@ def _issue_certificates(
 def renew_certificates(
     names: Annotated[
         list[str] | None,
-        typer.Argument(metavar="[NAME]...", help="Files in DIR, without .pem. Default: all except the CAs."),
+        typer.Argument(
+            metavar="[NAME]...",
+            help="The certificates to renew, by their file names in DIR; .pem may be omitted. Default: all except the"
+            " CAs.",
+        ),
     ] = None,
     folder: Annotated[
         Path,

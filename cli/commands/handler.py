@@ -14,7 +14,11 @@ from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import Handler, Truck
 from garbagetruck.cluster.access.grants import ALL, READ
 
-app = typer.Typer(name="handler", help="Show handlers, and accept a moved store.", no_args_is_help=True)
+app = typer.Typer(
+    name="handler",
+    help="Show handlers, and confirm that a handler's folder, bucket or database has moved.",
+    no_args_is_help=True,
+)
 
 
 def _describe_handler_problem(row: Fields) -> str | None:
@@ -99,8 +103,8 @@ def accept_moved_stores(
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
     for place in (place for each in accepted for place in each.keeps_lost):
         print_note(
-            f"Warning: the keeps of {place} are lost,"
-            " so kept things that moved from there are no longer protected; lease and keep them again."
+            f"Warning: the cluster no longer knows what was kept in {place}. If you moved kept things from there to"
+            " the new location, they are no longer protected; lease and keep them again."
         )
 
 

@@ -79,7 +79,7 @@ def search_history(
     *,
     prefix: Annotated[str, filter_option(help="Only resources whose names have this prefix.")] = "",
     target: Annotated[
-        str, filter_option(help="Only if the target contains this text, or is a parent folder of it.")
+        str, filter_option(help="Only if the target contains this text, or if the text is a path inside the target.")
     ] = "",
     since: Annotated[
         Moment | None,

@@ -204,7 +204,9 @@ def _init_machines(path: Path, hosts: Sequence[str], roots: Sequence[str], scrat
     with _exit_on_setup_error(path / CLUSTER):
         folder.load_saved_state()
         if not (hosts or folder.hosts):
-            raise UsageError(f"{path} has no machine yet; specify a host name or address", "--node")
+            raise UsageError(
+                f"no machine has been added to the setup folder {path} yet; specify a host name or address", "--node"
+            )
         if not folder.is_new:
             folder.require_roots(roots)
         elif roots:

@@ -200,7 +200,10 @@ def _confirm_and_describe_grace_change(
         if can_prompt():
             invocation.confirm(" ".join(effects))
     if (scratch_ms or 0) > new_ms:
-        effects.append(f"A scratch grace only shortens the normal grace, which is {format_duration(new_ms)}.")
+        effects.append(
+            "The scratch grace (for temporary things that only their maker has used) cannot be longer than the normal"
+            f" grace, so the normal grace of {format_duration(new_ms)} applies."
+        )
     if old_scratch_ms is not None and scratch_ms is None and new_ms > old_ms:
         again = format_inline_command(
             invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name
@@ -265,9 +268,10 @@ def show_or_set_cluster_limits(
     before = run_with_client(invocation, lambda truck: truck.status())
     if keeps_mib_max is not None and keeps_mib_max * MIB < before.keeps.bytes:
         invocation.confirm(
-            f"The memory limit for keeps falls from {before.bounds.keeps_mib_max} to {keeps_mib_max} MiB, and "
-            f"{'the oldest' if keeps_mib_max else 'all'} of {counted(before.keeps.count, 'keep')} will be forgotten. "
-            "A later lease with the same cleanup then deletes what was kept."
+            f"The memory limit for keeps falls from {before.bounds.keeps_mib_max} to {keeps_mib_max} MiB. The cluster"
+            f" remembers {counted(before.keeps.count, 'keep')}, and will forget"
+            f" {'the oldest ones until the rest fit' if keeps_mib_max else 'all of them'}. If a program later leases a"
+            " thing whose keep was forgotten, that thing is deleted after the lease ends."
         )
     if given:
         run_with_client(invocation, lambda truck: truck.namespaces.set_limits(**given))

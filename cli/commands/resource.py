@@ -496,7 +496,7 @@ def _resource_detail_lines(resource: Resource) -> list[str]:
         for number, each in enumerate(shapes.to_json(resource).get("steps", ()), 1)
     ]
     lines = steps or [f"  cleanup   {cleanup}"]
-    lines.append(f"  token     {resource.fencing_token} (this generation began with token {resource.generation})")
+    lines.append(f"  token     {resource.fencing_token} (the resource was created with token {resource.generation})")
     if resource.state is not ResourceState.CLEANED:  # the record of a cleaned resource does not store the grace
         lines.append(f"  grace     {format_duration(resource.grace_ms)}")
     if resource.expected_end:

@@ -86,7 +86,11 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     format: Annotated[Format | None, typer.Option(help="The references' format, if it is ambiguous.")] = None,  # noqa: A002
     column: Annotated[
         list[str] | None,
-        typer.Option(metavar="NAME", help="The column of names in the references; give one, or one for each list."),
+        typer.Option(
+            metavar="NAME",
+            help="The column that holds the names in a list of references. Give it once for all lists, or once for"
+            " each list.",
+        ),
     ] = None,
     listing_format: Annotated[Format | None, typer.Option(help="The listing's format, if it is ambiguous.")] = None,
     listing_column: Annotated[str | None, typer.Option(metavar="NAME", help="The listing's column of names.")] = None,
@@ -313,8 +317,8 @@ def _generate_lost_keep_warnings(invocation: Invocation, trials: list[Trial], ke
     """
     if number := sum(each.in_doubt for each in trials):
         yield (
-            f"Warning: the references name {counted(number, 'thing')} in doubt after a restore,"
-            " which --end-wait would delete"
+            f"Warning: your application still refers to {counted(number, 'thing')} that --end-wait would delete,"
+            " because a restore may have lost keeps (state in_doubt)"
         )
     if not invocation.output.is_structured:
         yield from (f"To keep the referenced things, run `{each}`" for each in keeps)
@@ -333,8 +337,8 @@ def _generate_import_expiry_warnings(trials: list[Trial]) -> Iterator[str]:
         )
     if trials[SAMPLES_MAX:]:
         yield (
-            f"Warning: {len(trials) - SAMPLES_MAX:,} more resources are on trial;"
-            " with -o json, `on_trial` lists the commands that end their trials"
+            f"Warning: {len(trials) - SAMPLES_MAX:,} more resources are referenced, but will be deleted unless a"
+            " program leases them; with -o json, `on_trial` lists the commands that prevent this"
         )
 
 

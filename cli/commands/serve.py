@@ -86,7 +86,12 @@ Access = Annotated[
     str, typer.Option(metavar="off|observe|enforce", help="Access control. Default: enforce with --grants, else off.")
 ]
 Tls = Annotated[
-    bool, typer.Option("--tls", help="Also listen with TLS on PORT+300+i, and for client certificates on PORT+350+i.")
+    bool,
+    typer.Option(
+        "--tls",
+        help="Also listen with TLS. Each node gets two more ports, counted up from PORT+300 for tokens and from"
+        " PORT+350 for client certificates.",
+    ),
 ]
 TlsClients = Annotated[
     list[str] | None, typer.Option(metavar="NAME", help="Make DIR/tls/client-NAME.pem and .key. Implies --tls.")
@@ -155,7 +160,8 @@ def start_local_cluster(  # noqa: PLR0913, PLR0917  # typer reads flags from par
     )
     if storage == "directory":
         print_note(
-            "--storage directory is the same as none, and makes no backups; to get backups, use --storage folder"
+            "--storage directory makes no backups, because it means the same as --storage none; to get backups, use"
+            " --storage folder"
         )
     if grants is not None:
         check_grants_file(grants)

@@ -493,7 +493,8 @@ At = Annotated[
 OldClusterIsDead = Annotated[
     bool,
     typer.Option(
-        "--old-cluster-is-dead", help="From a storage: skip the check that the old cluster has stopped writing."
+        "--old-cluster-is-dead",
+        help="When restoring from a storage, skip the check that the old cluster has stopped writing to it.",
     ),
 ]
 
@@ -605,8 +606,8 @@ def _format_advice_after_restore(restored: Fields) -> list[str]:
         steps = [
             serve,
             join,
-            f"{command_only}  # tonight, as soon as your programs can reach the cluster",
-            f"{check_step.partition('; ')[0]}  # tomorrow: it shows how to settle what is in doubt",
+            f"{command_only}  # run this as soon as your programs can reach the cluster",
+            f"{check_step.partition('; ')[0]}  # this can wait a day: it shows how to settle what is in doubt",
         ]
         if NEEDS_CREDENTIALS in check_step:
             steps[2] += f", {NEEDS_CREDENTIALS}"

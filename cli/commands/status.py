@@ -303,9 +303,9 @@ def _format_access_summary(nodes: list[shapes.Fields], *, wide: bool) -> Iterato
     for what in sorted(latest, key=latest.__getitem__, reverse=True)[:NOTICES_SHOWN_MAX]:
         yield f"{what}, {counted(counts[what], 'time')}, last {format_local_time(latest[what])}"
     if len(counts) > NOTICES_SHOWN_MAX:
-        yield f"refused: -o json shows {len(counts) - NOTICES_SHOWN_MAX} more"
+        yield (f"more refusals are not listed here; -o json shows {len(counts) - NOTICES_SHOWN_MAX} more")
     if not counts and all(node["access"] and node["access"]["mode"] == "observe" for node in nodes):
-        yield "would be refused: nobody since the nodes started"
+        yield ("no call since the nodes started would have been refused if grants were enforced")
     label = "expires" if wide else "expires first"
     shown_max = None if wide else 1
     for (at, name), node_ids in sorted(expiries.items())[:shown_max]:

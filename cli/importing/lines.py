@@ -116,7 +116,10 @@ def _check_columns(row: Row, name_words: frozenset[str]) -> None:
             raise TextError(f"has a {title!r} column in line {row.line}, which --cleanup would ignore", remedy)
     for word in name_words:
         if row.fields.get(word, row.name) != row.name:
-            problem = f"has a column {word!r}, but {{{word}}} stands for the name, {row.name!r} in line {row.line}"
+            problem = (
+                f"has a column {word!r} that would be ignored, because {{{word}}} always stands for the row's name (in"
+                f" line {row.line}, that is {row.name!r})"
+            )
             raise TextError(problem, f"add --column {word}, or give that column another title")
 
 
@@ -127,7 +130,7 @@ def read_lines(file: IO[bytes], ttl_ms: int, grace_ms: int | None) -> Iterator[I
     namespace = ""
     for number, raw in enumerate(_read_raw_lines(file), 1):
         if number > LINES_MAX:
-            yield BadLine(number, f"exceeds the limit on lines; {SPLIT}")
+            yield BadLine(number, f"exceeds the maximum number of lines; {SPLIT}")
             return
         if not raw.strip() and len(raw) <= LINE_BYTES_MAX:
             continue
@@ -169,7 +172,7 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
         why = f"{error.msg} at {error.doc[error.pos :][:20]!r}" if isinstance(error, json.JSONDecodeError) else error
         raise InvalidLine(f"is not JSON ({why}); write one object a line, as in {EXAMPLE}") from error
     if not isinstance(fields, dict):
-        raise InvalidLine(f"is not an object; write one a line, as in {EXAMPLE}")
+        raise InvalidLine(f"is not a JSON object; write one object on each line, as in {EXAMPLE}")
     is_listed = fields.keys() >= {"state", "generation"}
     if not is_listed and (unknown := [key for key in fields if key not in FIELDS]):
         raise InvalidLine(f"has the unknown key {unknown[0]!r}; the valid keys are {', '.join(FIELDS)}")

@@ -77,7 +77,9 @@ def _unwrap_django_models(entries: Iterator[object], column: str | None) -> Iter
             models.add(str(entry["model"]))
             if len(models) > 1 and not column:
                 raise TextError(
-                    f"has names in several models: {format_titles(sorted(models))}", "choose a field with --column"
+                    "is a Django dump in which several models have a field that could hold the names:"
+                    f" {format_titles(sorted(models))}",
+                    "choose a field with --column",
                 )
             yield fields
     if titles and not models:

@@ -42,13 +42,21 @@ _MANGLED_NAMES = (
     (r"""".*"|'.*'""", "is in quotes", "add --format json, or --format csv --column 1, to drop double quotes"),
     (r"\\N|.*\\[\\nrt0-3].*", "has a backslash escape", "write it without escapes (COPY needs the option csv)"),
     (r'\d([.,]\d+)?E\+\d+|=".*"', "was changed by a spreadsheet", "export it again, with that column as text"),
-    (r".*[\r\ufffd].*", "has a stray line end or a lost character", "export it again as UTF-8"),
+    (
+        r".*[\r\ufffd].*",
+        "contains a carriage return, or the character U+FFFD that a wrong encoding leaves behind",
+        "export it again as UTF-8",
+    ),
     (
         r'[\[{]+\s*".*|```.*|[\d-]{10} [\d:]{8}  +\d+ .*',
         "looks like part of another format",
-        "remove the text around the listing",
+        "remove everything from the input except the list of names itself",
     ),
-    (r".*:", "is a folder's heading, as from `ls -R`, whose names lack their folder", "use `find FOLDER -type f`"),
+    (
+        r".*:",
+        "looks like a folder's heading from `ls -R`, which lists files without their folders",
+        "use `find FOLDER -type f`",
+    ),
     (r"\(\d+ rows?\)", "is psql's count of rows", "use `psql -At`, or add --column with the first line's title"),
 )
 """Patterns for names that were probably mangled when they were exported, each with the problem and remedy to report."""

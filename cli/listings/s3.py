@@ -49,7 +49,7 @@ def read_ls_output(text: Text) -> Iterator[Row]:
                 raise TextError(f"says {line.strip()!r} after {count:,} objects", "list the bucket again")
             count = 0
         elif line.lstrip().startswith("PRE "):
-            problem = f"has a folder without its content in line {number}"
+            problem = f"lists a folder in line {number}, but not the objects in that folder"
             raise TextError(problem, "list the bucket with `aws s3 ls --recursive`")
         elif line.strip():
             problem = f"is not the output of `aws s3 ls` in line {number}"

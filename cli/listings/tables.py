@@ -99,7 +99,10 @@ def read_records(text: Text, layout: Layout) -> Iterator[tuple[int, list[str]]]:
     try:
         for cells in reader:
             if reader.line_num + skipped > line and _looks_like_separate_rows(cells, layout.delimiter):
-                problem = f"has a quote in line {line} that may belong to its value, and would hide the next rows"
+                problem = (
+                    f"has a quotation mark in line {line} that may be part of a value, but would be read as the start"
+                    " of a quoted value that includes the next rows"
+                )
                 raise TextError(problem, f"separate the columns with commas, or {USE_CSV}")
             yield line, cells
             line = skipped + reader.line_num + 1
@@ -199,13 +202,14 @@ def _detect_layout(head: Sequence[str], column: str | None) -> Layout:
         return Layout(delimiter, None)
     if not column and len(first) == 1:
         raise TextError(
-            f"begins with {format_titles(first)}", "add --column with that title, or --column 1 if it is a name"
+            f"begins with {format_titles(first)}",
+            "if that line is a header, add --column with its title; if that line is already a name, add --column 1",
         )
     wanted = repr(column) if column else "such as 'path' or 'key'"
     raise TextError(
         f"has no header with a column {wanted}, and begins with {format_titles(first)}",
-        "add --column with the title or number of the names' column; "
-        "or --format lines if each line is one name, or --format s3-inventory if it is one",
+        "add --column with the title or number of the column that holds the names; if each line is one name, use"
+        " --format lines; if the file is an S3 inventory, use --format s3-inventory",
     )
 
 
@@ -239,7 +243,10 @@ def _yield_checked_data_records(
             problem = f"has {counted(len(cells), 'column')} in line {line}, not {width}"
             raise TextError(problem, "put values that contain the delimiter in double quotes, or complete the line")
         if has_header and width > 1 and cells[0] in titles and sorted(cells) == titles:
-            raise TextError(f"has a header in another order in line {line}", "give all parts the same columns")
+            raise TextError(
+                f"has a header in another order in line {line}",
+                "if you joined several exports, give them all the same order of columns",
+            )
         count += 1
         yield line, cells[:width]
 

@@ -36,7 +36,10 @@ class Pattern:
         words = []
         for part in _TOKEN.split(text):
             if part in {"{", "}"}:
-                problem = f"{text!r} has a lone {part}; write a placeholder as in {{path}}, and a brace itself twice"
+                problem = (
+                    f"{text!r} has a lone {part}; write a placeholder as in {{path}}, and double a brace to get a"
+                    " literal one"
+                )
                 raise UsageError(problem, flag=flag)
             if part in {"{{", "}}"}:
                 texts[-1] += part[0]

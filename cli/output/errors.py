@@ -144,7 +144,9 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
         for each in problems
     ]
     if isinstance(error, errors.Unavailable) and not error.reason:
-        where = "`garbagetruck up` starts a cluster on this machine, and --endpoints names another one."
+        where = (
+            "To start a cluster on this machine, run `garbagetruck up`. To reach a cluster elsewhere, use --endpoints."
+        )
         hint = [where] if invocation.endpoints == DEFAULT_ENDPOINTS else []
         return [f"Error: no node answered at {invocation.endpoints}: {error.message}", *hint]
     problems[-1] += suffix
@@ -195,8 +197,11 @@ def _suggest_remedy(error: errors.GarbageTruckError, invocation: Invocation, req
             )
         case errors.EventsLost():
             oldest = error.metadata.get("oldest_index", "")
-            resume_option = f"--from {oldest}, the oldest one available, or " if oldest else ""
-            return f"events were missed: read the state again, then watch {resume_option}without --from"
+            resume_option = f"with --from {oldest}, the oldest one available, or " if oldest else ""
+            return (
+                "events were missed: list the resources or leases that you follow to get their current state, then run"
+                f" the watch again {resume_option}without --from"
+            )
         case errors.DeadlineExceeded():
             return f"are the nodes at {invocation.endpoints} up? If they are, raise --timeout"
         case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.has_credentials:

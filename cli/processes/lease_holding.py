@@ -136,7 +136,8 @@ class Holding:
             print_note(f"Warning: the lease could not be released and ends after its TTL: {error.message}")
             if self.resume:
                 print_note(
-                    f"If the cluster does not see this exit, {self.lease.resource} also stays for the silence wait."
+                    f"If the cluster does not see this exit, {self.lease.resource} stays even longer, because the"
+                    " cluster waits for a silent holder to come back."
                 )
         return None
 

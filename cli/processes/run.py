@@ -114,7 +114,11 @@ class FolderCommand(WrappedCommand[Lease | None]):
                 places.split_into_root_and_path(self._parent), for_folders=True
             )
             local = ", ".join(each for each in found.choices.split(", ") if not each.startswith(BUCKET_SCHEME))
-            raise invalid("dir", f"{parent} is in a bucket, and TMPDIR is a folder; you may use: {local or 'none'}")
+            raise invalid(
+                "dir",
+                f"{parent} is in a bucket, but the command's TMPDIR must be a local folder; you may use:"
+                f" {local or 'none'}",
+            )
         self._block = self.truck.temp_dir(self._parent, fallback=fallback, **terms)
         try:
             folder = await self._block.__aenter__()

@@ -137,11 +137,16 @@ class SecondLease:
         except Refused as error:
             await self._close_session()
             self._first_lease_id = first_id
-            problem = f"a second lease, which prevents that, was refused: {error.message}"
+            problem = (
+                f"a second lease would protect the resource during such an outage, but it was refused: {error.message}"
+            )
         except GarbageTruckError as error:
             if is_outage(error):
                 raise
-            problem = f"a second lease, which prevents that, is not granted yet: {error.message}"
+            problem = (
+                "a second lease would protect the resource during such an outage, but it is not granted yet:"
+                f" {error.message}"
+            )
         else:
             self._first_lease_id = first_id
         if problem and not self._has_warned:

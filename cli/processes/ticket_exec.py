@@ -101,7 +101,9 @@ class TicketCommand(ExecCommand[Lease | None]):
             keeping.cancel()
             await asyncio.wait({keeping})
         if keeping.cancelled():
-            print_note(f"Error: {self._block} may not be kept, because a signal ended the wait for the cluster")
+            print_note(
+                f"Error: it is unknown whether {self._block} was kept, because a signal ended the wait for the cluster"
+            )
             return Exit.UNREACHABLE
         try:
             keeping.result()

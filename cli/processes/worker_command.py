@@ -107,7 +107,10 @@ class CommandCleaner:
         kill_after_ms = margin_ms if self.kill_after_ms is None else self.kill_after_ms
         allowed_ms = remaining_ms - margin_ms - kill_after_ms
         if self.kill_after_ms and allowed_ms <= 0:
-            problem = f"--kill-after leaves the command nothing of the attempt's {format_remaining(remaining_ms)}"
+            problem = (
+                f"the command has no time to run, because --kill-after uses up the {format_remaining(remaining_ms)}"
+                " that this attempt has left"
+            )
             task.failed(f"{problem}; raise the handler's attempt_timeout", untouched=True)
             return
         end = _CommandResult()
@@ -197,9 +200,9 @@ def _set_task_outcome(task: Task, end: _CommandResult, stderr_tail: str) -> None
         case CommandExit.ACCEPTED:
             task.accepted(stderr_tail)
         case CommandExit.NOT_YET:
-            task.not_yet(stderr_tail or "the command says so")
+            task.not_yet(stderr_tail or "the command's exit code asks to try again later")
         case CommandExit.KEEP:
-            task.keep(stderr_tail or "the command says so")
+            task.keep(stderr_tail or "the command's exit code asks to keep the resource")
         case _:
             code = end.returncode or 0
             ending = f"exited with {code}" if code > 0 else f"got signal {-code}"

@@ -111,7 +111,7 @@ def postpone_if_in_use(root: HostRoot, task: Task) -> str:
 
 def _postpone_task(task: Task, answer: NotYet) -> None:
     task.not_yet(str(answer), answer.again_in_s or 0)
-    assert task.answer is not None, "it was just recorded"
+    assert task.answer is not None, "task.not_yet() must have recorded an answer"
     task.answer.is_locked = isinstance(answer, Locked)
 
 

@@ -31,7 +31,9 @@ def prepare_root(handler: str, root: Path) -> None:
             HostRoot(real_path(root, strictly=True), handler).open()
         except OSError as error:
             if error.filename is None:
-                raise HostError(f"{error.strerror}; choose a root whose path only root can change") from error
+                raise HostError(
+                    f"{error.strerror}; choose a folder whose path only the superuser can change"
+                ) from error
             raise HostError(f"{error.filename}: {error.strerror}; mount its disk, or create that folder") from error
         undo.pop_all()
 

@@ -174,7 +174,7 @@ def _exit_on_s3_error(place: str) -> Iterator[None]:
             status = error.response["ResponseMetadata"]["HTTPStatusCode"]
             problem = f"{details.get('Code') or status}: {details.get('Message') or 'the store gave no reason'}"
             if status in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN) or details.get("Code") == "ExpiredToken":
-                remedy = f"{_CREDENTIALS}, for an account with the right s3:ListBucket"
+                remedy = f"{_CREDENTIALS}, for an account that has the permission s3:ListBucket"
                 code = Exit.PERMISSION
             elif status == HTTPStatus.NOT_FOUND:
                 remedy = "check the bucket's name, and --endpoint-url"

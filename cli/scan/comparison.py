@@ -145,7 +145,10 @@ class Comparison:
                 self._find_target_prefix(row, target)
                 return
         if self._refusal:
-            raise ScanError(f"the handler refuses --cleanup for every thing, such as {self._refusal}")
+            raise ScanError(
+                "the handler refuses --cleanup for every thing that was scanned; the first refusal was for"
+                f" {self._refusal}"
+            )
 
     def _find_target_prefix(self, row: Row, target: str) -> None:
         """Set `base`, the common prefix of all targets, from the target of one scanned file.
@@ -265,7 +268,7 @@ class Comparison:
             self._unlisted += [*links, *linked]
             for key, thing in inventory.things.items():
                 if not linked.isdisjoint([key, *parent_folders(key)]):
-                    inventory.mark_found_by_text_search(thing, "a list, through a symbolic link")
+                    inventory.mark_found_by_text_search(thing, "a list that mentions a symbolic link to it")
 
     async def find_referenced_pending_deletions(self, truck: Truck, invocation: Invocation) -> list[Trial]:
         """Return the resources that the cluster is going to delete, although the application still refers to them."""

@@ -154,10 +154,13 @@ class Folder(Store):
         marks = find_host_files_above(self.real) if is_worker else find_markers_above(self.real)
         mark = next(marks, None)
         if mark is None:
-            return "name the handler's root as --folder; no node has marked a root at or above this one"
+            return (
+                "set --folder to the handler's root; neither this folder nor any folder above it has the marker file"
+                " that a node leaves in each root"
+            )
         if mark.parent == Path(self.real):
             other = "its handler" if is_worker else "its handler and root, as in HANDLER,root=NAME:path={path}"
-            return f"let --cleanup name {other}, with nothing around the placeholder"
+            return f"change --cleanup so that it names {other}, with nothing around the placeholder"
         part = f"{Path(self.real).relative_to(mark.parent)}/"
         return (
             f"if the references are relative to the root, write --folder {shell_quote(str(mark.parent))} --prefix "
@@ -168,11 +171,17 @@ class Folder(Store):
     @override
     def describe_uncertainty(self, base: str) -> str:
         if not base:
-            return f"the handler is not a `file` handler or worker of {self.real}, so it may delete something else"
+            return (
+                f"--cleanup names a handler that is not known to delete files in {self.real} (as a `file` handler or a"
+                " worker), so it may delete something else"
+            )
         if base.startswith("file:") and not self._matches_node_marker(base):
             return f"no node has left its marker in {self.real} or above it, so the nodes may see another disk there"
         if self._unreadable:
-            return f"{self._unreadable}, so it may hide a link to a file that seems unexplained"
+            return (
+                f"{self._unreadable}, so the scan cannot see symbolic links in it, and a file that seems unused may"
+                " still be in use through such a link"
+            )
         return ""
 
     def _matches_worker_root(self, base: str) -> bool:

@@ -40,12 +40,14 @@ def find_reasons_to_distrust_scan(inventory: Inventory) -> dict[Doubt, str]:
     if mentioned:
         first = inventory.mentions[0]
         found[Doubt.LOOKALIKE] = (
-            f"the lists mention {counted(mentioned, 'thing')} with no exact reference, such as {first['name']!r} in "
-            f"{first['place']}; such things are never imported, but check each list's column and spelling"
+            f"the lists contain the names of {counted(mentioned, 'thing')} somewhere in their text, but not as an"
+            f" exact reference, such as {first['name']!r} in {first['place']}; such things are never imported, but"
+            " check each list's column and spelling"
         )
     if unexplained > things * UNEXPLAINED_SHARE_MAX:
         found[Doubt.MAJORITY] = (
-            f"most things are unexplained ({unexplained:,} of {things:,}); do the references lack a table or a column?"
+            f"most things are unexplained ({unexplained:,} of {things:,}), which means that they are not tracked, kept"
+            " or referenced; do the references lack a table or a column?"
         )
     return found
 
@@ -60,10 +62,13 @@ def _describe_unmatched_references(references: ReferenceList, example_name: str)
     unmatched = references.missing + references.refused
     compared = unmatched + references.matched
     if references.outside and not compared:
-        return f"all references of {title} lie outside the scanned part, such as {example!r}; is that their spelling?"
+        return (
+            f"all references of {title} lie outside the scanned part, such as {example!r}; check that they are written"
+            " like the names in the store"
+        )
     if unmatched <= compared * UNMATCHED_SHARE_MAX:
         return ""
     return (
-        f"nothing matches {unmatched:,} of {counted(compared, 'reference')} of {title}, such as {example!r}; "
-        f"spell them as the store's names, such as {example_name!r}"
+        f"{title} has references that match nothing in the store ({unmatched:,} of {counted(compared, 'reference')}),"
+        f" such as {example!r}; write them like the names in the store, such as {example_name!r}"
     )

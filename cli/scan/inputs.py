@@ -175,7 +175,10 @@ def copy_to_temporary_file(pipe: IO[bytes]) -> IO[bytes]:
             while piece := pipe.read(PIECE_BYTES):
                 if file.tell() + len(piece) > INPUT_BYTES_MAX:
                     problem = f"a pipe or command prints more than {INPUT_BYTES_MAX >> 30} GiB"
-                    raise ScanError(f"{problem}; if it ends at all, save its output in a file, and name that")
+                    raise ScanError(
+                        f"{problem}; check that it does not print endlessly, then save its output in a file, and pass"
+                        " that file instead"
+                    )
                 file.write(piece)
             file.seek(0)
             stack.pop_all()

@@ -153,7 +153,10 @@ class Inventory:
     def skip_things_that_contain_others(self) -> None:
         """Skip each listed thing that contains other listed things, because its cleanup would delete them too."""
         for key in sorted({above for each in self.things for above in parent_folders(each) if above in self.things}):
-            self.record_skipped_entry(self.things.pop(key).name, "other listed things lie within it")
+            self.record_skipped_entry(
+                self.things.pop(key).name,
+                "deleting it would also delete other entries of the listing, which lie within it",
+            )
 
     def begin_reference_list(self, references: ReferenceList) -> None:
         self.lists.append(references)

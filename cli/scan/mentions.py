@@ -159,7 +159,7 @@ class Mentions:
             if self._used and hash(split_words(path)) in self._used:
                 return "a reference to a thing of nearly the same name"
         is_damaged = self._damaged and hash(mask_non_ascii(name)) in self._damaged
-        return "a reference that has lost letters" if is_damaged else ""
+        return "a reference whose non-ASCII letters were garbled by a wrong encoding" if is_damaged else ""
 
     def _find_overused_path_suffixes(self, names: Iterable[str]) -> set[int]:
         counts = Counter(hash(self._path_suffixes_until_distinctive(normalize_text(each))[-1]) for each in names)

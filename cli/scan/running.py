@@ -157,6 +157,7 @@ def _rewind_stdin(position: int | tuple[bytes, int] | None) -> None:
         os.lseek(0, position, os.SEEK_SET)
     elif position != _stdin_position():
         raise ScanError(
-            "the pooler refuses row_security=off, and the command cannot run again, because it has read from a pipe; "
-            "give it a file as input, or begin it with `env -u PGOPTIONS`"
+            "the connection pooler refuses the option row_security=off, which scan sets in PGOPTIONS. The command"
+            " cannot be repeated without that option, because it has already consumed input from a pipe; give it a"
+            " file as input, or begin it with `env -u PGOPTIONS`"
         )

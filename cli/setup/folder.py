@@ -68,7 +68,10 @@ class Folder(OperatorFolder):
             if each not in self.hosts
         ]
         if not self.hosts:
-            self.warnings.append("no machine is left to join; restore the cluster, or name a new folder to found one")
+            self.warnings.append(
+                "no machine of this cluster is left, so a new machine has nothing to join; restore the cluster, or run"
+                " `init` with a new folder to create a new cluster"
+            )
 
     @property
     def founder(self) -> str:
@@ -92,7 +95,9 @@ class Folder(OperatorFolder):
         if missing := [each for each in roots if each not in self._configured_roots()]:
             check_new_root(missing[0], "--root", REPEAT_ROOT)
             remedy = f"add it to a handler in {self.path / CLUSTER}, and to `cleanups` in {self.path / GRANTS}"
-            raise UsageError(f"only the first `init` sets roots, and {missing[0]} is not one; {remedy}", "--root")
+            raise UsageError(
+                f"{missing[0]} is not a root of this cluster, and only the first `init` sets roots; {remedy}", "--root"
+            )
 
     def add_scratch(self, root: str) -> bool:
         """Add a handler and a grant for a scratch folder. Return False if that folder is already configured."""
@@ -117,7 +122,11 @@ class Folder(OperatorFolder):
         if storage is None:
             self._append_to_source_file(CLUSTER, choices.render_storage_table(dsn))
         elif not isinstance(storage, dict) or storage.get("dsn") != dsn:
-            raise UsageError(f"the cluster has another storage; change it in {self.path / CLUSTER}", "--postgres")
+            raise UsageError(
+                "the cluster is already configured with a different storage for its backup; to use this database"
+                f" instead, edit [storage] in {self.path / CLUSTER}",
+                "--postgres",
+            )
         return storage is None
 
     def add_machine(self, host: str) -> None:
@@ -182,7 +191,8 @@ class Folder(OperatorFolder):
             if missing and admin.get("role") == "admin" and line.lstrip().startswith("[admin]"):
                 yield (
                     f"the admin cannot undo a mistake or erase a kept file; in {self.path / GRANTS}, add {missing}"
-                    f" below line {number}, `[admin]`, and run `send`. Narrower values end this warning, too"
+                    f" below line {number}, `[admin]`, and run `send`. You may allow less than these values do: this"
+                    " warning ends as soon as the keys are set"
                 )
 
     def _render_env_files(self, authority: str, names: Sequence[str]) -> dict[str, str]:

@@ -124,7 +124,10 @@ class Sessions(Service):
         """
         if if_silent:
             if not on_behalf:
-                problem = "cannot be combined with on_behalf=False, because a holder that calls is not silent; omit one"
+                problem = (
+                    "cannot be combined with on_behalf=False, which says that the holder itself is calling, and so"
+                    " cannot be silent; omit one of the two arguments"
+                )
                 raise InvalidArgument(f"if_silent: {problem}", violations=(FieldViolation("if_silent", problem),))
             return await self._close_if_silent(session_id, timeout)
         actor = user_at_host() if on_behalf else ""

@@ -488,12 +488,18 @@ class Connection:
 
     def run_blocking(self, work: Awaitable[T]) -> T:
         """Run `work` on the client's thread, and block until it has finished."""
-        assert self._portal is not None, "a blocking call must have a client with a background thread; use `async with`"
+        assert self._portal is not None, (
+            "a blocking call needs a client with a background thread, and this client has none; in async code, use"
+            " `async with` instead of `with`"
+        )
         return self._portal.run(work)
 
     def run_exit_blocking(self, leave: Leave, error: BaseException | None) -> None:
         """Run the exit of a synchronous `with` block on the client's thread. See `Portal.run_block_exit`."""
-        assert self._portal is not None, "a blocking call must have a client with a background thread; use `async with`"
+        assert self._portal is not None, (
+            "a blocking call needs a client with a background thread, and this client has none; in async code, use"
+            " `async with` instead of `with`"
+        )
         self._portal.run_block_exit(leave, error)
 
     async def try_exit_in_background(self, leave: Leave, error: BaseException | None) -> bool:

@@ -16,7 +16,9 @@ const SILENCE_MS_MAX = 60_000; // the API promises a response every 20 s
 const HEARTBEAT_MS_MAX = 7000; // at any TTL, because only then can a node tell an exit from a cut
 const ALIKE_MS = 500;
 const ALIKE_STREAMS_MAX = 3; // if so many in a row last equally long, something on the way limits their duration
-const REFUSED = "it has no stream, so its resources are cleaned if this program is stopped or disconnected for a TTL";
+const REFUSED =
+  "the session could not open the stream that shows the cluster that this program still runs, so its resources are " +
+  "cleaned if this program is stopped or disconnected for a TTL";
 const CUT_SHORT =
   "its streams keep ending, which the cluster may mistake for the program's exit; " +
   "remove any proxy timeout on AttachSession";

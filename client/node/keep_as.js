@@ -42,7 +42,9 @@ function otherMount(source, destination) {
 }
 
 function sharedFolder(source) {
-  const problem = `${source} cannot be renamed: another block made this folder, or it has a ticket or another holder`;
+  const problem =
+    `${source} cannot be renamed, because others may still use the folder: it was made by a different block, ` +
+    "or a ticket was issued for it, or another program holds it";
   return invalid("keepAs", `${problem}; keep() it where it is, or copy it into a tempDir and keepAs that`);
 }
 

@@ -60,7 +60,10 @@ SIMILAR_DURATION_S = 0.5
 """Two streams have a similar duration if the durations differ by less than this."""
 SIMILAR_STREAMS_MAX = 3
 """After this many consecutive streams of similar duration, the session warns that a proxy may be ending them."""
-REFUSED = "it has no stream, so its resources are cleaned if this program is stopped or disconnected for a TTL"
+REFUSED = (
+    "the session could not open the stream that shows the cluster that this program still runs, so its resources are"
+    " cleaned if this program is stopped or disconnected for a TTL"
+)
 CUT_SHORT = (
     "its streams keep ending, which the cluster may mistake for the program's exit; remove any proxy timeout on "
     "AttachSession"

@@ -144,5 +144,8 @@ def _is_on_mount_of(folder: str, destination: Path) -> bool:
 
 
 def _build_shared_folder_error(source: Path) -> InvalidArgument:
-    problem = f"{source} cannot be renamed: another block made this folder, or it has a ticket or another holder"
+    problem = (
+        f"{source} cannot be renamed, because others may still use the folder: it was made by a different `with`"
+        " block, or a ticket was issued for it, or another program holds it"
+    )
     return invalid("keep_as", f"{problem}; keep() it where it is, or copy it into a temp_dir and keep_as that")

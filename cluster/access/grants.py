@@ -231,7 +231,9 @@ def parse_grants(content: bytes) -> Grants:
                 raise GrantsError(f"{place}: [{by_proof[proof].grant.name}] has this proof already; list it once")
             by_proof[proof] = Proven(grant, expires_ms)
     if not by_proof:
-        raise GrantsError("the file has no grant with a proof, so it would refuse everybody; add one")
+        raise GrantsError(
+            "no grant in the file lists a token or certificate in `proofs`, so every caller would be refused; add one"
+        )
     digest = hashlib.sha256(ascii(sorted(by_proof.items())).encode()).hexdigest()[:12]
     return Grants(by_name, by_proof, digest)
 

@@ -127,7 +127,10 @@ class Spellings:
             if shared := next((each for each in targets if _overlaps_prefix(each, other.spelling)), ""):
                 return (
                     (),
-                    f'shares its targets with {other.place}, because a store has moved; write "{shared}" to allow both',
+                    (
+                        f"cannot be told apart from {other.place}, because a store has moved and its targets are still"
+                        f' recorded under its old location; to allow both, replace this entry with "{shared}"'
+                    ),
                 )
         return targets, ""
 

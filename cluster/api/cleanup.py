@@ -258,7 +258,9 @@ async def _end_all_restore_waits(call: Call, operation: ResumeCleanups) -> None:
     if failures:
         raise errors.from_refusal(failures[0])
     if not has_ended_one:
-        raise errors.from_refusal(Refused(Reason.NOT_PAUSED, "no namespace has a wait after a restore to end"))
+        raise errors.from_refusal(
+            Refused(Reason.NOT_PAUSED, "there is no wait to end: no namespace is waiting after a restore")
+        )
 
 
 async def close_breaker(call: Call, request: cleanup_pb2.CloseBreakerRequest) -> cleanup_pb2.CloseBreakerResponse:
@@ -463,7 +465,8 @@ def _check_filters(request: cleanup_pb2.ListCleanupsRequest, states: frozenset[R
             raise errors.invalid(f"outcomes[{position}]", f"is {number}, which this version does not know")
         if number and (number in OUTCOMES.values()) != done:
             raise errors.invalid(
-                f"outcomes[{position}]", f"is not a possible outcome of {which}; ask for another state"
+                f"outcomes[{position}]",
+                f"is not a possible outcome of {which}; leave this outcome out, or list the cleanups in another state",
             )
 
 

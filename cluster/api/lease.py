@@ -511,7 +511,10 @@ def _authorize_cleanups(call: Call, request: AnyAcquireRequest) -> list[CleanupS
         raise errors.invalid("cleanups", "is given together with cleanup; give one of the two")
     for position, spec in enumerate(request.cleanups[1:], 1):
         if found[position] not in recorded and call.node.cleanups.may_keep(spec.handler, spec.parameters):
-            problem = "can keep the resource (keep_if), but only before anything is deleted; put it first in the list"
+            problem = (
+                "may decide to keep the resource (keep_if), so it must run before any other cleanup deletes something;"
+                " put it first in the list"
+            )
             raise errors.invalid(f"cleanups[{position}]", problem)
     return found
 

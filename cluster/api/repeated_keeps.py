@@ -32,7 +32,11 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
     errors.require_range("earlier_token", request.earlier_token, TOKEN_LIMIT)
     if not request.earlier_token:
         if request.cleanups:
-            raise errors.invalid("cleanups", "can be used only with earlier_token; give a place or a ticket instead")
+            raise errors.invalid(
+                "cleanups",
+                "can be used only with earlier_token, to repeat a keep that a restore has lost; for a new keep, leave"
+                " it out, and say what to keep with `place` or `ticket`",
+            )
         return await temporary.keep(call, request)
     await call.require_namespace()
     await call.read()

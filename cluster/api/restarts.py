@@ -15,7 +15,7 @@ def restart_warnings(statuses: Mapping[str, NodeStatus], now_ms: int) -> Iterato
     """Yield a warning for each node that must not be stopped, with the cause and the remedy."""
     for node_id, status in sorted(statuses.items()):
         if problem := next(_find_restart_problems(status, statuses, now_ms), ""):
-            warning = f"{node_id} could not come back from a restart: {problem}"
+            warning = f"{node_id} would not come back if it were restarted now: {problem}"
             yield WarningDetail(node_id, WarningReason.CANNOT_RESTART, warning)
 
 
@@ -61,6 +61,6 @@ def _untrusted_certificate_problems(own: RestartFacts, statuses: Mapping[str, No
             continue
         if any(issuer_validity(chain, peer.restart.authorities) is None for chain in own.chains):
             yield (
-                f"{peer_id} does not trust its certificate;"
-                " add the certificate's CA to the file raft.tls_authority on every node"
+                f"its certificate is not trusted by {peer_id}; add the certificate's CA to the file raft.tls_authority"
+                " on every node"
             )

@@ -107,7 +107,7 @@ def _mark_unsafe_to_stop(quorum: cluster_pb2.Quorum, restarts: Sequence[WarningD
     An existing reason, such as a missing majority, is more urgent and is not replaced.
     """
     if restarts and quorum.safe_to_stop:
-        hidden = f'{restarts[0].node_id} could not come back from a restart; only a grant on "*" can see why'
+        hidden = f'{restarts[0].node_id} would not come back if it were restarted now; only a grant on "*" can see why'
         quorum.safe_to_stop = False
         quorum.unsafe_because = restarts[0].warning if with_cause else hidden
 

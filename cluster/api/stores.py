@@ -39,7 +39,10 @@ class StoreReport:
                 advice = self.advice(handler) if node is self._leader or self._has_store_moved(handler) else ""
                 if self._has_store_moved(handler):
                     reason = WarningReason.STORE_CHANGED
-                    then = f"put that back, or, if the data has moved there, run `garbagetruck {advice}`"
+                    then = (
+                        "if the handler's location was changed by mistake, put that back; if the data has moved to the"
+                        f" new location, run `garbagetruck {advice}`"
+                    )
                 elif advice:
                     then = f"meanwhile let another node run the cleanups, with `garbagetruck {advice}`"
                 else:
@@ -92,7 +95,9 @@ class StoreReport:
                 for voter, stores_by_handler in self._voters.items()
             )
             problem = "do not all see the same" if self._has_majority else "are too few to agree on the"
-            message = f"the voters that answer {problem} stores of the handler {handler!r}: {listing}; see `status`"
+            message = (
+                f"the voting nodes that responded {problem} stores of the handler {handler!r}: {listing}; see `status`"
+            )
             raise errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "handlers"))
         before = records[handler].stores if handler in records else ()
         changed = not {*stores} <= {*before}

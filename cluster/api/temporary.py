@@ -229,7 +229,9 @@ def _hidden_root_warning(call: Call, place: temporary_pb2.Place) -> str:
     """
     if place.root or not place.mount_point or not places.mount_may_hide_root(call, place.mount_point):
         return ""
-    return f"this program cannot see whether a root lies above the mount of {place.mount}"
+    return (
+        f"{place.mount} may be a mounted subfolder of a root, and this program cannot see the folders above that mount"
+    )
 
 
 def _warning_for_unverified_object(call: Call, place: temporary_pb2.Place) -> str:
@@ -491,10 +493,13 @@ def _refuse_generated_name(call: Call, place: temporary_pb2.Place, names: str) -
     if drawn := DRAWN_NAME.search(names):
         problem = f"{places.full_path_or_url(place)} is temporary, or is in a temporary folder ({drawn[0]})"
         remedy = (
-            "mount the whole root at the same path as on the nodes,"
-            " or, if the file is permanent, remove the generated name from its path"
+            "if the file is temporary, mount the root folder itself, and not only a subfolder, at the same path as on"
+            " the nodes; if the file is permanent, rename it or its folder so that the path no longer contains that"
+            " random name"
         )
-        raise places.invalid_place_error(call, f"{problem}, but this program sees no root above it; {remedy}")
+        raise places.invalid_place_error(
+            call, f"{problem}, but none of its parent folders is a root as this program sees them; {remedy}"
+        )
 
 
 def _gone_error(place: temporary_pb2.Place, what: str) -> CallError:

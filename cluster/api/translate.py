@@ -514,7 +514,10 @@ def summarize_resource_status(story: Story, view: ReadView) -> str:
     if was_name_kept and record is not None and record.cleanup:
         ago = _format_age(_kept_at_ms(story, view), view)
         if isinstance(record, Tombstone) and view.machine.is_kept(record.cleanup.target):
-            return f"kept {ago} ago, and not cleaned until `lease acquire --unkeep`; before that: {summary}"
+            return (
+                f"kept {ago} ago, so it is not cleaned unless you make it temporary again with `lease acquire"
+                f" --unkeep`; before it was kept: {summary}"
+            )
         summary += f"; another resource with this name was kept {ago} ago"
     if record is None and story.events and (until_ms := story.events[-1].trash_until_ms):
         summary += f"; what was removed is {_format_trash_period(until_ms)}"
@@ -575,7 +578,10 @@ def _summarize_kept_resource(story: Story, last: Event | None, view: ReadView) -
             ended += f" (its cleanups: {', '.join(each.replace('_', ' ') or 'done' for each in last.outcomes)})"
     if story.kept_ms is None:
         return f"{ended}; the cluster remembers no keep under this name"
-    kept = f"kept {_format_age(_kept_at_ms(story, view), view)} ago, and not cleaned until `lease acquire --unkeep`"
+    kept = (
+        f"kept {_format_age(_kept_at_ms(story, view), view)} ago, so it is not cleaned unless you make it temporary"
+        " again with `lease acquire --unkeep`"
+    )
     return f"{kept}; {ended}" if ended else kept
 
 
@@ -661,7 +667,7 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
         since += f", with {resource.steps.done} of {len(resource.steps.cleanups)} cleanups done"
     if resource.interrupted is not None:
         done = counted(resource.interrupted.step, "cleanup")
-        since += f", with {done} done before a restore; the first cleanup runs again"
+        since += f"; it had finished {done} before a restore, and now starts again from its first cleanup"
     progress = _describe_last_handler_result(resource, story.answer, clock_ms)
     deleted = _describe_partial_deletion(resource, view.machine)
     partly = f"; {deleted}" if deleted else ""

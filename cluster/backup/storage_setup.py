@@ -103,7 +103,10 @@ def history_warnings(section: StorageSection) -> Iterator[str]:
                 check_history_writable(postgres_settings(section, application_name="garbagetruck config check"))
             )
         except StorageError as error:
-            yield f"storage: {error}. Until then no history is written; snapshots and the archive are not affected"
+            yield (
+                f"storage: {error}. Until this is fixed, no history is written; snapshots and the archive are not"
+                " affected"
+            )
 
 
 def format_storage_location(section: StorageSection) -> str:

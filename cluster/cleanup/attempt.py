@@ -94,8 +94,9 @@ from garbagetruck.cluster.machine.sentences import MADE_AGAIN, TARGET_MOVED
 
 IDENTITY_CHARACTERS_MAX = 512
 STILL_UNDECIDED = (
-    "its target was kept before, so it is not deleted, and could still be confirmed after the resource's other targets "
-    "are deleted; confirm or remove that target, or lease the resource with --unkeep"
+    "this step's target was kept before, so it is not deleted. The other targets wait, because your application could"
+    " still confirm this target as permanent after they are gone; confirm or remove that target, or lease the resource"
+    " with --unkeep"
 )
 MAY_BE_IN_USE = (
     f"{MADE_AGAIN}, so it stays; if nobody needs it, run `garbagetruck cleanup retry`, and otherwise "
@@ -256,7 +257,10 @@ class Attempt:
                 self._choose_claim_skip_or_postpone(identity)
             case None:
                 self._choose_claim_skip_or_postpone(
-                    CleanupResult.failed("not observed: the handler returned no valid identity for the target")
+                    CleanupResult.failed(
+                        "not observed: the handler's check of the target before the deletion returned no valid"
+                        " identity (a short text that changes when the target is replaced)"
+                    )
                 )
             case NotStarted():
                 return False

@@ -266,8 +266,9 @@ class RootWatch:
             root.lacks_file = False
             why = error.strerror if isinstance(error, OSError) else "it is damaged"
             failure = (
-                f"{root.file.path} cannot be read: {why}; "
-                "remove the file, unless the nodes were started from older disk images"
+                f"{root.file.path} cannot be read: {why}; the file shows whether the cluster has lost writes. If the"
+                " nodes were started from older disk images, leave the file and see `garbagetruck docs"
+                " disaster-recovery`; otherwise remove the file"
             )
         was_clear = root.clear_until_s > self._now_s()
         root.clear_until_s = root.check_began_s + STOPPED_AFTER_S if is_clear else 0
@@ -342,8 +343,8 @@ class RootWatch:
         except OSError as error:
             if root.is_written:
                 risk = (
-                    "the cluster may not notice if it starts from an older disk image, "
-                    "or if a restored copy of it uses this root"
+                    "without this file, the cluster may not notice that its nodes were started from older disk images,"
+                    " or that a restored copy of the cluster uses this root"
                 )
                 _log.warning("root_progress_not_written", file=str(root.file.path), error=error.strerror, risk=risk)
             root.is_written = False

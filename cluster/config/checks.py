@@ -119,7 +119,12 @@ def _check_access_and_tls_files(settings: NodeSettings) -> Iterator[Problem]:
     """Yield a problem for a missing grants file, and for each file in `[api_tls]` that is missing or unused."""
     if settings.access.mode != "off" and settings.access.grants is None:
         problem = f"it is missing, and access.mode is {settings.access.mode}"
-        yield Problem("access.grants", problem, "name the grants file; `garbagetruck access token` prints a grant")
+        yield Problem(
+            "access.grants",
+            problem,
+            "set it to the path of your grants file; `garbagetruck access token` makes a token, and prints a grant to"
+            " put in that file",
+        )
     tls = settings.api_tls
     is_served = tls.listen or tls.certificates_listen or settings.console.tls
     for key, path, needed, users in (

@@ -115,7 +115,7 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
     operations = forms.arrays_to_operations(batch.operations)
     used_forms = [forms.OF_ARRAY[array] for array in set(map(type, batch.operations))]
     if batch.format < _lowest_batch_format(used_forms, operations, batch.unix_ms):
-        raise Unreadable(f"not a batch: format {batch.format} is lower than its content requires")
+        raise Unreadable(f"not a batch: it declares format {batch.format}, but its content requires a newer format")
     if not 0 <= batch.at_ms <= STAMP_MS_MAX or not 0 <= batch.unix_ms <= STAMP_MS_MAX:
         raise Unreadable(f"not a batch: its timestamp {batch.at_ms} or its time of day {batch.unix_ms} is out of range")
     return Batch(batch.format, batch.epoch, batch.at_ms, batch.proposer, batch.sequence, operations, batch.unix_ms)

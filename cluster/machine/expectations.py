@@ -67,7 +67,7 @@ def expected_end_from_leases(state: State, resource: Resource) -> Obstacle:
         event = f"{last.holder} stops renewing its lease"
     else:
         kind = Wait.TIMER
-        event = f"the timer of {last.holder} ends"
+        event = f"the timer lease of {last.holder} runs out"
     description = _describe_with_grace(state, resource, event)
     return Obstacle(kind, description, resources.grace_ends_ms(state, resource, deadline_ms + 1))
 

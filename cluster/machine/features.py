@@ -37,15 +37,21 @@ NAMES: Mapping[int, str] = MappingProxyType(
         1: "leases, sessions and cleanups",
         2: "membership changes, digest checkpoints and restores",
         3: "snapshots and an archive outside the nodes",
-        4: "event histories of resources, the fleet's brake, breakers, and snapshot requests between nodes",
+        4: "event histories of resources, the brake of the whole cluster, breakers, and snapshot requests between"
+        " nodes",
         5: "cleanups that an operator finishes, embargoes on names, and an age limit for event histories",
         6: "restores in which the starting node replays the backup's log",
         7: "access checks, lists and outcomes of cleanups, `cleanup now`, limits and the removal of namespaces",
-        8: "the memory of keeps, handlers that keep, and resources that are taken back",
-        9: "tickets, holds for a time, the stores of handlers, holders that come back, and the sizes of cleanups",
-        10: "streams that keep a session alive, the kinds of leases, keeps without a lease, and waits by namespace",
-        11: "waits for silent holders, and for things that are locked, still written, or in doubt after a restore",
-        12: "rows in batches, scale-ins, closes of silent sessions, absent hosts, and clusters founded on old roots",
+        8: "remembering what was kept, handlers that decide to keep a resource, and new leases that cancel a failed"
+        " cleanup",
+        9: "tickets, holds that expire, records of the handlers' stores, comebacks after a lease has expired, and the"
+        " sizes of cleanups",
+        10: "streams that keep a session alive, the kinds of leases, keeping a thing without a lease, and ending the"
+        " wait after a restore for one namespace",
+        11: "cleanups that wait for silent holders, for files that are locked or still being written, or for things"
+        " whose keep a restore may have lost",
+        12: "deleting rows in batches, recognizing planned shutdowns of holders, closing silent sessions, handling"
+        " absent worker hosts, and detecting roots that an earlier cluster has used",
     }
 )
 """A human-readable summary of what each feature level added."""

@@ -410,7 +410,10 @@ def check_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[Clean
             why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
             return Refused(Reason.CLEANUP_CONFLICT, why, "unkeep")
         if any(_has_other_readers(state, fingerprint, own_reading) for fingerprint in fingerprints):
-            why = f"the target {each.target!r}, or something within it, is in use under the name that it was kept with"
+            why = (
+                f"the target {each.target!r}, or something within it, was kept through another resource, and that"
+                " resource still has leases"
+            )
             remedy = "unkeep it when those leases have ended"
             return Refused(Reason.TARGET_IN_USE, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
     return None if operation.unkeep_all else _check_keeps_of_other_names(state, key, cleanups)

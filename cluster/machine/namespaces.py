@@ -302,7 +302,11 @@ def _end_restore_wait(state: State, operation: ResumeCleanups) -> Acknowledged |
     """
     name = operation.namespace
     if not quarantine.can_end_wait_early(state, name):
-        return Refused(Reason.NOT_PAUSED, f"namespace {name!r} has no wait after a restore to end", "namespace")
+        return Refused(
+            Reason.NOT_PAUSED,
+            f"there is no wait to end: namespace {name!r} is not waiting after a restore",
+            "namespace",
+        )
     quarantine.end_wait_early(state, name)
     state.emit(
         EventType.CLEANUPS_RESUMED,

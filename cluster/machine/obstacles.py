@@ -332,7 +332,10 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
         remedy = f"erase all of it with `{UNKEEP}`, or cancel the cleanup with `resource forget`"
         yield Obstacle(Wait.CONTAINS_KEPT, f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
     elif is_unkeeping:
-        yield Obstacle(Wait.SWEEP, "the kept things inside its target are still being made temporary again")
+        yield Obstacle(
+            Wait.SWEEP,
+            "its target contains things that were kept, and the cluster has not finished removing their keeps",
+        )
     elif 0 < len(keeps.kept_targets(state, resource)) == len(resource.cleanups_left):
         why = f"its target was kept before, and only `{UNKEEP}` makes it temporary again"
         yield Obstacle(Wait.KEPT, why, advice=(UNKEEP,))
@@ -375,7 +378,7 @@ def _find_namespace_wide_obstacles(state: State, resource: Resource) -> Iterator
         else:
             how = released
             ends_ms = state.fleet.cleanups_not_before_ms
-        yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole fleet {how}", cap_at_brake_limit(ends_ms))
+        yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole cluster {how}", cap_at_brake_limit(ends_ms))
     if resource.cleanup is not None and reused_roots.blocks_cleanup(state, resource):
         yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says what to do", advice=("status",))
     if Wait.SWEEP in stops:

@@ -72,7 +72,7 @@ def end_wait_early(state: State, namespace: str) -> None:
     """
     doubts.approve_cleanups_in_namespace(state, namespace)
     cluster = state.quarantine
-    assert cluster is not None, "the cluster must have been restored for a namespace to have a wait"
+    assert cluster is not None, "a namespace's wait after a restore can be ended only in a cluster that was restored"
     wait_ms = min(cluster.wait_ms, RETURN_MS)
     until_ms = None
     if cluster.until_ms is not None:

@@ -12,7 +12,10 @@ from garbagetruck.cluster.machine.operations import NoteReusedRoot
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
 
-WHY = "an earlier cluster had the same id and its keeps are lost, so the handlers clean only new temporary things"
+WHY = (
+    "an earlier cluster had the same id and its keeps are lost, so any older file may be permanent, and the handlers"
+    " clean only temporary things that were newly created under a random name"
+)
 """The explanation that users see when a cleanup waits because an earlier cluster with the same id has used a root."""
 
 

@@ -190,7 +190,7 @@ def _confirm_reachable_namespaces(
     """
     scope = review.scope
     since_ms = brake_scopes.engaged_since_ms(state, scope)
-    assert since_ms is not None, "a brake must be engaged to be reviewed"
+    assert since_ms is not None, "only an engaged brake can be checked for holders that were shut down on purpose"
 
     def is_old_holder_still_renewing(key: HolderKey, renewed_ms: int) -> bool:
         return departures.holder_first_seen_ms(state, key) <= review.began_ms and renewed_ms > since_ms

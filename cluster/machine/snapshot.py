@@ -598,7 +598,9 @@ class Loader:
         for row in rows:
             key = (row.namespace, row.name)
             if key in state.embargoes or any(state.embargoes.targets.owner(each) is not None for each in row.targets):
-                raise ValueError(f"two embargoes cover the same name or target: {row.target!r}")
+                raise ValueError(
+                    f"two embargoes (bans on new leases after a deletion) cover the same name or target: {row.target!r}"
+                )
             state.embargoes.put(key, row)
             state.timers.schedule(row.until_ms, TimerKind.EMBARGO, key, row.namespace)
             if key not in state.resources:

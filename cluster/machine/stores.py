@@ -39,8 +39,8 @@ def record_stores(state: State, operation: RecordStores) -> Acknowledged | Refus
         current = state.stores.get(row.handler) or HandlerStores(row.handler)
         if row.revision != current.revision + 1:
             message = (
-                f"the record of the stores of the handler {row.handler!r} was changed concurrently; "
-                "check `status` again"
+                f"another request has just changed which stores are recorded for the handler {row.handler!r}; check"
+                " `status` again"
             )
             return Refused(Reason.STORES_DIFFER, message, "handlers")
     if ANY_HANDLER in state.stores:

@@ -55,7 +55,10 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     owner_would_delete = owner is not None and not is_safe
     if found.is_going or is_contested or owner_would_delete:
         refusal = resources.check_target_available(state, target)
-        assert refusal is not None, "the target must overlap an owned or embargoed target"
+        assert refusal is not None, (
+            "the target must overlap one that belongs to a resource, or one that cannot be leased yet after its"
+            " deletion"
+        )
         return refusal
     keeps.remember_target(state, operation.namespace, operation.name, target)
     stores.record_handler_use(state, (operation.cleanup,))

@@ -298,7 +298,7 @@ def _check_acquire(operation: AcquireLease, bounds: Bounds) -> None:
         _check_key_value_pairs("labels", operation.labels, LABELS_MAX, LABEL_KEY_BYTES_MAX, LABEL_VALUE_BYTES_MAX)
     if operation.later:
         if operation.cleanup is None:
-            raise _InvalidArgument("cleanups", "has no first cleanup")
+            raise _InvalidArgument("cleanups", "has later cleanup steps, but the first step is missing")
         _check_cleanups((operation.cleanup, *operation.later))
     elif operation.cleanup is not None:
         _check_cleanup(operation.cleanup)

@@ -185,7 +185,7 @@ class NodeStatusBoard(PeerStatus):
                 break
             await asyncio.sleep(CHECK_STEP_S)
         if vitals.is_full:
-            failures.append(("find room or a free inode on its data disk", ""))
+            failures.append(("write to its data disk, which has run out of space or inodes", ""))
         if vitals.is_starved:
             failures.append(("keep running: its process stalls repeatedly, probably for lack of CPU time", ""))
         return replace(status, failures=tuple(failures), storage_low=vitals.is_space_low)

@@ -133,7 +133,10 @@ def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
         return
     grants = parse_grants(read_grants_file(settings.access.grants))
     for warning in Spellings(list_configured_stores(settings.handlers)).with_resolved_symlinks(grants).warnings(grants):
-        moved = " (a store that has moved keeps its original targets; `access check` takes those into account)"
+        moved = (
+            " (if a store has moved, its targets are still recorded under its old location, so this entry may be"
+            " right; `access check` takes that into account)"
+        )
         if warning.endswith(UNMATCHED):
             yield warning + moved
         else:

@@ -187,7 +187,7 @@ def _collect_state_metrics(status: NodeStatus, machine: Machine) -> Iterable[Met
     yield _build_gauge("brakes_engaged", "Namespaces whose brake is engaged.", len(summary.braked))
     fleet = machine.fleet_brake
     yield _build_gauge(
-        "fleet_brake_engaged", "Whether the brake of the whole fleet is engaged.", fleet is not None and fleet.engaged
+        "fleet_brake_engaged", "Whether the brake of the whole cluster is engaged.", fleet is not None and fleet.engaged
     )
     yield _build_gauge(
         "brakes_needing_operator",
@@ -365,7 +365,7 @@ def _collect_keep_metrics(machine: Machine) -> Iterable[Metric]:
     yield _build_gauge(
         "keeps", "Keeps that the cluster remembers. A resource counts once for each of its targets.", keeps.count
     )
-    yield _build_gauge("keeps_used_bytes", "The memory that keeps take on each node.", keeps.bytes)
+    yield _build_gauge("keeps_used_bytes", "The memory that each node uses to remember what was kept.", keeps.bytes)
     yield _build_gauge(
         "keeps_limit_bytes",
         "The memory limit for remembered keeps (namespace limits --keeps-mib-max). 0 means that none are remembered.",

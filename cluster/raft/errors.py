@@ -135,12 +135,12 @@ class FoundedTwice(RaftError):
 
     def __init__(self, cluster_id: str, node_id: str, by: str) -> None:
         super().__init__(
-            f"{by} knows node {node_id} of cluster {cluster_id} by another disk: the node lost its data folder, with "
-            "its votes and log entries, and was then bootstrapped again. The node exits, because it could start a "
-            "second, conflicting log for the cluster. Never bootstrap a node again: remove it "
-            f"(`garbagetruck member remove {node_id}`), add it again (`garbagetruck member add {node_id}`), and start "
-            "it with --join and an empty folder. If a majority of the disks is lost, see "
-            "docs/operations/disaster-recovery.md"
+            f"{by} has a different disk on record for node {node_id} of cluster {cluster_id}: the node lost its data"
+            " folder, with its votes and log entries, and was then bootstrapped again. The node exits, because it"
+            " could start a second, conflicting log for the cluster. Never bootstrap a node again: remove it"
+            f" (`garbagetruck member remove {node_id}`), add it again (`garbagetruck member add {node_id}`), and start"
+            " it with --join and an empty folder. If a majority of the disks is lost, see"
+            " docs/operations/disaster-recovery.md"
         )
         self.by = by
 

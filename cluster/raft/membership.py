@@ -287,7 +287,9 @@ def _check_promotion(
         raise ChangeRefused(f"{node_id} is not connected")
     connected_disk = transport.connections.get_hello(node_id).disk_id
     if connected_disk != change.disk_id:
-        raise ChangeRefused(f"{node_id} is connected with the disk {connected_disk}, and not with {change.disk_id}")
+        raise ChangeRefused(
+            f"{node_id} is connected, but reports the disk id {connected_disk} instead of {change.disk_id}"
+        )
     behind = consensus.journal.last_index - consensus.matched_index(node_id)
     if behind > LEARNER_LAG_ENTRIES_MAX:
         raise ChangeRefused(f"{node_id} is {behind} entries behind, and {LEARNER_LAG_ENTRIES_MAX} is the limit")

@@ -365,7 +365,7 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
             consensus.conf.dynamicMembershipChange = False
         assert consensus.applied_index == last[1], "pysyncobj did not load the snapshot"
         consensus.voters_differ = False
-        assert consensus.has_expected_voters, "pysyncobj did not take the voters"
+        assert consensus.has_expected_voters, "pysyncobj did not adopt the list of voters from the snapshot"
 
     def deliver(self, node_id: str, message: wire.RaftMessage) -> None:
         """Pass a peer's message to pysyncobj, unless it is an acknowledgement from a peer that pysyncobj does not

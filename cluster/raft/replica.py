@@ -740,7 +740,7 @@ class Engine:
         self.membership.on_snapshot(index, disks, leaders_origin)
 
     def _run_in_background(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
-        assert self._snapshots is not None, "a log without a machine has no snapshots"
+        assert self._snapshots is not None, "a replica that has no state machine cannot work on snapshots"
         future = self._snapshots.executor.submit(job)
         future.add_done_callback(lambda _: self._loop.call_soon_threadsafe(lambda: done(future.result())))
 

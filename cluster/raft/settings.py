@@ -42,7 +42,13 @@ TIMING_RULES = (
     TimingRule("election_timeout_ms_min", "at least", 4, "heartbeat_ms", "one lost heartbeat would cause an election"),
     TimingRule("election_timeout_ms_max", "at least", 1.5, "election_timeout_ms_min", "votes would often be split"),
     TimingRule("leader_fallback_ms", "at least", 3, "heartbeat_ms", "one lost answer would depose the leader"),
-    TimingRule("connection_timeout_ms", "at least", 1, "election_timeout_ms_max", "an election would end connections"),
+    TimingRule(
+        "connection_timeout_ms",
+        "at least",
+        1,
+        "election_timeout_ms_max",
+        "connections between nodes would time out while they are idle during an election",
+    ),
     TimingRule(
         "leader_fallback_ms",
         "at most",
@@ -128,7 +134,10 @@ class RaftSettings:
             "strangers_max": (4, "every peer needs one of these slots while it connects"),
             "proposal_bytes_max": (1_024, "a smaller log entry cannot hold a batch of operations"),
             "proposals_waiting_max": (2, "two batches may be in flight"),
-            "outgoing_bytes_max": (4 * APPEND_BATCH_BYTES, "a lagging peer needs four messages of entries to catch up"),
+            "outgoing_bytes_max": (
+                4 * APPEND_BATCH_BYTES,
+                "the send buffer must hold four full messages of log entries, so that a lagging peer can catch up",
+            ),
         }
         for name, (bound, reason) in minimums.items():
             if getattr(self, name) < bound:

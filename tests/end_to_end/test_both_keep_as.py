@@ -69,7 +69,7 @@ def test_folder_needs_a_free_name_and_no_other_holder(app, admin, folder):
         (work / os.fsdecode(b"\xff")).touch()
         refuses("^EEXIST", work.keep_as, folder / "empty")
         with app.use(work):
-            refuses("^INVALID_ARGUMENT .*another holder", work.keep_as, folder / "site")
+            refuses("^INVALID_ARGUMENT .*another program holds it", work.keep_as, folder / "site")
         assert standing(admin, folder) == "untracked"
         work.keep_as(f"{folder}/site/")
         other.keep_as(folder / "read-only", mode=0o555)
@@ -81,7 +81,7 @@ def test_i1_use_takes_nothing_out_of_its_grace_or_its_folder(app, folder, tmp_pa
         (work / "part").write_text("part")
     with app.use(file) as read, app.use(work) as listed, app.use(work / "part") as part:
         read.keep_as(folder / "export")
-        refuses("^INVALID_ARGUMENT .*another block made", listed.keep_as, folder / "site")
+        refuses("^INVALID_ARGUMENT .*made by a different", listed.keep_as, folder / "site")
         refuses("^INVALID_ARGUMENT .*is part of a leased folder", part.keep)
         part.keep_as(outside := tmp_path / work.path.name)
     assert (file.path.exists(), (work / "part").exists(), outside.read_text()) == (True, True, "part")
@@ -94,7 +94,7 @@ def test_i1_lease_that_was_ended_renames_nothing_under_another_holder(app, admin
     admin.acquire(str(thing), ttl=600, existing=True)
     admin.release(thing.lease.id, reason="test")
     if app.is_python or block == "temp_dir":
-        refuses("^lost" if app.is_python else "another holder", thing.keep_as, folder / "copy")
+        refuses("^lost" if app.is_python else "another program holds it", thing.keep_as, folder / "copy")
     else:
         thing.keep_as(folder / "copy")
     with suppress(Failed):

@@ -339,7 +339,10 @@ def lock(operator):
 
 @follows("cleanup resume --release-brake --reason", "cleanup resume -A --release-brake --reason")
 def brakes(operator):
-    for namespaces, words, scope in ((["default"] * 3, "namespace default", "-n"), ("abcde", "the whole fleet", "-A")):
+    for namespaces, words, scope in (
+        (["default"] * 3, "namespace default", "-n"),
+        ("abcde", "the whole cluster", "-A"),
+    ):
         operator.run("garbagetruck cleanup pause -A")
         for number, name in enumerate(namespaces):
             terms = f"-n {name} --holder admin-{name}{number} --ttl 10s --cleanup file:path={name}{number} -o name"

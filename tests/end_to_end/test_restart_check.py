@@ -26,7 +26,7 @@ pytestmark = pytest.mark.long
 
 VALID = {"now": dt.datetime.now(dt.UTC), "days": 1}
 NODES_CA, API_CA, OTHER_CA = (make_authority(name, **VALID) for name in ("nodes", "api", "other"))
-REFUSAL = "not safe to stop one: n3 could not come back from a restart: "
+REFUSAL = "not safe to stop one: n3 would not come back if it were restarted now: "
 
 
 class Site:
@@ -133,7 +133,7 @@ FAULTS = {
     "expired node": (lambda site: site.put("node", expired(node_certificate(NODES_CA), NODES_CA)), "tls renew", ALONE),
     "expired CA": (lambda site: site.put("ca", expired(NODES_CA, NODES_CA)), "has expired", ALONE),
     "other node": (lambda site: site.put("node", node_certificate(NODES_CA, "n2")), "is not valid for", ALONE),
-    "unknown CA": (change_ca_of_one_node, "n1 does not trust", ALONE),
+    "unknown CA": (change_ca_of_one_node, "is not trusted by n1", ALONE),
     "lost key": (lambda site: site.file("node.key").unlink(), "raft.tls_key", EXITS),
     "bad API key": (lambda site: site.file("api.key").write_text("?"), "api_tls.key", EXITS),
     "expired API": (

@@ -77,7 +77,7 @@ def test_jumps_of_the_real_clocks_do_not_matter(monkeypatch):
         "kill_at_step",
         "is restored at",
         "fault refuse",
-        " at the step ",
+        " reached the step ",
         "brake_engaged",
     ],
 )

@@ -162,7 +162,10 @@ class PlacedHandler(StoreHandler):
     def _select_store(self) -> ObjectStore:
         found = self._current_store_id()
         if self._identified not in (None, found):
-            raise WrongStore(f"the store at {self._place} is not the one that was identified")
+            raise WrongStore(
+                f"the store at {self._place} is not the one that this handler found there when it last checked the"
+                " store's identity"
+            )
         if self._name == STORE and not is_serving_client_call():
             self._store.on_request()
         return self._stores.by_id[found]

@@ -122,7 +122,7 @@ class Workers:
         """Inject a random fault into a worker, schedule its end, and sometimes kill the leader too."""
         mishap = self.chance.choice(list(Mishap))
         last_s = self.chance.choice(LAST_S)
-        self._world.note(f"fault {name} is {mishap} for {last_s} s at the step {step}")
+        self._world.note(f"fault {name} is {mishap} for {last_s} s (this worker had reached the step {step})")
         self.application.bitten[f"{mishap}_{step}"] += 1
         self._call_later(last_s, self._begin_fault(mishap, self._latest[name].process, self.transport.network))
         self._call_later(last_s, partial(self._troubled.remove, name))

@@ -26,7 +26,10 @@ def generate_next_step_commands(folder: KubernetesFolder) -> Iterator[str]:
     apply_example = f"kubectl apply --filename {file(EXAMPLE)}"
 
     if folder.is_new:
-        yield f"# Create the cluster. The namespace {release.namespace} and its claim must exist."
+        yield (
+            f"# Create the cluster. The namespace {release.namespace} and the PersistentVolumeClaim for your files"
+            " must exist."
+        )
         yield apply_secrets
         yield install
         yield "# Start the example application."
@@ -44,7 +47,10 @@ def generate_next_step_commands(folder: KubernetesFolder) -> Iterator[str]:
         yield "# Give the cluster the current files."
         yield apply_secrets
         yield f"helm upgrade {chart}"
-        yield "# Replace the pods that could not start with the earlier values. Kubernetes would wait for them."
+        yield (
+            "# Delete the pods that are stuck in Pending, so that they get the new values. Otherwise the upgrade would"
+            " wait."
+        )
         yield f"{delete_pods} --field-selector status.phase=Pending --wait=false"
         if folder.has_example:
             yield "# Update the example application, if it runs."

@@ -103,7 +103,10 @@ class KubernetesFolder(OperatorFolder):
         if missing := [each for each in roots if each not in self._configured_roots()]:
             check_new_root(missing[0], "--root", "name one folder")
             remedy = f"add it to a handler in {self.path / VALUES}, and to `cleanups` in {self.path / GRANTS}"
-            raise UsageError(f"only the first `init` sets the root, and {missing[0]} is not one; {remedy}", "--root")
+            raise UsageError(
+                f"{missing[0]} is not a root of this cluster, and only the first `init` sets the root; {remedy}",
+                "--root",
+            )
 
     def apply_option(self, flag: str, choice: Choice) -> None:
         """Write the values of an option into values.yaml, unless the operator has edited them."""
@@ -133,7 +136,11 @@ class KubernetesFolder(OperatorFolder):
                     VALUES, values.append_config_table(self._read_text(VALUES), "storage", table).encode()
                 )
         elif not isinstance(storage, dict) or storage.get("dsn") != dsn:
-            raise UsageError(f"the cluster has another storage; change it in {self.path / VALUES}", "--postgres")
+            raise UsageError(
+                "the cluster is already configured with a different storage for its backup; to use this database"
+                f" instead, edit [storage] in {self.path / VALUES}",
+                "--postgres",
+            )
 
     def _parse_node_config(self) -> dict[str, Any]:
         text = self.values.config
@@ -224,7 +231,10 @@ class KubernetesFolder(OperatorFolder):
         secrets = {self.values.secret or self.release.name: nodes}
         application = f"{self.release.name}-app"
         if application in secrets:
-            raise SetupError(f"{self.path / VALUES} has `secret: {application}`, the applications' Secret; rename it")
+            raise SetupError(
+                f"{self.path / VALUES} has `secret: {application}`, but that name is reserved for the applications'"
+                " Secret; set `secret` to another name"
+            )
         if self._has_file("app.token"):
             secrets[application] = {
                 "app.token": self._read_bytes("app.token"),

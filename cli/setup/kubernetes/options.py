@@ -113,7 +113,10 @@ def parse_user(given: str) -> User:
     """Parse `UID` or `UID:GID`. The group id defaults to the user id."""
     found = re.fullmatch(r"([0-9]{1,10})(?::([0-9]{1,10}))?", given.strip())
     if found is None:
-        remedy = "write the numbers with which your application runs, as in 1000 or 1000:33"
+        remedy = (
+            "write the numeric user id, and optionally the group id, with which your application runs, as in 1000 or"
+            " 1000:33"
+        )
         raise UsageError(f"{given!r} is not UID or UID:GID; {remedy}", "--user")
     user = User(int(found[1]), int(found[2] or found[1]))
     if user.uid == 0:

@@ -239,7 +239,7 @@ def replace_values(text: str, choice: Choice) -> str:
     """Return the YAML text with these values replaced. Each key must already exist."""
     for key, value in choice.items():
         node = _find_scalar_node(text, key)
-        assert node is not None, "the caller has compared its old value"
+        assert node is not None, "the key must exist, because the caller has already read its old value"
         if "&" in text[node.start_mark.index : node.end_mark.index]:
             raise TextError(f"shares {key} through a YAML anchor", "change it there yourself")
         text = text[: node.start_mark.index] + _format_scalar(value) + text[node.end_mark.index :]

@@ -223,7 +223,7 @@ class IncarnationKeeper:
         # Replace any existing pause reason with this finding. Once the log is compacted, `log_diverges_from_archive`
         # depends on the stored reason.
         _log.error("another_incarnation", reason=finding, what="cleanups are paused")
-        reason = f"{finding}; stop this cluster if that one is served"
+        reason = f"{finding}; if the other copy of the cluster is in use, stop this one"
         try:
             pausing = PauseCleanups(self.now_ms(), "", "", ACTOR, reason)
             await self.queue.submit((pausing,), timeout_s=SUBMIT_TIMEOUT_S)

@@ -24,12 +24,14 @@ IN_DOUBT = (
     " disaster-recovery` shows how to keep what you need, and how to have the rest cleaned."
 )
 NO_DOUBT = (
-    "At this node.feature_level nothing is in doubt, so resuming deletes a thing whose hold or keep is missing. To"
-    " prevent that, remove the setting before you start the node."
+    "At this node.feature_level, the cluster cannot protect restored resources. When you resume cleanups, a thing"
+    " whose hold or keep is missing from the backup will be deleted. To prevent that, remove the setting before you"
+    " start the node."
 )
 NO_REPEATS = (
-    " At node.feature_level {level}, clients cannot repeat their lost keeps, and a lost ticket is called gone. Unless"
-    " you must go back to an older version, remove that setting, and restore again into an empty folder."
+    " At node.feature_level {level}, clients cannot resend the keeps that the backup lacks, and a client whose ticket"
+    " the backup lacks is told that its file is gone. Unless you must go back to an older version, remove that"
+    " setting, and restore again into an empty folder."
 )
 
 
@@ -73,7 +75,7 @@ def reword_data_loss_warning(may_be_missing: str) -> str:
     operator to take precautions before approving their cleanup with `--end-wait`. The report's own `may_be_missing`
     field keeps the wording of earlier releases.
     """
-    leases = " Before you use --end-wait, wait for the longest TTL of any lease that was taken since."
+    leases = " Before you use --end-wait, wait for the longest TTL of any lease that was taken after the backup."
     protection = " Holds, keeps and forgets may be missing, too. Repeat them before you use --end-wait."
     return may_be_missing.replace(WAIT_FOR_LEASES, leases).replace(PROTECTION_MISSING, protection)
 

@@ -193,7 +193,7 @@ class FenceTable:
 
     def record_fingerprint(self, target: str, fingerprint: bytes) -> None:
         """Record the fingerprint of the file about to be renamed, so that a later attempt can recognize the file."""
-        assert self._target == target, "the target's token must be admitted first, under the same lock"
+        assert self._target == target, "the fencing token for this target must be checked first, under the same lock"
         self._bucket[self._entry + 2] = fingerprint
         self._changed = True
         self.flush()

@@ -164,8 +164,8 @@ def format_overlap_error(real: str, mark: Path) -> str:
     else:
         relation = f"lies within the {who}'s root {mark.parent}"
     return (
-        f"the root {real} {relation}, so one file would have two targets; "
-        f"use separate folders, or, if that {who} and its leases are gone for good, remove {mark}"
+        f"the root {real} {relation}, so one file would have two targets; use separate folders. If that {who} and its"
+        f" leases are gone for good, you can instead remove {mark}"
     )
 
 

@@ -136,8 +136,9 @@ _REFUSALS = frozenset({errno.EACCES, errno.EPERM, errno.EBUSY, errno.EROFS, errn
 After any other error, a rename on a network file system may have happened nevertheless.
 """
 _NOT_RENAMED = (
-    "; the file system cannot rename it: give it the project quota of its folder and of the trash, or make its project "
-    "a root of its own; for a folder in a lower layer of overlayfs, mount with redirect_dir=on; or remove it yourself"
+    "; the file system cannot rename the target. With project quotas, put the target, its folder and the trash in one"
+    " project, or make the target's project a separate root. For a folder in a lower layer of overlayfs, mount with"
+    " redirect_dir=on. Otherwise remove the target yourself"
 )
 _FREE_SOME = "; the root's lock needs room there, so free 2 MiB on its disk or under its quota"
 _REMEDIES = {errno.EXDEV: _NOT_RENAMED} | dict.fromkeys(NO_ROOM, _FREE_SOME)

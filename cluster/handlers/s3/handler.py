@@ -65,8 +65,8 @@ _IGNORES_CONDITIONS = (
     ' (fence = "gcs" for Google Cloud Storage)'
 )
 _MAY_IGNORE_CONDITIONS = (
-    f"a test with a missing key suggests that {_IGNORES_CONDITIONS}, or set probe_object = true to repeat the test with"
-    " an empty object"
+    f"a test with a missing key suggests that {_IGNORES_CONDITIONS}. That test can be wrong; to repeat it with an"
+    " empty object, set probe_object = true"
 )
 
 

@@ -83,7 +83,9 @@ class LockedContents:
         if lock == UNKNOWN_LOCK:
             text += "; to see when the lock ends, allow s3:GetObjectRetention and s3:GetObjectLegalHold"
         if not self.is_complete:
-            text += "; objects beyond the first objects_max also stay until the lock ends"
+            text += (
+                "; one attempt lists at most `objects_max` objects, so the unlisted ones also stay until the lock ends"
+            )
         return f"{text} (key {found.key!r})"
 
 

@@ -257,7 +257,10 @@ class Store:
                     )
                     raise StoreError(f"{problem}; remove it with `weed shell`", of_target=True)
         if self.is_minio and confirm and await self._key_hides_nested_keys(bucket, key):
-            problem = f"the store lists nothing below {prefix!r} while {key!r} is an object, or has versions"
+            problem = (
+                f"the store hides everything below {prefix!r} as long as an object named {key!r}, or a version of it,"
+                " exists"
+            )
             raise StoreError(
                 f"{problem}, so objects may be left under that prefix; delete or move that object", of_target=True
             )
@@ -470,7 +473,10 @@ class Store:
                 if last := _find_garbled_next_key(page):  # continuing from a garbled key would skip other keys
                     if found:
                         return found, True
-                    problem = f"{operation}: the store cannot list what follows {last!r}, which has a control character"
+                    problem = (
+                        f"{operation}: the store cannot continue its listing after the key {last!r}, because that key"
+                        " has a control character"
+                    )
                     raise StoreError(f"{problem}; remove its versions with the store's own tools", of_target=True)
         return found, False
 

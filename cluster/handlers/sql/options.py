@@ -405,7 +405,10 @@ class _StatementParser:
         if statement.observe is not None:
             return self._build_option_error("observe", advice.COUNT_IS_NO_IDENTITY, advice.OBSERVE_ONE_ROW)
         step = next(each for each in statement.steps if not each.is_safe_for_recreated_rows)
-        problem = "has no fence: a paused leader could run it on re-created rows"
+        problem = (
+            "has no fence against late deletes: a leader that was paused could run it much later, and delete new rows"
+            " that have the same key"
+        )
         remedy = "compare a column with :fencing_token, or give `observe`, or set `unfenced = true`"
         return self._build_option_error(step.name, problem, remedy)
 
@@ -433,7 +436,10 @@ class _StatementParser:
             if not 1 <= step.batches_max <= BATCHES_MAX:
                 raise self._build_option_error(f"{option}.batches_max", "is out of bounds", f"write 1 to {BATCHES_MAX}")
             if step.rows_min:
-                problem = "cannot be combined with batches_max, because the last batch touches no row"
+                problem = (
+                    "cannot be combined with batches_max, because batches repeat until one touches no row, and that"
+                    " last batch would always fall below rows_min"
+                )
                 raise self._build_option_error(f"{option}.rows_min", problem, "remove it")
             if not syntax.changes_rows(sql):
                 problem = "is set for a plain SELECT, whose rows do not show whether anything is left"

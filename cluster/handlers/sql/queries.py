@@ -32,7 +32,10 @@ async def observe_target(statement: Statement, values: Mapping[str, str], transa
         # A query with EXISTS or count(*) always returns a row, which would keep every resource forever.
         if row == (False,):
             problem = f"`keep_if` of {statement.name} returns {row[0]} instead of no row"
-            raise AttemptError(f"{problem}; put the condition in WHERE, so that it finds no row")
+            raise AttemptError(
+                f"{problem}; move the query's test into its WHERE clause, so that the query returns a row only if the"
+                " resource must be kept"
+            )
         raise Keep(_extract_reason(row) or f"`keep_if` of {statement.name} finds a row")
     row = await _fetch_first_row(transaction, statement.unless, values)
     if row is not None:

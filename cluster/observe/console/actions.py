@@ -289,7 +289,7 @@ async def plan_timed_hold(visit: Visit) -> Plan:
         if response.timed:
             return Result(f"The resource is held {until}")
         problem = "The leader's version does not support holds that expire. Remove the hold by hand when you are done."
-        return Result("The resource is held without an end", [problem])
+        return Result("The resource is held until somebody removes the hold", [problem])
 
     effects = (
         f"Postpones the deletion {until}; the grace of {format_remaining(found.grace_ms)} follows.",

@@ -238,8 +238,8 @@ class Tip:
             case RecordKind.ENTRY:
                 if index != self.next_index or term < self.previous_term or term > self.metadata.term:
                     raise InvalidRecord(
-                        f"entry {index} of term {term} follows entry {self.next_index - 1} of term "
-                        f"{self.previous_term}, in term {self.metadata.term}"
+                        f"entry {index} of term {term} follows entry {self.next_index - 1} of term"
+                        f" {self.previous_term}, while the node's current term is {self.metadata.term}"
                     )
                 self.next_index = index + 1
                 self.previous_term = term

@@ -23,7 +23,7 @@ from tests.programs import program
 from tests.support.waiting import until
 
 RECOVERY = "docs/operations/disaster-recovery.md"
-WHEN_TO_RESUME = "tonight, as soon as your programs can reach the cluster"
+WHEN_TO_RESUME = "as soon as your programs can reach the cluster"
 LOST_S = 5
 GRACE_S = 10
 NAMESPACES = {"python": "default", "node": "default", "render": "render"}

@@ -90,7 +90,7 @@ async def test_i13_minio_prefix_behind_an_object_is_not_gone(minio, fence, keys)
     await write(minio, *keys)
     async with minio.handler(fence) as handler:
         for _ in ("the object", "its marker") if fence == "version" else ("the object",):
-            with pytest.raises(ObservationError, match="lists nothing below") as raised:
+            with pytest.raises(ObservationError, match="hides everything below") as raised:
                 await handler.observe({"prefix": "t/a/"})
             assert raised.value.of_target
             await minio.client.delete_object(Bucket=minio.name, Key="t/a")
@@ -221,7 +221,7 @@ async def test_i13_seaweedfs_marker_that_hides_keys_fails(versioned, monkeypatch
     await write(versioned, UNSPELLABLE, "t/p/b1")
     await versioned.client.delete_object(Bucket=versioned.name, Key=UNSPELLABLE)
     async with versioned.handler("none") as handler:
-        with pytest.raises(ObservationError, match="cannot list what follows"):
+        with pytest.raises(ObservationError, match="cannot continue its listing"):
             await attempt_to_the_end(handler)
 
 

@@ -168,7 +168,7 @@ async def test_mended_statement_has_no_warning(database, doubtful, told, mended)
 async def test_keep_if_that_answers_false(database):
     await fill(database, 30)
     wrong = statement(keep_if="SELECT owner <> '' FROM uploads WHERE id = :id")
-    assert "put the condition in WHERE" in await error_of(database, wrong)
+    assert "into its WHERE clause" in await error_of(database, wrong)
     await assert_cleans(database, statement(keep_if="SELECT 1 FROM uploads WHERE id = :id AND owner <> ''"))
 
 

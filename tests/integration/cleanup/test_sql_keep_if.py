@@ -128,7 +128,7 @@ async def test_i14_keep_if_is_asked_before_unless_and_observe(database):
 @pytest.mark.parametrize("keep_if", [f"SELECT EXISTS ({KEEP_IF})", KEEP_IF.replace("SELECT", "SELECT count(*)")])
 async def test_an_answer_of_false_neither_keeps_nor_deletes(database, keep_if):
     async with database.handler(database.statement(BARE, keep_if=keep_if, observe=OBSERVE)) as handler:
-        with pytest.raises(ObservationError, match="put the condition in WHERE"):
+        with pytest.raises(ObservationError, match="into its WHERE clause"):
             await handler.observe(HERE)
         assert (await handler.clean(call_of(handler, HERE))).verdict is Verdict.FAILED
     assert await database.rows() == {42: 50}

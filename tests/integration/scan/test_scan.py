@@ -349,7 +349,7 @@ def test_warns_when_cluster_remembers_no_keeps(site):
         ("other", "file:path={path}", "root=NAME"),
         ("root", "file:path=x/{path}", "nothing around"),
         ("root", "file:path={path}.bak", "nothing around"),
-        ("copy", "file:path={path}", "no node has marked"),
+        ("copy", "file:path={path}", "has the marker file"),
         ("root", "file:pth={path}", "refuses --cleanup for every thing"),
     ],
 )
@@ -405,7 +405,7 @@ def test_listed_folder_with_used_content_is_safe(site):
         "referenced": ["a/1", "job"],
         "unexplained": ["lost"],
         "missing": ["absent"],
-        "skipped": ["a: other listed things lie within it"],
+        "skipped": ["a: deleting it would also delete other entries of the listing, which lie within it"],
     }
 
 

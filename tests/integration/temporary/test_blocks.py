@@ -140,7 +140,7 @@ def test_use_refuses_what_it_cannot_protect(node, tmp_path):
         refused(use(theirs), garbagetruck.TargetInUse)
         refused(use(theirs.path.parent), garbagetruck.TargetOverlaps)
         (mounted := tmp_path / theirs.path.name).touch()  # as if only its folder were mounted here
-        refused(use(mounted), InvalidArgument, "no root above it")
+        refused(use(mounted), InvalidArgument, "none of its parent folders is a root")
 
 
 def test_use_needs_only_the_right_to_lease(node, admin):

@@ -73,8 +73,8 @@ def test_entry_allows_its_place_and_no_more(entry, allowed, refused):
         ("s3://media", "whole store"),
         ("file:/mnt/v1", "whole store"),
         ("s3://twice/t/", "could mean"),
-        ("/moved/t/", "shares its targets with /first"),
-        ("/first/t/", "shares its targets with /moved"),
+        ("/moved/t/", "cannot be told apart from /first"),
+        ("/first/t/", "cannot be told apart from /moved"),
     ],
 )
 def test_entry_that_allows_nothing_is_named(entry, why):

@@ -52,7 +52,9 @@ async def test_explain_and_reacquire_report_keep(api):
     assert not (await use(api, "r", "a", keep=True)).kept
     told = await explain(api)
     assert told.kept
-    assert told.summary.endswith("not cleaned until `lease acquire --unkeep`; its last use ended 0s ago: kept by ann")
+    assert told.summary.endswith(
+        "temporary again with `lease acquire --unkeep`; its last use ended 0s ago: kept by ann"
+    )
     assert (await acquire(api, "r", "a")).kept
     assert "it is not cleaned, because its target was kept before" in (await explain(api)).summary
 
@@ -61,7 +63,9 @@ async def test_keep_is_explained_after_events_expire(api):
     await use(api, "r", "a", keep=True)
     api.gateway.apply(at_ms=api.gateway.clock_ms + 8 * 86_400_000 + 1_000)
     api.gateway.machine._state.events.clear()
-    assert (await explain(api)).summary == "kept 8d ago, and not cleaned until `lease acquire --unkeep`"
+    assert (
+        await explain(api)
+    ).summary == "kept 8d ago, so it is not cleaned unless you make it temporary again with `lease acquire --unkeep`"
 
 
 async def test_i13_kept_step_is_never_reported_deleted(api):

@@ -93,7 +93,7 @@ def test_detects_stale_read(story: Story) -> None:
     story.acquired("M", "a", 20, 30, token=6)
     story.looked("a", 40, 50, "L")
     (found,) = found_in(story)
-    assert "look by c at n1: with the leases of request of L" in found
+    assert "look by c at n1: the response listed the leases of request of L" in found
 
 
 def test_detects_lost_acquire(story: Story) -> None:

@@ -188,7 +188,7 @@ def test_commands_have_flags_of_their_kind(name: str) -> None:
         (["cleanup", "discard", "a"], "add --yes to confirm"),
         (["cleanup", "resume", "--release-brake"], "add --yes to confirm"),
         (["cleanup", "resume", "--all-namespaces"], "add --yes to confirm"),
-        (["cleanup", "resume", "--all-namespaces", "--release-brake"], "brake of the whole fleet"),
+        (["cleanup", "resume", "--all-namespaces", "--release-brake"], "brake of the whole cluster"),
         (["cleanup", "close-breaker", "http"], "add --yes to confirm"),
         (["cleanup", "fleet-brake", "--disabled"], "add --yes to confirm"),
         (["cleanup", "fleet-brake"], "no setting was given"),

@@ -204,7 +204,7 @@ def test_storage_is_added_to_the_config(folder, after):
     (folder / "secrets/db.password").write_text("secret")
     assert init().stderr == ""
     assert secrets_of(folder)["truck"]["db.password"] == b"secret"
-    assert "another storage" in refusal(folder, "--postgres", f"{DSN}2", exits=2)
+    assert "a different storage" in refusal(folder, "--postgres", f"{DSN}2", exits=2)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

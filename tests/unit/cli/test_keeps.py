@@ -99,7 +99,7 @@ async def test_forgetting_keeps_needs_confirmation(api):
     assert line in await output_of(api, "status")
     assert (await fields(api, "namespace get"))["usage"]["keeps"] == 1
     assert (await fields(api, "namespace limits --keeps-mib-max 1"))["keeps_mib_max"] == 1
-    assert "will be forgotten" in await output_of(api, "namespace limits --keeps-mib-max 0", 2)
+    assert "will forget all of them" in await output_of(api, "namespace limits --keeps-mib-max 0", 2)
     assert (await fields(api, "status"))["keeps"]["count"] == 1
     await output_of(api, "namespace limits --keeps-mib-max 0 --yes")
     assert (await fields(api, "namespace limits"))["keeps_mib_max"] == 0
@@ -169,7 +169,7 @@ async def test_i13_target_that_was_deleted_and_kept_without_a_lease_is_called_ke
     )
     summary = (await fields(api, "resource explain a"))["summary"]
     assert summary.startswith("kept 0s ago")
-    assert "; before that: deleted file:/a" in summary
+    assert "; before it was kept: deleted file:/a" in summary
 
 
 async def test_forgotten_use_of_a_kept_name_is_told(api):

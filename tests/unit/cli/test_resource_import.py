@@ -68,7 +68,7 @@ def test_flags_supply_line_defaults() -> None:
         (b"# uploads", "at '# uploads"),
         (b'{"resource": "a", "cleanup": "file:path=a", "cleanup": "file:path=b"}', "'cleanup' is given twice"),
         (b'{"labels": ' + b"[" * 40 + b"]" * 40 + b"}", "nested more than 32 levels"),
-        (b"7", "is not an object"),
+        (b"7", "is not a JSON object"),
         (b'{"resource": "\\ud800", "cleanup": "file:path=a"}', "not valid Unicode"),
         (b" " * LINE_BYTES_MAX + b" {}", "is longer than 1048576 bytes"),
         ({"cleanup": "file:path=a"}, "resource is null; write the resource's name"),

@@ -75,7 +75,7 @@ async def test_i9_end_of_every_wait_shows_what_goes_and_lifts_no_pause(two_resto
         assert "a running program" in said
         assert "cleanups are resumed in" not in said
     assert (machine.count_in_doubt(), machine.cleanups_paused) == ({}, True)
-    assert "no namespace has a wait" in await output_of(two_restored, f"{line} --yes", None)
+    assert "no namespace is waiting" in await output_of(two_restored, f"{line} --yes", None)
 
 
 async def test_i9_end_of_every_wait_is_offered_only_after_the_longest(two_restored):
@@ -127,7 +127,9 @@ async def test_each_hold_of_a_refusal_has_a_critical_notice(restored, keeps):
 
 
 async def test_i14_thing_in_doubt_is_erased_only_by_its_name(restored):
-    assert "1 thing in doubt" in await output_of(restored, "cleanup now --all --reason full --yes")
+    assert "skips 1 thing that a program may have kept" in await output_of(
+        restored, "cleanup now --all --reason full --yes"
+    )
     async with garbagetruck.connect(f"127.0.0.1:{restored.port}") as truck:
         (error,) = await truck.cleanups.settle_many(
             [await truck.cleanups.get("old")], Verdict.NOW, reason="full", actor="op"

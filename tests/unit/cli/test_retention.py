@@ -61,7 +61,7 @@ async def test_namespace_set_says_what_a_grace_changes(api):
     await output_of(api, said.split("`")[1].removeprefix("garbagetruck "))
     assert (await fields(api, "namespace get"))["cleanup"]["scratch_grace_ms"] == 10_000
     said = await output_of(api, "namespace set --scratch-grace 3h")
-    assert "from 10s to 2h.\nA scratch grace only shortens" in said
+    assert "from 10s to 2h.\nThe scratch grace (for" in said
     assert "--scratch-grace" in await output_of(api, "namespace set --scratch-grace 400d", 1)
 
 

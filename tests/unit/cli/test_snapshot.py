@@ -280,7 +280,7 @@ def test_restore_reports_result_and_next_steps(folder: Path, config: Path, tmp_p
 def test_i14_restore_warns_of_a_level_that_repeats_no_keeps(folder: Path, config: Path, level: int) -> None:
     config.write_text(config.read_text().replace("[node]", f"[node]\nfeature_level = {level}"))
     reported = json.loads(run("restore", "--from", folder, *ALONE, config).stdout)
-    assert ("cannot repeat their lost keeps" in reported["may_be_missing"]) == (level == 9)
+    assert ("cannot resend the keeps" in reported["may_be_missing"]) == (level == 9)
 
 
 def test_i2_restore_warns_of_missing_journal(folder: Path, config: Path) -> None:

@@ -109,7 +109,7 @@ async def test_hold_that_an_old_leader_made_endless_is_reported(site, monkeypatc
     await site.lease("a")
     change_answers(monkeypatch, "ResourceService.Hold", lambda answer: answer.ClearField("timed"))
     page = await site.confirm(await site.submit("/r/default/a", "/do/keep-for"))
-    assert (page.status, "held without an end" in page.text) == (409, True)
+    assert (page.status, "held until somebody removes the hold" in page.text) == (409, True)
 
 
 async def test_each_state_has_the_name_of_the_command_line(site):

@@ -77,7 +77,7 @@ class TestALeader:
         [
             (AddVoter("n3", "disk-n3"), "n3 is already a voter"),
             (AddVoter("n4", ""), "it is not known which disk n4 has"),
-            (AddVoter("n4", "other"), "n4 is connected with the disk disk-n4, and not with other"),
+            (AddVoter("n4", "other"), "n4 is connected, but reports the disk id disk-n4 instead of other"),
             (AddVoter("n5", "disk-n5"), "n5 is not connected"),
             (AddVoter("n9", "disk-n9"), "the disk disk-n9 was removed; n9 needs an empty folder"),
             (RemoveVoter("n4"), "n4 is not a voter"),

@@ -98,7 +98,9 @@ class TestAFounderThatWasFoundedAgain:
     def test_i2_wiped_founder_is_refused_permanently(self, tmp_path: Path) -> None:
         first, again = self.lost(tmp_path)
         assert first.refuses(again) == FOUNDED_ANEW
-        with pytest.raises(FoundedTwice, match=r"n1 knows node n2 of cluster c by another disk.*member remove n2"):
+        with pytest.raises(
+            FoundedTwice, match=r"n1 has a different disk on record for node n2 of cluster c.*member remove n2"
+        ):
             again.admission.on_refusal(FOUNDED_ANEW, "n1", None)
         with pytest.raises(FoundedTwice) as caught:
             Node(tmp_path, "n2", "disk-n2-anew")
