@@ -237,7 +237,10 @@ class LastVoter(PreconditionFailed):
 
 
 class StoresDiffer(PreconditionFailed):
-    """A handler's stores, such as its folders or buckets, are not the same on all voting nodes."""
+    """A handler's stores, such as its folders or buckets, are not the same on all voting nodes.
+
+    This is also raised if too few of them answered, or if another request changed the recorded stores meanwhile.
+    """
 
 
 class QuorumAtRisk(PreconditionFailed):

@@ -63,7 +63,7 @@ class Scenario:
     throwaway_only: bool = False
     """True if the scenario could harm a real cluster, so that it is refused with --endpoints."""
     by_name_only: bool = False
-    """True if the scenario runs only when it is named, because it is slow or needs another program."""
+    """True if the scenario runs only when it is named, for example because it is slow or needs another program."""
     storage: str = "directory"
     handlers: str = ""
     minio: bool = False

@@ -908,7 +908,10 @@ class Temporary(ShortTracebacks, ABC):
             raise
 
     def _unlock_and_abandon_leases(self, unused: list[Held], error: BaseException) -> None:
-        """Unlock these locations, and give up their leases without waiting, because entering the block has failed."""
+        """Release the file locks of `unused`, and give up their leases without waiting.
+
+        This is for a block that could not be entered, or that goes on without these leases after a timeout.
+        """
         _release_file_locks(unused, error)
         for each in unused:
             if each.block:

@@ -75,7 +75,10 @@ class StoreReport:
         return f"leader transfer --to {min(able, key=lambda each: len(disabled[each]))}" if able else ""
 
     def duplicate_handler_warnings(self) -> Iterator[str]:
-        """Yield a warning for each pair of the leader's handlers that reach the same store under different targets."""
+        """Yield a warning if two of the leader's handlers use one store, but have different targets for the same data.
+
+        Each handler is compared with the first handler that uses the store.
+        """
         for place, one, other in find_duplicate_handlers(dict(self._leader.stores) if self._leader else {}):
             yield (
                 f"the handlers {one!r} and {other!r} both use {place} under different targets, so neither"

@@ -538,7 +538,10 @@ class Archiver(LeadershipObserver):
     # -- leading ----------------------------------------------------------------------------------------------
 
     async def _archive_while_leader(self, epoch: int) -> None:
-        """Archive entries until this node stops being the leader. Errors propagate to `run`, which retries."""
+        """Archive entries until this node stops being the leader, or its log no longer matches the archive.
+
+        Errors propagate to `run`, which retries.
+        """
         writer = Writer(await self.keeper.reserve(), epoch)
         with self.keeper.confirmation.confirm_on_success():
             span = await self.storage.archive.resume(writer)
