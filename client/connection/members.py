@@ -42,7 +42,7 @@ POLL_S_MAX = 30.0
 PAUSE_AFTER_REFUSAL_S = 10.0
 """How long to wait before polling a discovered node again, if it refused this client or is in another cluster."""
 PAUSE_AFTER_SLOW_FORK_S = 60.0
-"""How long clients skip optional connection attempts, after any connection attempt has delayed a fork."""
+"""How long clients do not connect to spare nodes after a fork had to wait for a connection attempt to end."""
 
 
 class Known(NamedTuple):

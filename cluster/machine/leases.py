@@ -395,7 +395,8 @@ def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Ref
 def release_holder(state: State, operation: ReleaseHolder) -> LeasesReleased:
     """Release a limited number of a holder's leases, oldest first, and report how many remain.
 
-    Leases that were acquired more than `ENTRY_LAG_MS` after the request was received are not released.
+    A request may be applied long after a node received it. Leases that were acquired more than `ENTRY_LAG_MS` after its
+    receipt are not released, because the caller cannot have meant them.
     """
     key = (operation.namespace, operation.holder)
     limit = min(operation.limit, state.bounds.expirations_per_batch_max)

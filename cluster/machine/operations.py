@@ -243,7 +243,7 @@ class ReleaseLeases(Entry, frozen=True):
     on_behalf: bool = False
     """True if somebody other than the holder releases the leases.
 
-    The holder may still rely on each lease until the lease's deadline.
+    The holder may still rely on each lease until the lease's deadline, unless the lease is a ticket.
     """
     actor: str = ""
     """Who releases the leases. Both `actor` and `reason` are set only with `on_behalf`."""
@@ -303,7 +303,7 @@ class ReleaseHolder(Entry, frozen=True):
     on_behalf: bool = False
     """True if somebody other than the holder releases the leases.
 
-    The holder may still rely on each lease until the lease's deadline.
+    The holder may still rely on each lease until the lease's deadline, unless the lease is a ticket.
     """
     actor: str = ""
     reason: str = ""

@@ -1448,10 +1448,7 @@ class RequestTable(BaseTable):
         return self._last
 
     def after(self, number: int) -> Iterator[tuple[int, int]]:
-        """Iterate over the rows after `number`, as (number, number) pairs.
-
-        Callers expect (number, key) pairs, and a view of this table uses a row's number as its key.
-        """
+        """Iterate over the rows after `number`, as (number, key) pairs. Here, a row's key is simply its number."""
         return ((each, each) for each in range(max(number + 1, self._first), self._last + 1))
 
     def _find_row_number(self, encoded_key: bytes) -> int | None:
