@@ -48,6 +48,7 @@ class Heartbeat {
    * By key: `{ key, record, request, isBlock, releases, keeping, leaving, unused }`. `releases` are those under way.
    * `leaving`: a release may have been applied. `unused`: its release failed, and the heartbeat repeats it.
    * `incarnation`: the header of the last answer that knew the lease. `sending`: its Release calls in flight.
+   * `mayBeCleaned`: a release without a keep may have been applied, so the lease must not be acquired again.
    */
   #leases = new Map();
   /** The latest releases, by lease id: whether each kept its resource. */
@@ -296,6 +297,7 @@ class Heartbeat {
       await call("LeaseService.Release", { leaseId: lease.record.id, keepResource, movedAway, keptAs }, timeoutMs);
     } catch (error) {
       lease.leaving = wasLeaving || mayHaveApplied(error);
+      lease.mayBeCleaned ||= mayHaveApplied(error) && !keepResource; // after a keep, it is either kept or still leased
       this.#mayCountOthers ||= mayHaveApplied(error);
       this.#mayLackLeases ||= follows(this.#incarnation, lease.incarnation); // the recovery has skipped this lease
       throw error;
@@ -471,7 +473,7 @@ class Heartbeat {
         const isOfEarlierSession = lease.record.sessionId !== this.#record.id;
         const isLostInRestore = isUnknown && follows(message.header, lease.incarnation);
         if (isLostInRestore && lease.sending) continue; // the release may still succeed; if not, it asks for a recovery
-        if (isLostInRestore && (!lease.leaving || lease.keeping)) {
+        if (isLostInRestore && (!lease.mayBeCleaned || lease.keeping)) {
           missing.push(() => this.#acquireAnew(lease));
         } else if (!lease.unused && (this.#isResumable(error) || (this.#resume && isUnknown && isOfEarlierSession))) {
           missing.push(() => this.#takeBack(lease));
@@ -526,7 +528,7 @@ class Heartbeat {
       this.#lose(lease, `${why}: the node that answered is too old to check that it is the same resource`);
     }
     if (!this.#leases.has(lease.key)) return this.#leaked.addLease(record.id);
-    Object.assign(lease, { record, incarnation, leaving: false });
+    Object.assign(lease, { record, incarnation, leaving: false, mayBeCleaned: false });
     tell({ key: lease.key, record });
   }
 }

@@ -244,6 +244,9 @@ class Registration:
         self._leases.register_anew(tracked.lease, message)
         self._state.tracked[tracked.lease.id] = tracked
         self._reacquired_count += 1
+        if tracked.has_unanswered_keep:  # That keep was for the former lease.
+            tracked.has_unanswered_keep = False
+            tracked.leaving = False
 
     async def _record_leases_recovered(self, incarnation: Incarnation) -> None:
         """Record that the cluster has all leases again, log that, and wake the callers of `registered_anew`."""
@@ -457,11 +460,14 @@ class Registration:
         trigger the cleanup or make the resource permanent.
         """
         is_first = not tracked.leaving
+        had_unanswered_keep = tracked.has_unanswered_keep
+        is_protected = is_first or had_unanswered_keep
         tracked.leaving = True
+        tracked.has_unanswered_keep = False
         incarnation = self._caller.connection.incarnation.number
         try:
             with self._tracking_lease_change():
-                await self._send_release(tracked, timeout, is_first=is_first, keep_resource=keep_resource)
+                await self._send_release(tracked, timeout, is_protected=is_protected, keep_resource=keep_resource)
         except (LeaseEnded, LeaseNotFound) as error:
             tracked.lease.lost.set(error.message)
             self._state.tracked.pop(tracked.lease.id, None)
@@ -471,6 +477,10 @@ class Registration:
             raise
         except Unavailable:
             tracked.leaving = not is_first  # The lease is still held, unless an earlier release may have been applied.
+            tracked.has_unanswered_keep = had_unanswered_keep
+            raise
+        except OutcomeUnknown:
+            tracked.has_unanswered_keep = keep_resource and is_protected
             raise
         self._record_release(tracked, kept=keep_resource)
         if keep_resource:
@@ -480,11 +490,12 @@ class Registration:
             self._leases.keeps.remember((self._caller.namespace, lease.resource), kept, incarnation)
 
     async def _send_release(
-        self, tracked: TrackedLease, timeout: float | None, *, is_first: bool, keep_resource: bool
+        self, tracked: TrackedLease, timeout: float | None, *, is_protected: bool, keep_resource: bool
     ) -> None:
         """Send the release.
 
-        If the lease was meanwhile acquired again under a new id, repeat the release with that id.
+        If the lease was meanwhile acquired again under a new id, repeat the release with that id. `is_protected` is
+        True if no earlier release can have led to the resource's cleanup.
         """
         while True:
             lease_id = tracked.lease.id
@@ -498,14 +509,14 @@ class Registration:
                 )
             except (LeaseEnded, LeaseNotFound) as error:
                 if tracked.lease.id == lease_id and self._may_reacquire_before_release(
-                    tracked, error, is_first=is_first
+                    tracked, error, is_protected=is_protected
                 ):
                     await self._recover_before_release(tracked, self._caller.resolve_timeout_s(timeout))
                 if tracked.lease.id == lease_id:
                     raise
 
     def _may_reacquire_before_release(
-        self, tracked: TrackedLease, error: LeaseEnded | LeaseNotFound, *, is_first: bool
+        self, tracked: TrackedLease, error: LeaseEnded | LeaseNotFound, *, is_protected: bool
     ) -> bool:
         """Return True if a lease whose release failed with `error` may safely be acquired again."""
         if self._state.is_over or tracked.lease.lost.is_given_back:
@@ -514,7 +525,7 @@ class Registration:
             return self._state.resumes and error.metadata.get("end_reason") == SESSION_EXPIRED
         # If an earlier release was applied, the resource may have been cleaned. The lease must then not be acquired
         # again.
-        may_be_held = is_first or tracked.wish is Wish.KEEP
+        may_be_held = is_protected or tracked.wish is Wish.KEEP
         return may_be_held and (self._state.resumes or incarnation_from_error(error).follows(tracked.incarnation))
 
     async def _recover_before_release(self, tracked: TrackedLease, within_s: float) -> None:

@@ -81,6 +81,11 @@ class TrackedLease:
     """The session's pending action for the lease. Only `apply_event` changes it."""
     leaving: bool = False
     """True if a release was sent and may have been applied."""
+    has_unanswered_keep: bool = False
+    """True if only keeps may have been applied, and the latest one ended without an answer.
+
+    Either the keep or the lease then protects the resource. If a restore loses both, the lease is acquired again.
+    """
     moved_away: bool = False
     """True if the program has renamed or removed the temporary file.
 
@@ -135,7 +140,8 @@ class TrackedLease:
     @property
     def should_exist(self) -> bool:
         """True if the lease should be active on the cluster, and so must be recovered if the cluster lacks it."""
-        is_being_released = self.leaving and self.wish is not Wish.KEEP
+        is_being_kept = self.wish is Wish.KEEP or self.has_unanswered_keep
+        is_being_released = self.leaving and not is_being_kept
         if self.wish is Wish.ABANDON or is_being_released:
             return False
         return self.needs_heartbeats_even_if_lost or not self.lease.lost.is_set()

@@ -548,6 +548,29 @@ async def test_i9_release_in_flight_survives_a_restore(script, resume, keep):
     assert node.requests("Release")[-1].keep_resource == keep
 
 
+async def test_i15_lease_with_unanswered_keep_survives_a_restore(script):
+    """Either the keep or the lease protected the resource, and the restore has lost both."""
+    body = """
+        const truck = await connect(given.address);
+        const session = await truck.session({ ttlMs: 3000 });
+        const restored = new Promise((resolve) => session.once("restored", resolve));
+        const lease = await session.acquire("held", { cleanup: { handler: "file", path: "held" } });
+        await assert.rejects(lease.release({ keepResource: true, timeoutMs: 500 }), { kind: "outcome-unknown" });
+        await session.acquire("signal");
+        await restored;
+        await truck.close();
+    """
+    cluster = Cluster(ttl_ms=3_000)
+    async with nodes(1) as (node,):
+        cluster.serve(node)
+        node.answer("Release", refusal(grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"))
+        running = asyncio.create_task(script(body, address=node.address))
+        await eventually(lambda: running.done() or "signal" in cluster.leases.values())
+        cluster.restore()
+        await running
+    assert [each.resource for each in cluster.acquired].count("held") == 2
+
+
 @pytest.mark.parametrize(("version", "remedy"), [("", "waits for the first start of n2"), ("0.1.0", "upgrade every")])
 async def test_low_feature_level_names_its_cause(script, version, remedy):
     members = [

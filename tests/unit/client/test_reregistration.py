@@ -8,8 +8,8 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from garbagetruck.client import Cleanup, Session
-from garbagetruck.client.errors import ResourceHasOtherHolders, Unavailable
+from garbagetruck.client import Cleanup, Lease, Session
+from garbagetruck.client.errors import OutcomeUnknown, ResourceHasOtherHolders, Unavailable
 from garbagetruck.v1.lease_pb2 import AcquireResponse
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import FakeClock, Node, lease, refusal, truck_of, unavailable
@@ -44,6 +44,35 @@ async def test_i1_refused_release_still_reregisters_lease(
         await session.release(lease, keep_resource=True)
     await disaster(cluster, clock, session)
     assert cluster.leases == {lease.id: "a"}
+
+
+async def keep_without_answer(node: Node, session: Session, lease: Lease) -> None:
+    release = node.next_answer("Release")
+    node.answer("Release", refusal(grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"))
+    with pytest.raises(OutcomeUnknown):
+        await session.release(lease, keep_resource=True, timeout=0.1)
+    node.answer("Release", release)
+
+
+async def test_i15_lease_with_unanswered_keep_is_reregistered(
+    cluster: Cluster, node: Node, clock: FakeClock, session: Session
+) -> None:
+    """Either the keep or the lease protected the resource, and the restore has lost both."""
+    lease = await session.acquire("a")
+    await keep_without_answer(node, session, lease)
+    await disaster(cluster, clock, session)
+    assert cluster.leases == {lease.id: "a"}
+    await disaster(cluster, clock, session)
+    assert cluster.leases == {lease.id: "a"}
+
+
+async def test_i14_unanswered_keep_can_be_retried_after_restore(cluster: Cluster, node: Node, session: Session) -> None:
+    lease = await session.acquire("a")
+    await keep_without_answer(node, session, lease)
+    cluster.restore()
+    await session.release(lease, keep_resource=True)
+    assert cluster.released == ["a"]
+    assert node.requests("Release")[-1].keep_resource
 
 
 async def test_i4_failed_release_is_repeated_after_restore(
