@@ -362,7 +362,7 @@ async def read_stored_source(
                 term = entry.term
                 written_ms = entry.archived_at_ms
         except ArchiveDamaged as error:
-            raise SourceDamaged(f"{error}; restore to the entry before it with --at {error.index - 1}") from error
+            raise SourceDamaged(_describe_damaged_archive(error, has_cluster=has_cluster)) from error
         except FormatTooNew as error:
             raise SourceDamaged(f"entry {last_index + 1}: {error}; {error.remedy}") from error
     if not has_cluster:
@@ -379,6 +379,13 @@ async def read_stored_source(
         count,
         base.damaged,
     )
+
+
+def _describe_damaged_archive(error: ArchiveDamaged, *, has_cluster: bool) -> str:
+    """Return the error with its remedy. `has_cluster` is True if the cluster existed before the damaged entry."""
+    if has_cluster:
+        return f"{error}; restore to the entry before it with --at {error.index - 1}"
+    return f"{error}; the storage has no earlier state of the cluster, so restore from another copy"
 
 
 async def _require_snapshot_matches_archive(storage: Storage, plan: Plan, header: SnapshotHeader) -> None:
@@ -483,6 +490,12 @@ async def _iter_intact_payloads(
             # A backend that reads in pages may have dropped the intact entries just before the damaged one.
             async for payload in _iter_intact_payloads(storage, incarnation, first_index, error.index - 1):
                 yield payload
+            _log.warning(
+                "archived_entries_unreadable",
+                first_index=error.index,
+                last_index=min(error.next_index - 1, last_index),
+                risk="the wait after the restore does not cover the TTLs of leases that these entries granted",
+            )
             first_index = error.next_index
         except EntriesMissing:
             return

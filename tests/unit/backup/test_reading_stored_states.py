@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from garbagetruck.cluster.backup.recovery import restore, snapshots
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, SourceDamaged
@@ -259,9 +260,28 @@ async def test_i1_i9_restore_covers_ttl_after_lost_segment(tmp_path, monkeypatch
 
         found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point())
         source = await read_stored_source(storage, found, Point(index=2), location="", skips={}, level=LEVEL_NEWEST)
-        assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
+        with capture_logs() as logged:
+            assert await find_longest_omitted_ttls(storage, found, source) == {"": 3_600_000}
+        assert [(each["event"], each["first_index"], each["last_index"]) for each in logged] == [
+            ("archived_entries_unreadable", 3, 1_999)
+        ]
         with pytest.raises(SourceDamaged, match=r"--at 2$"):
             await read_stored_source(storage, found, Point(), location="", skips={}, level=LEVEL_NEWEST)
+
+
+async def test_damage_before_the_founding_advises_no_earlier_point(tmp_path):
+    with ThreadPoolExecutor(1) as executor:
+        storage = DirectoryStorage(tmp_path, "c", executor)
+        await storage.incarnations.reserve(FIRST, by="a test")
+        writer = Writer(FIRST, 1)
+        await storage.archive.begin_span(writer, 1)
+        await storage.archive.append(writer, [ArchivedEntry(1, 1, b"", 7)])
+        next(tmp_path.rglob("*.seg")).unlink()
+
+        found = await make_restore_plan(storage, await storage.incarnations.list_reservations(), Point())
+        with pytest.raises(SourceDamaged) as raised:
+            await read_stored_source(storage, found, Point(), location="", skips={}, level=LEVEL_NEWEST)
+        assert "--at" not in str(raised.value)
 
 
 async def test_i9_live_cluster_is_detected_during_long_read(
