@@ -407,7 +407,7 @@ def set_explain_retention(
     invocation.confirm(f"All namespaces will forget the leases, cleanups and failures that ended more than {age} ago.")
     run_with_client(invocation, lambda truck: truck.resources.bound_stories(keep / 1_000))
     print_result(
-        invocation.output, {"stories_ms_max": keep}, "stories_ms_max", f"`resource explain` can look back {age}"
+        invocation.output, {"stories_ms_max": keep}, "stories_ms_max", f"the cluster now remembers events for {age}"
     )
 
 

@@ -360,7 +360,7 @@ def breaker(operator):
         operator.run(f"garbagetruck lease acquire s{number} --ttl 1s --cleanup http:path=s{number}")
     said = operator.until_told("the breaker of handler http is open")
     assert "s0" in operator.follow(said, "--handler http")
-    assert "cleanups of http go on" in operator.follow(said, "close-breaker")
+    assert "cleanups of http are resumed" in operator.follow(said, "close-breaker")
 
 
 @follows("handler list")
