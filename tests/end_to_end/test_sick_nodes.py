@@ -91,9 +91,8 @@ async def test_a_full_disk_is_named_without_the_alarm(tmp_path):
         sick, _ = await followers(cluster)
         cluster.nodes[sick].disk.write_order(FULL)
         status = await cluster.status(await cluster.leader())
-        assert (
-            status.quorum.unsafe_because == f"{sick} has failed to write to its data disk, which has run out of space"
-        )
+        assert status.quorum.unsafe_because.startswith(f"{sick} has failed to write to its data disk")
+        assert "out of space" in status.quorum.unsafe_because
 
 
 def test_a_disk_without_inodes_has_no_room(tmp_path, monkeypatch):

@@ -58,7 +58,8 @@ class Checker:
                 continue
             with journal.open("rb") as file:
                 file.seek(offset)
-                lines = [each for each in file if each.endswith(b"\n")]
+                written = file.read()  # In one piece, because a line that is still being written could come in two.
+            lines = [each for each in written.splitlines(keepends=True) if each.endswith(b"\n")]
             self._offsets[journal] += sum(map(len, lines))
             for line in lines:
                 self._note(json.loads(line))
