@@ -191,7 +191,7 @@ def test_each_refusal_is_explained_exactly(disaster: Disaster, tmp_path: Path) -
         disaster.restore(disaster.source / "new")
     with pytest.raises(RestoreRefused, match="incarnation 1 is not above 1"):
         disaster.restore(new, incarnation=1)
-    with pytest.raises(RestoreRefused, match="above 8191"):
+    with pytest.raises(RestoreRefused, match="maximum of 8191"):
         disaster.restore(new, incarnation=8_192)
     content = disaster.config.read_text()
     disaster.config.write_text(content.replace("[node]", "[node]\nfeature_level = 1"))
