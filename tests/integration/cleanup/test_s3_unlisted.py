@@ -157,7 +157,7 @@ async def test_i13_seaweedfs_object_without_a_version_is_not_gone(plain):
     async with plain.handler("version") as handler:
         assert (await attempt(handler, {"key": "t/a"})).verdict is Verdict.FAILED
         assert (await attempt(handler, {"prefix": "t/"})).verdict is Verdict.GOES_ON
-        with pytest.raises(ObservationError, match="'t/a' is left"):
+        with pytest.raises(ObservationError, match="'t/a' was not deleted"):
             await handler.observe({"prefix": "t/"})
     assert await readable(plain, "t/a", "t/a/b") == ["t/a"]
 
