@@ -90,9 +90,7 @@ class Attempts(Generic[ResponseT]):
         """The send time of the first unanswered attempt that may have been applied, or None if there is none."""
         return min((*self._in_flight.values(), *self._uncertain), default=None)
 
-    async def run_single_attempt(
-        self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int
-    ) -> tuple[ResponseT, int]:
+    async def run_single(self, attempt_call: Coroutine[Any, Any, ResponseT], sent_ns: int) -> tuple[ResponseT, int]:
         """Run one attempt to completion, and return its response and send time."""
         try:
             return await attempt_call, sent_ns
@@ -100,7 +98,7 @@ class Attempts(Generic[ResponseT]):
             self._record_failure(failure, sent_ns)
             raise
 
-    async def run_overlapping_attempt(
+    async def run_overlapping(
         self,
         attempt_call: Coroutine[Any, Any, ResponseT],
         sent_ns: int,
@@ -622,12 +620,17 @@ class Connection:
         remaining_s = timeout_s
         while remaining_s > 0:
             endpoint = self._endpoints.current
+            sent_ns = self.world.boottime_ns()
             within_s = attempt_timeout_s(timeout_s, remaining_s, len(self._endpoints), renews=renews)
             failure: grpc.aio.AioRpcError | None = None
             error: GarbageTruckError | None
             try:
-                send = partial(self._send_attempt, endpoint, select, request)
-                answer = await self._run_attempt(attempts, endpoint, send, within_s, remaining_s)
+                if len(self._endpoints) - len(self._endpoints.learned) > 1:
+                    answer = await attempts.run_single(self._send_attempt(endpoint, select, request, within_s), sent_ns)
+                else:
+                    attempt = self._send_attempt(endpoint, select, request, remaining_s)
+                    may_give_up = partial(self._may_time_out_attempt, endpoint)
+                    answer = await attempts.run_overlapping(attempt, sent_ns, within_s, may_give_up)
                 error = self._error_if_outdated_or_other_cluster(endpoint, incarnation_from_response(answer[0]))
                 if error is None:
                     return _build_reply(*answer, attempts)
@@ -659,24 +662,6 @@ class Connection:
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         self.outage.record_call_timeout(last, timeout_s, deadline, renews=renews)
         raise _choose_timeout_error(last, attempts, mutates=mutates)
-
-    def _run_attempt(
-        self,
-        attempts: Attempts[ResponseT],
-        endpoint: Endpoint,
-        send: Callable[[float], Coroutine[Any, Any, ResponseT]],
-        within_s: float,
-        remaining_s: float,
-    ) -> Awaitable[tuple[ResponseT, int]]:
-        """Make one attempt, and wait up to `within_s` seconds for a response. `send` takes the request's timeout.
-
-        If only one address is configured, the request stays in flight for the rest of the call (see `Attempts`).
-        """
-        sent_ns = self.world.boottime_ns()
-        if len(self._endpoints) - len(self._endpoints.learned) > 1:
-            return attempts.run_single_attempt(send(within_s), sent_ns)
-        may_give_up = partial(self._may_time_out_attempt, endpoint)
-        return attempts.run_overlapping_attempt(send(remaining_s), sent_ns, within_s, may_give_up)
 
     def _should_skip_empty_node(self, response: object) -> bool:
         """Return True if the responding node has no cluster state yet, and there are other nodes to try."""

@@ -27,9 +27,9 @@ async def test_i1_late_answer_counts_from_its_send_time() -> None:
 
     async with Attempts[str]() as attempts, asyncio.timeout(60.0):
         with pytest.raises(grpc.aio.AioRpcError):
-            await attempts.run_overlapping_attempt(slow(), 1, 0.01, connected)
+            await attempts.run_overlapping(slow(), 1, 0.01, connected)
         may_answer.set()
-        assert await attempts.run_overlapping_attempt(silence(), 2, 60.0, connected) == ("renewed", 1)
+        assert await attempts.run_overlapping(silence(), 2, 60.0, connected) == ("renewed", 1)
 
 
 async def test_earlier_failure_does_not_end_later_attempt() -> None:
@@ -48,15 +48,15 @@ async def test_earlier_failure_does_not_end_later_attempt() -> None:
 
     async with Attempts[str]() as attempts, asyncio.timeout(60.0):
         with pytest.raises(grpc.aio.AioRpcError):
-            await attempts.run_overlapping_attempt(broken(), 1, 0.01, connected)
-        assert await attempts.run_overlapping_attempt(answered(), 2, 60.0, connected) == ("renewed", 2)
+            await attempts.run_overlapping(broken(), 1, 0.01, connected)
+        assert await attempts.run_overlapping(answered(), 2, 60.0, connected) == ("renewed", 2)
 
 
 async def test_exit_leaves_no_running_task() -> None:
     before = asyncio.all_tasks()
     async with Attempts[str]() as attempts:
         with pytest.raises(grpc.aio.AioRpcError):
-            await attempts.run_overlapping_attempt(silence(), 1, 0.01, connected)
+            await attempts.run_overlapping(silence(), 1, 0.01, connected)
     assert asyncio.all_tasks() == before
 
 
@@ -78,7 +78,7 @@ async def test_unconnected_attempt_waits_for_its_error() -> None:
 
     async with Attempts[str]() as attempts, asyncio.timeout(60.0):
         with pytest.raises(ConnectionRefusedError):
-            await attempts.run_overlapping_attempt(refused(), 1, 0.01, connecting)
+            await attempts.run_overlapping(refused(), 1, 0.01, connecting)
 
 
 def refusal(code: grpc.StatusCode, details: str) -> grpc.aio.AioRpcError:
@@ -105,7 +105,7 @@ async def test_i11_abandoned_attempt_may_stay_uncertain(
 
     async with Attempts[str]() as attempts, asyncio.timeout(60.0):
         with pytest.raises(grpc.aio.AioRpcError):
-            await attempts.run_overlapping_attempt(refused(), 1, 0.01, connected)
+            await attempts.run_overlapping(refused(), 1, 0.01, connected)
         assert attempts.uncertain_since_ns == 1
         may_end.set()
         assert await attempts.wait_for_attempts_in_flight(60.0) is None
@@ -124,8 +124,8 @@ async def test_late_answer_counts_after_last_attempt_fails() -> None:
 
     async with Attempts[str]() as attempts, asyncio.timeout(60.0):
         with pytest.raises(grpc.aio.AioRpcError):
-            await attempts.run_overlapping_attempt(slow(), 1, 0.01, connected)
+            await attempts.run_overlapping(slow(), 1, 0.01, connected)
         with pytest.raises(grpc.aio.AioRpcError, match="no leader"):
-            await attempts.run_overlapping_attempt(refused(), 2, 60.0, connected)
+            await attempts.run_overlapping(refused(), 2, 60.0, connected)
         may_answer.set()
         assert await attempts.wait_for_attempts_in_flight(60.0) == ("acquired", 1)
