@@ -37,8 +37,7 @@ Commands for operators:
   tls        Make and renew certificates of nodes, the API and clients.
   access     Make tokens, check a grants file, and show your own grant.
   namespace  Create namespaces, and set their limits and retention.
-  handler    Show handlers, and confirm that a handler's folder, bucket or
-             database has moved.
+  handler    Show handlers, and confirm that their data has moved.
   session    Show and close sessions.
   member     List, add and remove the cluster's members.
   leader     Show the leader, or transfer leadership.

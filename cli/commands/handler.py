@@ -16,7 +16,7 @@ from garbagetruck.cluster.access.grants import ALL, READ
 
 app = typer.Typer(
     name="handler",
-    help="Show handlers, and confirm that a handler's folder, bucket or database has moved.",
+    help="Show handlers, and confirm that their data has moved.",
     no_args_is_help=True,
 )
 

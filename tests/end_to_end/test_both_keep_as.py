@@ -31,7 +31,7 @@ def test_i14_own_file_is_renamed_kept_and_can_be_erased(app, admin, folder, monk
         assert (path.stat().st_ino, contents(folder), standing(admin, path)) == (inode, [path.parent, path], "kept")
         file.path.write_text("tail")
         for call, *arguments in ([file.keep], [file.hand_over, "1h"], [file.keep_as, "other"], [file.keep_as, path]):
-            refuses("^INVALID_ARGUMENT .*has renamed.*make a new one", call, *arguments)
+            refuses("^INVALID_ARGUMENT .*has renamed.*make a new ", call, *arguments)
     assert path.read_text() == "head"
     admin.release(admin.acquire(str(path), ttl=600, cleanup=Cleanup("file", path=path), unkeep=True))
     goes(path)

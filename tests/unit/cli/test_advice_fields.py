@@ -27,9 +27,9 @@ REFUSALS = {
         "erase it with `garbagetruck lease acquire --unkeep --ttl 1s --cleanup file:path=a AT folder` [NOT_IN_GRACE]"
     ),
     "cleanup history": (
-        "the history is kept in a storage, and this node has none. To set up a storage, use `up --storage folder`, "
-        "or [storage] in the configuration. To see recent deletions without a storage, "
-        "run `garbagetruck cleanup list --state done AT` [STORAGE_ABSENT]"
+        "the history is kept in a storage, and this node has none. To see recent deletions without a storage, "
+        "run `garbagetruck cleanup list --state done AT`. To set up a storage, use `up --storage folder`, "
+        "or [storage] in the configuration [STORAGE_ABSENT]"
     ),
 }
 EXITS = {"NAMESPACE_NOT_FOUND": 4, "QUOTA_EXCEEDED": 1, "NOT_IN_GRACE": 5, "STORAGE_ABSENT": 5}

@@ -57,7 +57,7 @@ def test_risky_scenarios_need_throwaway_cluster() -> None:
 @pytest.mark.parametrize(
     ("arguments", "reported"),
     [
-        (["--scenario", "aquire"], "aquire; there are acquire, acquire-follower"),
+        (["--scenario", "aquire"], "aquire; choose from acquire, acquire-follower"),
         (["--target", "etcd"], "needs the program `etcd`"),
         (["--target", "postgres", "--scenario", "acquire"], "only the scenario lifecycle"),
         (["--target", "postgres", "--endpoints", "CLOSED"], "throw-away"),

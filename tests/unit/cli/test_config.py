@@ -191,7 +191,7 @@ def test_check_probes_store_handlers(config: Path, closed_port) -> None:
     result = CliRunner(env=secrets).invoke(app, ["config", "check", "--config", str(config)])
     assert result.exit_code == 1
     assert re.findall(r"^Error: ([\w.]+)", result.stderr, re.MULTILINE) == ["handlers.orders", "handlers.blobs"]
-    assert "Warning: handlers.orders.statements.upload: it has no `observe`" in result.stderr
+    assert "Warning: handlers.orders.statements.upload: this statement has no `observe`" in result.stderr
     assert "Warning: handlers.blobs: cleaning a prefix leaves unfinished uploads behind" in result.stderr
     shown = CliRunner(env=secrets).invoke(app, ["config", "show", "--config", str(config)])
     assert shown.exit_code == 0

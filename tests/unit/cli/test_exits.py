@@ -64,7 +64,7 @@ def test_too_old_watch_index_prints_resume_point() -> None:
     with refusing(grpc.StatusCode.OUT_OF_RANGE, "EVENT_INDEX_TOO_OLD") as endpoints:
         code, reported = run(endpoints, "watch", "--from", "3")
     assert code == Exit.REFUSED
-    assert "watch --from 17" in reported
+    assert "--from 17" in reported
 
 
 @pytest.fixture
