@@ -168,10 +168,10 @@ def _describe_history_coverage(invocation: Invocation, found: History) -> Iterat
         found.history_since_wall_ms, found.history_until_wall_ms, shapes.format_unix_ms_as_local_time
     )
     for gap in found.gaps:
-        yield (
-            "Warning: the history"
-            f" {words.describe_gap(gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_unix_ms_as_local_time)}"
+        missing = words.describe_gap(
+            gap.since_wall_ms, gap.until_wall_ms, gap.reason, shapes.format_unix_ms_as_local_time
         )
+        yield f"Warning: the history {missing}"
     if found.limited_by_grant:
         yield words.LIMITED_BY_GRANT
 

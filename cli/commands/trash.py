@@ -140,7 +140,8 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
         versions = Counter(each.path for each in found.entries if each.path)
         for entry in done:
             if versions[entry.path] > 1:
-                which = f"the newest of {versions[entry.path]} versions, trashed at {shapes.format_unix_ms_as_local_time(entry.trashed_ms)}"
+                trashed_at = shapes.format_unix_ms_as_local_time(entry.trashed_ms)
+                which = f"the newest of {versions[entry.path]} versions, trashed at {trashed_at}"
                 print_note(f"{entry.path}: this is {which}; --until chooses an older one")
         code = _print_result(
             invocation.output, trash, plan.newest, done, failed, "Would restore" if dry_run else "Restored"

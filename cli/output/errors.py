@@ -213,9 +213,11 @@ def _suggest_diagnostic_command(error: errors.GarbageTruckError, invocation: Inv
     """Suggest a command that helps to investigate the error, or return "" if there is none."""
     if error.reason == "NAMESPACE_CHANGED":
         namespace = error.metadata.get("namespace", invocation.namespace)
-        return f"check the current settings with {format_inline_command(invocation, 'namespace get', namespace)} before you retry"
+        command = format_inline_command(invocation, "namespace get", namespace)
+        return f"check the current settings with {command} before you retry"
     if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
-        return f"{format_inline_command(invocation, 'resource get', invocation.resource)} {REMEDY_OF_RESOURCE[error.reason]}"
+        command = format_inline_command(invocation, "resource get", invocation.resource)
+        return f"{command} {REMEDY_OF_RESOURCE[error.reason]}"
     return expand_commands(invocation, REMEDY_OF_REASON.get(error.reason, ""))
 
 
