@@ -463,6 +463,7 @@ class Registration:
         had_unanswered_keep = tracked.has_unanswered_keep
         is_protected = is_first or had_unanswered_keep
         tracked.leaving = True
+        tracked.is_keep_in_flight = keep_resource and is_protected
         tracked.has_unanswered_keep = False
         incarnation = self._caller.connection.incarnation.number
         try:
@@ -482,6 +483,8 @@ class Registration:
         except OutcomeUnknown:
             tracked.has_unanswered_keep = keep_resource and is_protected
             raise
+        finally:
+            tracked.is_keep_in_flight = False
         self._record_release(tracked, kept=keep_resource)
         if keep_resource:
             lease = tracked.lease
@@ -500,7 +503,7 @@ class Registration:
         while True:
             lease_id = tracked.lease.id
             try:
-                return await self._lease_calls.release(
+                await self._lease_calls.release(
                     lease_id,
                     timeout,
                     keep_resource=keep_resource,
@@ -514,6 +517,8 @@ class Registration:
                     await self._recover_before_release(tracked, self._caller.resolve_timeout_s(timeout))
                 if tracked.lease.id == lease_id:
                     raise
+            if tracked.lease.id == lease_id:
+                return
 
     def _may_reacquire_before_release(
         self, tracked: TrackedLease, error: LeaseEnded | LeaseNotFound, *, is_protected: bool

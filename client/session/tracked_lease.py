@@ -81,6 +81,8 @@ class TrackedLease:
     """The session's pending action for the lease. Only `apply_event` changes it."""
     leaving: bool = False
     """True if a release was sent and may have been applied."""
+    is_keep_in_flight: bool = False
+    """True while a keep is waiting for its answer, if only keeps may have been applied."""
     has_unanswered_keep: bool = False
     """True if only keeps may have been applied, and the latest one ended without an answer.
 
@@ -140,7 +142,7 @@ class TrackedLease:
     @property
     def should_exist(self) -> bool:
         """True if the lease should be active on the cluster, and so must be recovered if the cluster lacks it."""
-        is_being_kept = self.wish is Wish.KEEP or self.has_unanswered_keep
+        is_being_kept = self.wish is Wish.KEEP or self.is_keep_in_flight or self.has_unanswered_keep
         is_being_released = self.leaving and not is_being_kept
         if self.wish is Wish.ABANDON or is_being_released:
             return False

@@ -10,9 +10,9 @@ from google.protobuf.message import Message
 
 from garbagetruck.client import Cleanup, Lease, Session
 from garbagetruck.client.errors import OutcomeUnknown, ResourceHasOtherHolders, Unavailable
-from garbagetruck.v1.lease_pb2 import AcquireResponse
+from garbagetruck.v1.lease_pb2 import AcquireResponse, ReleaseResponse
 from tests.support.waiting import eventually
-from tests.unit.client.fake_cluster import FakeClock, Node, lease, refusal, truck_of, unavailable
+from tests.unit.client.fake_cluster import FakeClock, Node, abort, lease, refusal, truck_of, unavailable
 from tests.unit.client.restorable import TTL_S, Cluster
 
 
@@ -64,6 +64,55 @@ async def test_i15_lease_with_unanswered_keep_is_reregistered(
     assert cluster.leases == {lease.id: "a"}
     await disaster(cluster, clock, session)
     assert cluster.leases == {lease.id: "a"}
+
+
+async def test_i15_lease_is_reregistered_while_its_keep_is_in_flight(
+    cluster: Cluster, node: Node, clock: FakeClock, session: Session
+) -> None:
+    """The keep may end without an answer, and no later heartbeat would look for the lease."""
+    recovered = asyncio.Event()
+
+    async def lose_answer(request: Any, context: Any) -> None:
+        await recovered.wait()
+        await abort(context, refusal(grpc.StatusCode.UNKNOWN, "OUTCOME_UNKNOWN"))
+
+    lease = await session.acquire("a")
+    node.answer("Release", lose_answer)
+    keeping = asyncio.create_task(session.release(lease, keep_resource=True, timeout=40.0))
+    await eventually(lambda: node.requests("Release"))
+    await disaster(cluster, clock, session)
+    assert not keeping.done()
+    clock.advance(20.0)
+    recovered.set()
+    with pytest.raises(OutcomeUnknown):
+        await keeping
+    assert cluster.leases == {lease.id: "a"}
+
+
+@pytest.mark.parametrize("applied_before_restore", [False, True])
+async def test_i14_keep_in_flight_goes_on_with_the_reregistered_lease(
+    cluster: Cluster, node: Node, clock: FakeClock, session: Session, applied_before_restore: bool
+) -> None:
+    """The new lease has the cleanup, so an answer about the former lease does not finish the keep."""
+    recovered = asyncio.Event()
+
+    async def answer_late(request: Any, context: Any) -> Message:
+        if applied_before_restore and not recovered.is_set():
+            await recovered.wait()
+            return ReleaseResponse()
+        await recovered.wait()
+        return await cluster._Release(request, context)
+
+    lease = await session.acquire("a")
+    node.answer("Release", answer_late)
+    keeping = asyncio.create_task(session.release(lease, keep_resource=True, timeout=40.0))
+    await eventually(lambda: node.requests("Release"))
+    await disaster(cluster, clock, session)
+    assert cluster.leases == {lease.id: "a"}
+    recovered.set()
+    await keeping
+    assert (cluster.leases, cluster.released) == ({}, ["a"])
+    assert all(each.keep_resource for each in node.requests("Release"))
 
 
 async def test_i14_unanswered_keep_can_be_retried_after_restore(cluster: Cluster, node: Node, session: Session) -> None:
