@@ -195,7 +195,8 @@ def test_check_names_missing_rights_and_kinds(kube):
     assert kube.handler().check() == []
     problems = kube.handler(kinds=["pods", "secrets", "jobs", "nodes", "a.example.org"], namespaces=["batch"]).check()
     assert problems[0] == "the account may not get or delete secrets in batch; allow it with a Role"
-    assert [each.split()[5] for each in problems[1:]] == ["jobs", "nodes", "a.example.org"]
+    for kind, problem in zip(["jobs", "nodes", "a.example.org"], problems[1:], strict=True):
+        assert f"has no namespaced kind {kind};" in problem
 
 
 def test_the_values_give_the_chart_a_token(kube):
