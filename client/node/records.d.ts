@@ -116,7 +116,6 @@ export interface CleanupRecord extends CleanupProgress {
   resource: string;
   /** What holds it back, such as "hold", "paused", "brake" or "no_worker"; and the same in a sentence. */
   blockedBy: string;
-  inDoubt: boolean;
   blockedBecause: string;
   /** The commands that remove it, such as "resource forget". */
   blockedAdvice: string[];
@@ -124,6 +123,9 @@ export interface CleanupRecord extends CleanupProgress {
   lastHolder: string;
   /** After a failure: where its parameters lead now, if that is not `target`. */
   newTarget: string;
+  inDoubt: boolean;
+  /** True if a running program had locked the target at the handler's last check. */
+  locked: boolean;
 }
 
 export interface Story {
