@@ -25,8 +25,8 @@ def cluster(request, tmp_path_factory):
 @pytest.fixture
 def site(cluster):
     """Every test leaves the cluster healthy, without a dead letter or an open breaker."""
-    cluster.until_healthy()
     try:
+        cluster.until_healthy()
         yield cluster
         cluster.until_healthy()
     finally:
