@@ -195,6 +195,16 @@ def missing_handler_error(handler: str) -> CallError:
     )
 
 
+def _lacks_id(root: TemporaryRoot) -> bool:
+    """Return True if the root is a folder whose id this node does not know yet. A bucket never has an id."""
+    return not root.id and not root.location.startswith(BUCKET_SCHEME)
+
+
+def _root_without_id_error(call: Call, handler: str) -> CallError:
+    """Return the error for a root whose id this node does not know yet. Clients then try another node."""
+    return errors.handler_disabled(handler, call.node.cleanups.disabled().get(handler, "its root has no id yet"))
+
+
 def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
     """Raise `CallError` if a local path matched no root on this node, but appears to belong to some root."""
     location = full_path_or_url(place)
@@ -206,8 +216,8 @@ def _refuse_unknown_root(call: Call, place: temporary_pb2.Place) -> None:
         raise invalid_place_error(call, f"{place.root} is a worker's root, but the cluster has no handler for it")
     for handler, root in _temporary_roots(call):
         is_within = any(each and f"{location}/".startswith(f"{each}/") for each in (root.location, root.real))
-        if not root.id and not root.location.startswith(BUCKET_SCHEME) and (is_within or place.root_id):
-            raise errors.handler_disabled(handler, call.node.cleanups.disabled().get(handler, "its root has no id yet"))
+        if _lacks_id(root) and (is_within or place.root_id):
+            raise _root_without_id_error(call, handler)
         if is_within:
             raise invalid_place_error(
                 call, f"{root.location} is not the folder that the nodes see there; mount their folder at that path"
@@ -340,8 +350,12 @@ def check_root(call: Call, seen: lease_pb2.SeenRoot, cleanup: CleanupSpec) -> No
         return
     expected = (cleanup.handler, {key: value for key, value in cleanup.parameters if key != "path"}, seen.id)
     roots = (root for handler, root in _temporary_roots(call) if (handler, root.parameters, root.id) == expected)
-    if not any(seen.path in (root.location, root.real) for root in roots):
-        raise invalid_place_error(call, f"{seen.path} is not the root that the handler {cleanup.handler!r} cleans now")
+    if any(seen.path in (root.location, root.real) for root in roots):
+        return
+    for handler, root in _temporary_roots(call):
+        if handler == cleanup.handler and _lacks_id(root) and seen.path in (root.location, root.real):
+            raise _root_without_id_error(call, handler)
+    raise invalid_place_error(call, f"{seen.path} is not the root that the handler {cleanup.handler!r} cleans now")
 
 
 async def prefetch_root_info(call: Call, root_id: str, machine: str) -> None:

@@ -146,6 +146,17 @@ async def test_i17_node_that_lacks_a_place_sends_the_client_on(api, prefixes):
         assert await Caller(api.channel, "admin").reason("FindOwner", **named) == "HANDLER_DISABLED"
 
 
+@pytest.mark.parametrize(("root_id", "reason"), [("", "HANDLER_DISABLED"), ("1" * 32, "INVALID_ARGUMENT")])
+async def test_i16_node_that_has_not_read_a_roots_id_sends_the_client_on(api, root_id, reason):
+    """After an operator has confirmed a new root, the nodes find its marker one after another."""
+    root = TemporaryRoot(location="/srv/scratch", parameters={"bucket": "media"}, id=root_id)
+    api.bucket.temporary_roots = lambda: [("media", root)]
+    cleanup = {"handler": "media", "parameters": {"bucket": "media", "key": f"ours/{DRAWN}"}}
+    seen = {"path": "/srv/scratch", "id": "2" * 32}
+    asked = {"resource": "new", "holder": "admin", "ttl_ms": 10_000, "cleanup": cleanup, "root": seen}
+    assert await Caller(api.channel, "admin").reason("Acquire", **asked) == reason
+
+
 async def test_i17_bucket_is_nobodys_only_if_no_node_has_its_handler(api):
     await outcome(api.admin.temp_file("s3://media/ours/"))
     api.bucket.prefixes, statuses = [], api.peers.statuses
