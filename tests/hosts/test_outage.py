@@ -226,7 +226,8 @@ async def test_killed_leader_and_rolling_restart_fail_no_request(project, cluste
                 await cluster.drain(node_id)
                 cluster.serve(node_id)
                 await cluster.until_all_serve()
-    statuses = [each.status for site in sites for view in VIEWS for each in site.sent(view, began_s)]
-    print(f"\n{len(statuses)} requests")
-    assert set(statuses) == {200}
+    for site in sites:
+        requests = [each for view in VIEWS for each in site.sent(view, began_s)]
+        print(f"\n{site.name}: {len(requests)} requests, p99 {p99_ms(requests)} ms")
+        assert [each for each in requests if each.status != 200] == []
     await eventually(lambda: not left_over(sites, cluster.files, tmp_path / "tmp"))
