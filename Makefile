@@ -176,10 +176,11 @@ $(VENV)/.%-installed: $(RUNTIME)
 	@touch $@
 
 # In a new checkout, each worker would compile all tests and libraries at once. This does it once, in two halves.
+# Importing the files is enough for that, so pytest looks for no test functions in them.
 $(VENV)/.compiled-unit: HALF := tests/unit
 $(VENV)/.compiled-others: HALF := --ignore tests/unit
 $(COMPILED): $(DEVELOPMENT)
-	@$(BIN)/python -m pytest --collect-only -qq $(HALF) >/dev/null 2>&1 || true
+	@$(BIN)/python -m pytest --collect-only --override-ini python_functions=none $(HALF) >/dev/null 2>&1 || true
 	@touch $@
 
 # A failure is no error here: tests use the machine's own programs, or say what they left out (tests/programs.py).
