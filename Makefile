@@ -57,7 +57,7 @@ measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(ETCD) $(PYTH
 # Each part has a time limit, and runs even if another has failed.
 # Its clusters see the disk of a fixed size, as those of the tests do.
 # CHAOS="--seeds 50 --scenario kill-leader --soak 30s --mass 0 --no-tests" runs less; see chaos/README.md.
-chaos: $(DEVELOPMENT) $(PROGRAMS) ## the long chaos and simulation run
+chaos: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## the long chaos and simulation run
 	FIXED_DISK_DEVICES=$$(stat -L -c %d "$${TMPDIR:-/tmp}" /tmp .) $(BIN)/python tools/run_chaos.py $(CHAOS)
 
 # The machine's own PostgreSQL is enough; tests/programs.yml has one where there is none.

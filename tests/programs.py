@@ -26,6 +26,14 @@ def program(name):
     return Path(found) if found else leave_out(name)
 
 
+def node_modules(name):
+    """The npm packages that make has installed, for the client ("node") or for the checks ("javascript")."""
+    folder = Path(sys.prefix, name)
+    if not (folder / ".installed").exists():
+        leave_out("npm")
+    return folder / "node_modules"
+
+
 def postgres(folder=None):
     """PostgreSQL's programs, found as the product finds them."""
     from garbagetruck.storage.embedded.server import PostgresNotFound, find_binaries

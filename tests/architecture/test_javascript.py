@@ -6,13 +6,12 @@ The checks run in a copy, because Node.js looks for packages beside the code, an
 import json
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from tests.architecture.checkout import ROOT
-from tests.programs import leave_out, program
+from tests.programs import leave_out, node_modules, program
 
 SETTINGS = ROOT / "tools/javascript"
 UNCHECKED = {line for line in (SETTINGS / "unchecked.txt").read_text().splitlines() if not line.startswith("#")}
@@ -27,13 +26,6 @@ def files_like(*patterns):
     return [name for name in names if (ROOT / name).is_file()]
 
 
-def packages(name):
-    folder = Path(sys.prefix, name)
-    if not (folder / ".installed").exists():
-        leave_out("npm")
-    return folder / "node_modules"
-
-
 @pytest.fixture
 def copy(tmp_path):
     """The checkout's JavaScript, with its packages and the settings of the checks."""
@@ -43,8 +35,8 @@ def copy(tmp_path):
         (tmp_path / name).write_bytes(header + (ROOT / name).read_bytes())
     for name in ("biome.jsonc", "tsconfig.json"):
         shutil.copy(SETTINGS / name, tmp_path)
-    (tmp_path / "node_modules").symlink_to(packages("javascript"))
-    (tmp_path / "client/node/node_modules").symlink_to(packages("node"))
+    (tmp_path / "node_modules").symlink_to(node_modules("javascript"))
+    (tmp_path / "client/node/node_modules").symlink_to(node_modules("node"))
     return tmp_path
 
 

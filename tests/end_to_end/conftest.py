@@ -4,7 +4,6 @@ turn. And programs that use the clients.
 
 import json
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,7 +16,7 @@ from tests.cluster_fixtures.local import LocalCluster, steady_cluster
 from tests.end_to_end.apps import _shared_app, app, new_app  # noqa: F401
 from tests.end_to_end.client_drivers import ProcessDriver, PythonDriver
 from tests.integration.temporary.conftest import admin, folder, node, variables  # noqa: F401
-from tests.programs import program
+from tests.programs import node_modules, program
 
 
 @pytest.fixture
@@ -55,8 +54,8 @@ def node_project(tmp_path_factory: pytest.TempPathFactory) -> Path:
     package.mkdir(parents=True)
     for name in (*json.loads((source / "package.json").read_text())["files"], "package.json", "package-lock.json"):
         shutil.copy(source / name, package)
-    flags = ("--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund", "--no-update-notifier")
-    subprocess.run([program("npm"), "ci", *flags], cwd=package, check=True)
+    # A copy and no link, because some tests run as a user who cannot see the checkout.
+    shutil.copytree(node_modules("node"), package / "node_modules", symlinks=True)
     shutil.copy(Path(__file__).with_name("client_driver.js"), project)
     return project
 
