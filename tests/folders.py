@@ -15,5 +15,5 @@ def empty(folder):
 
 def mounts_in(folder):
     """The mount points at or below a folder, the oldest first."""
-    real = folder.resolve()
-    return [Path(point) for point, _ in read_table_rows(MOUNTS, 4) if Path(point).is_relative_to(real)]
+    prefix = f"{folder.resolve()}/"  # this runs after thousands of tests, and comparing paths is slow
+    return [Path(point) for point, _ in read_table_rows(MOUNTS, 4) if f"{point}/".startswith(prefix)]
