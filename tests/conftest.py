@@ -63,7 +63,18 @@ _TESTS = Path(__file__).parent
 _FAILED = pytest.StashKey[bool]()
 _YOUNG_OBJECTS_MAX = 20_000
 """With the default of 700, the garbage collector takes a good part of the tests' time."""
-_ORDER = ("end_to_end", "deploy", "hosts", "integration", "contract", "released", "simulation", "architecture", "unit")
+_ORDER = (
+    "end_to_end",
+    "deploy",
+    "hosts",
+    "integration",
+    "contract",
+    "released",
+    "simulation",
+    "unit/client",
+    "architecture",
+    "unit",
+)
 """Tests that wait start first. Short ones that only compute come last, and keep every core busy to the end."""
 _WITH_ONE_NODE = {
     "test_client_contract",
@@ -159,7 +170,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Order the tests, and group those that one worker of pytest-xdist runs in turn."""
     parts = {path: path.relative_to(_TESTS).with_suffix("").parts for path in {item.path for item in items}}
     # The users of the shared cluster follow each other, because it costs processor time even while idle.
-    items.sort(key=lambda item: (_ORDER.index(parts[item.path][0]), "_shared_cluster" in item.fixturenames))
+    items.sort(key=lambda item: (_position(parts[item.path]), "_shared_cluster" in item.fixturenames))
     recorded = durations.recorded()
     for item in items:
         if durations.is_slow(item.nodeid, recorded):
@@ -208,6 +219,11 @@ def pytest_terminal_summary(terminalreporter):
     return results
 
 
+def _position(parts: tuple[str, ...]) -> int:
+    subfolder = "/".join(parts[:2])
+    return _ORDER.index(subfolder if subfolder in _ORDER else parts[0])
+
+
 def _group(parts: tuple[str, ...]) -> str:
     match parts[0]:
         case "end_to_end" if parts[1] in {"test_table", "outages"}:  # one node, and most of their time is waiting
@@ -222,5 +238,7 @@ def _group(parts: tuple[str, ...]) -> str:
             return "architecture"
         case "integration":  # each folder shares its servers
             return ".".join(parts[:2])
+        case "unit" if parts[1] == "client":  # they wait a lot, so the other workers shall compute meanwhile
+            return "unit.client"
         case _:  # each file builds its fixtures once
             return ".".join(parts)
