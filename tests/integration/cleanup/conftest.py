@@ -1,4 +1,4 @@
-"""One PostgreSQL server and one S3 server for the tests of the handlers that clean up there."""
+"""One PostgreSQL server and two S3 servers for the tests of the handlers that clean up there."""
 
 import functools
 import os
@@ -19,7 +19,7 @@ from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests import programs
 from tests.integration.cleanup.databases import Database
 from tests.integration.cleanup.mounting import Mounts
-from tests.integration.cleanup.s3_server import SeaweedServer
+from tests.integration.cleanup.s3_server import MinioServer, SeaweedServer
 from tests.integration.cleanup.stores import Bucket, bucket_of
 
 
@@ -44,7 +44,7 @@ async def database(database_server: EmbeddedPostgres, tmp_path: Path) -> AsyncIt
         yield made
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def s3_server() -> Iterator[SeaweedServer]:
     # A short path: there are sockets in it.
     folder = Path(tempfile.mkdtemp(prefix="garbagetruck-s3-"))
@@ -53,6 +53,12 @@ def s3_server() -> Iterator[SeaweedServer]:
             yield server
     finally:
         shutil.rmtree(folder)
+
+
+@pytest.fixture(scope="package")
+def minio_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MinioServer]:
+    with MinioServer(tmp_path_factory.mktemp("minio")) as server:
+        yield server
 
 
 @pytest.fixture

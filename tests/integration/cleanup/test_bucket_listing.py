@@ -27,13 +27,7 @@ def account(monkeypatch, tmp_path):
     use_test_account(monkeypatch, tmp_path)
 
 
-@pytest.fixture(scope="module")
-def minio(tmp_path_factory):
-    with MinioServer(tmp_path_factory.mktemp("minio")) as server:
-        yield server
-
-
-@pytest.fixture(params=["minio", pytest.param("s3_server", marks=pytest.mark.long)])
+@pytest.fixture(params=["minio_server", pytest.param("s3_server", marks=pytest.mark.long)])
 def server(request):
     return request.getfixturevalue(request.param)
 
@@ -45,8 +39,8 @@ async def store(server):
 
 
 @pytest.fixture
-async def plain(minio):
-    async with bucket_of(minio, versioned=False) as bucket:
+async def plain(minio_server):
+    async with bucket_of(minio_server, versioned=False) as bucket:
         yield bucket
 
 

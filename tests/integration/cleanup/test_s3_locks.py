@@ -14,7 +14,6 @@ from botocore.session import get_session
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet, Verdict
 from tests.integration.cleanup.calls import call_of
-from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import BELOW, CREDENTIALS, HERE, Bucket, attempt, bucket_of, count_requests
 from tests.integration.cleanup.vendor_stores import Batching, Google, error
 
@@ -24,12 +23,6 @@ UNTIL = "2090-01-01T00:00:00Z"
 LATER = "2091-01-01T00:00:00Z"
 HELD = {"ObjectLockLegalHoldStatus": "ON"}
 LOCKS = "garbagetruck.cluster.handlers.s3.locks"
-
-
-@pytest.fixture(scope="module")
-def minio_server(tmp_path_factory):
-    with MinioServer(tmp_path_factory.mktemp("minio")) as server:
-        yield server
 
 
 @pytest.fixture

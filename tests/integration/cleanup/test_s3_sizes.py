@@ -6,17 +6,10 @@ import pytest
 
 from garbagetruck.cluster.handlers.interface import Verdict
 from tests.integration.cleanup.calls import call_of
-from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import BELOW, HERE, bucket_of, count_requests
 from tests.integration.cleanup.vendor_stores import Batching, Google, error
 
 JOB = [f"tmp/job/{number}" for number in range(4)]
-
-
-@pytest.fixture(scope="module")
-def minio_server(tmp_path_factory):
-    with MinioServer(tmp_path_factory.mktemp("minio")) as server:
-        yield server
 
 
 @pytest.fixture(params=["minio_server", pytest.param("s3_server", marks=pytest.mark.long)])

@@ -13,18 +13,12 @@ from garbagetruck.cluster.handlers.s3.store import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import crooked_store
-from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
+from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY
 from tests.integration.cleanup.stores import BELOW, HERE, Bucket, attempt, bucket_of, note_single_deletions
 from tests.integration.cleanup.vendor_stores import Amazon, AmazonWithPolicy, Ceph, Google, error
 from tests.support.waiting import eventually
 
 JOB = [f"tmp/job/{number:02}" for number in range(30)]
-
-
-@pytest.fixture(scope="session")
-def minio_server(tmp_path_factory):
-    with MinioServer(tmp_path_factory.mktemp("minio")) as server:
-        yield server
 
 
 @pytest.fixture

@@ -7,16 +7,9 @@ from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationEr
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.store import Store
 from garbagetruck.cluster.handlers.settings import UNFENCED
-from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import attempt, bucket_of
 
 FENCES = pytest.mark.parametrize("fence", ["version", "none"])
-
-
-@pytest.fixture(scope="module")
-def minio_server(tmp_path_factory):
-    with MinioServer(tmp_path_factory.mktemp("minio")) as server:
-        yield server
 
 
 @pytest.fixture
