@@ -96,6 +96,7 @@ SAMPLES = {
 }
 
 
+@pytest.mark.long
 def test_checks_find_planted_mistakes_and_nothing_else(copy):
     for name, text in SAMPLES.items():
         (copy / name).write_text(text)

@@ -31,6 +31,7 @@ async def run(cluster, command, **environ):
     return ran.stdout + ran.stderr
 
 
+@pytest.mark.long
 async def test_recipe_runs_as_printed_and_shows_its_progress(tmp_path):
     async with staging_database() as staging, cleaning(tmp_path, staging.cleaner_dsn(), nodes=1) as (cluster, truck):
         await run(cluster, staging_recipe.ACQUIRE)
