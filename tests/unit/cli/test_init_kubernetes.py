@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import shlex
+import shutil
 import stat
 import tomllib
 from pathlib import Path
@@ -25,6 +26,23 @@ DIGEST = "@sha256:" + "a" * 64
 def folder(tmp_path):
     with contextlib.chdir(tmp_path):
         yield Path("truck")
+
+
+@pytest.fixture(scope="module")
+def first_folder(tmp_path_factory):
+    """What the first run writes. That is slow, so tests share copies of it."""
+    parent = tmp_path_factory.mktemp("first")
+    with contextlib.chdir(parent):
+        init(*FIRST)
+    return parent / "truck"
+
+
+@pytest.fixture
+def copy_of_first_folder(first_folder, folder):
+    shutil.copytree(first_folder, folder)
+
+
+already_written = pytest.mark.usefixtures("copy_of_first_folder")
 
 
 def init(*arguments, path="truck", exits=0):
@@ -77,8 +95,8 @@ def test_three_commands_install_the_cluster_and_the_example(folder):
     assert example == "kubectl apply --filename truck/example.yaml"
 
 
+@already_written
 def test_a_later_run_founds_nothing(folder):
-    init(*FIRST)
     assert [line for line in commands(*FIRST) if "found" in line or "install" in line] == []
     assert "found" not in values_of(folder)
 
@@ -97,8 +115,8 @@ def test_example_runs_as_the_nodes_do(folder):
     compile(container["args"][0], "example", "exec")
 
 
+@already_written
 def test_secrets_have_no_authority_key_and_no_admin_token(folder):
-    init(*FIRST)
     nodes, application = secrets_of(folder)["truck"], secrets_of(folder)["truck-app"]
     certified = ["api-truck", *(f"truck-{number}" for number in range(5))]
     assert {*nodes} == {"grants.toml", "ca.pem", *(f"{name}.{kind}" for name in certified for kind in ("pem", "key"))}
@@ -107,14 +125,14 @@ def test_secrets_have_no_authority_key_and_no_admin_token(folder):
     assert [name for name in contents(folder) if stat.S_IMODE((folder / name).stat().st_mode) != 0o600] == []
 
 
+@already_written
 def test_folder_has_the_whole_chart(folder):
-    init(*FIRST)
     chart = {name: content for name, content in contents(ROOT / "deploy/helm").items() if "__pycache__" not in name}
     assert contents(folder / "chart") == chart
 
 
+@already_written
 def test_certificate_has_every_name_of_the_service_and_the_pods(folder):
-    init(*FIRST)
     names = [
         "localhost",
         "truck",
@@ -127,8 +145,8 @@ def test_certificate_has_every_name_of_the_service_and_the_pods(folder):
     assert issuing.hosts_missing_from_certificate(issuing.read_certificate(folder / "tls/api-truck.pem"), names) == []
 
 
+@already_written
 def test_another_cluster_domain_gets_its_names_under_the_same_key(folder):
-    init(*FIRST)
     key = (folder / "tls/api-truck.key").read_bytes()
     edit(folder / "values.yaml", "replicas: 3", "replicas: 7\nclusterDomain: k8s.example")
     assert init().stderr == ""
@@ -145,8 +163,8 @@ def test_another_cluster_domain_gets_its_names_under_the_same_key(folder):
     assert "truck-6.key" in secrets_of(folder)["truck"]
 
 
+@already_written
 def test_changes_need_no_authority_key(folder):
-    init(*FIRST)
     for name in ("ca", "api-ca"):
         (folder / f"tls/{name}.key").unlink()
     edit(folder / "values.yaml", "replicas: 3", "replicas: 5\nclusterDomain: k8s.example")
@@ -162,15 +180,15 @@ def test_running_it_again_changes_nothing(folder):
 
 
 @pytest.mark.parametrize("name", ["values.yaml", "grants.toml", "example.yaml", "secrets.yaml", "chart/found.py"])
+@already_written
 def test_an_edit_stays(folder, name):
-    init(*FIRST)
     (folder / name).write_text(edited := (folder / name).read_text() + "# mine\n")
     init(*FIRST)
     assert (folder / name).read_text() == edited
 
 
+@already_written
 def test_options_correct_their_values_and_the_example(folder):
-    init(*FIRST)
     edit(folder / "values.yaml", "replicas: 3", "replicas: 5  # größer")
     before = (folder / "values.yaml").read_text()
     said = init("--claim", "files", "--image", "example.com/other:2", "--user", "7").stderr
@@ -182,8 +200,8 @@ def test_options_correct_their_values_and_the_example(folder):
     assert pod["volumes"][0]["persistentVolumeClaim"] == {"claimName": "files"}
 
 
+@already_written
 def test_no_option_undoes_an_edit(folder):
-    init(*FIRST)
     edit(folder / "values.yaml", '"uploads"', "mine")
     assert "--claim has no effect" in init(*FIRST).stderr
     assert "make the change there" in refusal(folder, "--claim", "other", exits=2)
@@ -193,8 +211,8 @@ def test_no_option_undoes_an_edit(folder):
 
 
 @pytest.mark.parametrize("after", ["", "\n\n# mine\nnodeSelector: { a: b }\n"], ids=["at the end", "in the middle"])
+@already_written
 def test_storage_is_added_to_the_config(folder, after):
-    init(*FIRST)
     (folder / "values.yaml").write_text((folder / "values.yaml").read_text().rstrip() + after)
     assert "secrets/db.password" in init("--postgres", DSN).stderr
     config = tomllib.loads(values_of(folder)["config"])
@@ -208,16 +226,16 @@ def test_storage_is_added_to_the_config(folder, after):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+@already_written
 def test_values_that_windows_has_saved_are_read(folder, encoding):
-    init(*FIRST)
     (folder / "values.yaml").write_text((folder / "values.yaml").read_text(), encoding=encoding, newline="\r\n")
     init("--claim", "files", "--postgres", DSN)
     assert values_of(folder)["volumes"][0]["persistentVolumeClaim"] == {"claimName": "files"}
     assert tomllib.loads(values_of(folder)["config"]).keys() == {"handlers", "storage"}
 
 
+@already_written
 def test_restore_installs_without_founding_and_stops_every_pod(folder):
-    init(*FIRST)
     edit(folder / "values.yaml", "restoring: false", "restoring: true")
     _, upgrade, delete = commands()
     assert upgrade == "helm upgrade --install truck truck/chart --namespace apps --values truck/values.yaml"
@@ -274,8 +292,8 @@ def test_missing_option_is_named(folder, flag):
     assert flag in refusal(folder, *FIRST[:position], *FIRST[position + 2 :], exits=2)
 
 
+@already_written
 def test_folder_stays_what_it_was_made_for(folder):
-    init(*FIRST)
     assert "the release apps/truck" in refusal(folder, "--kubernetes", "staging/truck", exits=2)
     init("--node", "n1", "--root", "/srv/uploads", path="machines")
     assert "machines" in init(*FIRST, path="machines", exits=2).stderr
@@ -302,14 +320,14 @@ def test_folder_stays_what_it_was_made_for(folder):
         ('["/srv/uploads"]', '["/etc/secrets"]', "overlaps"),
     ],
 )
+@already_written
 def test_mistake_in_the_values_is_named(folder, old, new, cause):
-    init(*FIRST)
     edit(folder / "values.yaml", old, new)
     assert cause in refusal(folder, exits=1)
 
 
+@already_written
 def test_root_without_a_volume_is_named(folder):
-    init(*FIRST)
     edit(folder / "values.yaml", '["/srv/uploads"]', '["/srv/upload"]')
     assert "the root /srv/upload is in none of the `volumeMounts`" in init().stderr
 
