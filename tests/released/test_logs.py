@@ -185,6 +185,7 @@ def test_changing_a_weight_fails_a_pinned_log(name, monkeypatch):
     assert WHY["weight"] in first_failure(short_histories())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("step", [step for _, step in migrations._STEPS], ids=lambda each: each.__name__)
 def test_skipping_a_migration_fails_a_pinned_log(step, monkeypatch):
     """Random upgrades cannot tell: after the upgrade they compare today's code with itself."""

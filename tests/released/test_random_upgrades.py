@@ -16,10 +16,11 @@ from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
 from tests.cluster_fixtures.releases import RELEASES, code_of
-from tests.support.sizes import sized
+from tests.support.sizes import long_except, sized
 from tests.unit.machine.upgrades import UpgradeWalker
 
-pytestmark = pytest.mark.parametrize("release", RELEASES)
+OLDEST, *_, NEWEST = RELEASES
+pytestmark = pytest.mark.parametrize("release", long_except(RELEASES, OLDEST, NEWEST))
 
 
 def replayed_by(code, histories):

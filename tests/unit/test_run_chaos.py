@@ -65,6 +65,7 @@ def test_only_an_undecided_part_runs_again(chaos, ends, code, said, tmp_path):
     assert (done.code, done.said) == (code, said)
 
 
+@pytest.mark.long
 def test_plan_has_all_scenarios_that_fit_memory(
     chaos: ModuleType, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
