@@ -28,18 +28,15 @@ def folder(tmp_path):
         yield Path("truck")
 
 
-@pytest.fixture(scope="module")
-def first_folder(tmp_path_factory):
-    """What the first run writes. That is slow, so tests share copies of it."""
-    parent = tmp_path_factory.mktemp("first")
-    with contextlib.chdir(parent):
-        init(*FIRST)
-    return parent / "truck"
-
-
 @pytest.fixture
-def copy_of_first_folder(first_folder, folder):
-    shutil.copytree(first_folder, folder)
+def copy_of_first_folder(folder, tmp_path_factory):
+    """The first run is slow, so it happens once, and later tests get a copy of its folder."""
+    first = tmp_path_factory.getbasetemp() / "first-kubernetes-folder"
+    if first.exists():
+        shutil.copytree(first, folder)
+    else:
+        init(*FIRST)
+        shutil.copytree(folder, first)
 
 
 already_written = pytest.mark.usefixtures("copy_of_first_folder")
