@@ -16,7 +16,7 @@ RUN /opt/build/bin/hatchling build --target wheel --directory /wheel \
 
 FROM python:3.12-slim-bookworm
 LABEL org.opencontainers.image.title="GarbageTruck" \
-    org.opencontainers.image.version="0.7.0" \
+    org.opencontainers.image.version="0.8.0" \
     org.opencontainers.image.licenses="Apache-2.0"
 RUN useradd --uid 10001 --user-group --home-dir /var/lib/garbagetruck --shell /usr/sbin/nologin garbagetruck \
     && install --directory --owner 10001 --group 10001 --mode 0700 /var/lib/garbagetruck /srv/uploads

@@ -13,7 +13,7 @@ spec:
   initContainers:
     - name: lease
       restartPolicy: Always # starts before the program, and stops after it
-      image: registry.example.com/garbagetruck:0.7.0
+      image: registry.example.com/garbagetruck:0.8.0
       args:
         - lease
         - exec
