@@ -52,6 +52,7 @@ NAMES: Mapping[int, str] = MappingProxyType(
         " whose keep a restore may have lost",
         12: "deleting rows in batches, recognizing planned shutdowns of holders, closing silent sessions, handling"
         " absent worker hosts, and detecting roots that an earlier cluster has used",
+        13: "brakes that hold whatever lost a renewed lease, also after a planned shutdown of other holders",
     }
 )
 """A human-readable summary of what each feature level added."""
