@@ -22,6 +22,7 @@ RELEASES = {
     "23adda1e": Release("0.4.0", 9),
     "f422cee9": Release("0.5.0", 10),
     "5cb3d20d": Release("0.6.0", 11),
+    "bae022cc": Release("0.7.0", 12),
 }
 *_, NEWEST = RELEASES
 

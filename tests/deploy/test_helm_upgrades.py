@@ -8,8 +8,9 @@ import pytest
 
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.pages import BLOCK, COMMAND
+from tests.cluster_fixtures.releases import NEWEST, RELEASES
 from tests.deploy.files import RELEASED_CHART, run
-from tests.deploy.helm_release import IMAGE, PAGE, empty_namespace, get, installed, node_pods
+from tests.deploy.helm_release import IMAGE, PAGE, commands_in, empty_namespace, get, installed, node_pods
 from tests.deploy.sandbox.workstation import SOURCE
 from tests.deploy.steady_application import PATIENCE_S, steady_application
 from tests.support.waiting import until
@@ -17,6 +18,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.timeout(2_400)
 
 RELEASE = "5cb3d20d"
+"""The last release without `init --kubernetes`."""
 RELEASED_IMAGE = "registry.example.com/garbagetruck:0.6.0"
 CHART = f"{SOURCE}/deploy/helm"
 CUT_S = 120
@@ -62,7 +64,27 @@ def drain(desk, host):
         desk.type(f"kubectl uncordon {host}")
 
 
-def test_upgrade_from_the_last_release_with_its_own_values(kubernetes, sandbox):
+def test_upgrade_from_the_last_release_with_its_folder(kubernetes, sandbox):
+    version = RELEASES[NEWEST].version
+    image = f"registry.example.com/garbagetruck:{version}"
+    release = sandbox.build_release(NEWEST)
+    kubernetes.load(image)
+    with empty_namespace(kubernetes) as desk:
+        flags = f"--kubernetes apps/truck --image {image} --claim uploads --user 1000"
+        for command in commands_in(desk.type(f"{release.command} init truck {flags}")):
+            desk.type(command)
+        desk.follow(PAGE, "Check it")
+        assert {each["version"] for each in members(desk)} == {version}
+        with steady_application(desk, 2, image=image) as application:
+            desk.type(f"garbagetruck init truck --image {IMAGE} | sh -e")
+            desk.type("kubectl rollout status statefulset/truck")
+            assert {each["version"] for each in members(desk)} == {sandbox.version}
+            application.assert_none("unavailable")
+            pods = application.hosts()
+        application.until_cleaned_after(pods)
+
+
+def test_upgrade_from_0_6_with_its_own_values(kubernetes, sandbox):
     release = sandbox.build_release(RELEASE)
     kubernetes.load(RELEASED_IMAGE)
     with empty_namespace(kubernetes) as desk:

@@ -13,7 +13,7 @@ from tests.support.waiting import eventually
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["9c829873", "f422cee9", "5cb3d20d"])
+@pytest.mark.parametrize("release", ["9c829873", "f422cee9", "5cb3d20d", "bae022cc"])
 async def test_old_and_new_nodes_tell_when_one_may_stop(tmp_path, tmp_path_factory, release):
     released = code_of(release, tmp_path_factory.mktemp("released"))
     with LocalCluster(tmp_path, environ={"PYTHONSAFEPATH": "1", "PYTHONPATH": str(released)}) as cluster:

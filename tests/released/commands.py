@@ -586,11 +586,20 @@ NEW_IN_0_6 = [
     *_variants("resource list --state in_doubt"),
     Case("lease acquire r s --ttl 1m --holder h --existing", given=ACTIVE, masked=CLOCK),
 ]
+IF_SILENT = "session close s --if-silent --yes"
+LEVEL_12 = {"ResponseHeader.feature_level": 12, "ClusterStatus.feature_level": 12}
+NEW_IN_0_7 = [
+    *_variants(IF_SILENT, LEVEL_12, FILLED),
+    Case(IF_SILENT, "old cluster", dict.fromkeys(LEVEL_12, 11)),
+    *_variants("cleanup resume --end-wait -A --yes"),
+    Case("run --fallback -- echo [1]", given=ACTIVE | FOLDER, long=True),
+]
 RELEASES = {
     "9c829873": CASES_OF_0_3,
     "23adda1e": CASES_OF_0_3 + NEW_IN_0_4,
     "f422cee9": CASES_OF_0_3 + NEW_IN_0_4 + NEW_IN_0_5,
     "5cb3d20d": CASES_OF_0_3 + NEW_IN_0_4 + NEW_IN_0_5 + NEW_IN_0_6,
+    "bae022cc": CASES_OF_0_3 + NEW_IN_0_4 + NEW_IN_0_5 + NEW_IN_0_6 + NEW_IN_0_7,
 }
 """The cases in each release's record."""
 

@@ -20,10 +20,10 @@ from tests.released.records import database, machine_of_node, node_with, state_o
 from tests.support.one_node import prepared, running, until_cleaned
 from tests.support.sizes import long_except
 
-LEVELS_USED = {"28842f1": 5, "afb48807": 7, "9c829873": 8, "23adda1e": 9, "f422cee9": 10, "5cb3d20d": 11}
+LEVELS_USED = {commit: each.level for commit, each in RELEASES.items()} | {"28842f1": 5}
 """The highest feature level in each record's log. Level 6 adds only restores, which no record has."""
 RECORDS = sorted(path.parent for path in Path(__file__).parent.glob("*/node.tgz"))
-assert {record.name for record in RECORDS} == LEVELS_USED.keys() == RELEASES.keys()
+assert {record.name for record in RECORDS} == RELEASES.keys()
 OLDEST, *_, NEWEST = (Path(__file__).with_name(each) for each in RELEASES)
 each_record = pytest.mark.parametrize("record", RECORDS, ids=lambda path: path.name)
 oldest_and_newest = pytest.mark.parametrize("record", long_except(RECORDS, OLDEST, NEWEST), ids=lambda path: path.name)
