@@ -253,7 +253,7 @@ def _report_and_write_import_file(
     doubts = guards.find_reasons_to_distrust_scan(comparison.inventory) if used else {}
     if any(each.file and each.file.modified_s is None for each in used):
         doubts[Doubt.PIPE] = "references from a pipe may be incomplete if its writer failed; write the command after --"
-    if problem := comparison.store.describe_uncertainty(comparison.base):
+    if problem := comparison.describe_uncertainty():
         doubts[Doubt.UNVERIFIED] = problem
     fields = report.build_report_fields(comparison.inventory) | {
         "doubts": {each.value: text for each, text in doubts.items()}
@@ -293,8 +293,14 @@ def _generate_scan_result_notes(comparison: Comparison, used: list[References]) 
     if not used:
         yield f"Note: without references, the things reported as unexplained may still be in use; {GIVE_REFERENCES}"
     if inventory.refused:
-        example = f"{next(iter(inventory.refused))!r}: {inventory.refusal}"
+        reference, refusal = next(iter(inventory.refused.items()))
+        example = f"{reference!r}: {refusal}"
         yield f"Warning: the handler refuses {counted(len(inventory.refused), 'reference')}, such as {example}"
+    if comparison.linked and (absent := comparison.linked.tracer.absent):
+        yield (
+            f"Warning: the reference {absent!r} leads to nothing on this machine. If such paths are symbolic links on"
+            " another machine, the scan cannot see which files they use; scan there, or list their targets"
+        )
     if not keeps.keeps_remembered:
         yield (
             "Warning: the cluster remembers no keeps,"

@@ -27,7 +27,9 @@ from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.importing.lines import RESOURCE_BYTES_MAX
 from garbagetruck.cli.listings import Pattern, Row, Template
 from garbagetruck.cli.listings.template import NAME_WORDS
+from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass, parent_folders
+from garbagetruck.cli.scan.linked import LinkedThings
 from garbagetruck.cli.scan.mentions import Mentions, needs_separate_search
 from garbagetruck.cli.scan.stores import LINK, ListedStore, ScanError, Skipped, Store
 from garbagetruck.cli.scan.trials import Trial, find_pending_deletions_in_use
@@ -40,6 +42,7 @@ Advance = Callable[[int], None]
 
 PAGE_ROWS_MAX = 1_000
 KINDS = {Standing.TRACKED: ThingClass.TRACKED, Standing.KEPT: ThingClass.KEPT}
+IN_USE = (ThingClass.TRACKED, ThingClass.KEPT, ThingClass.REFERENCED)
 
 
 class Comparison:
@@ -64,6 +67,8 @@ class Comparison:
 
         It is stored because it tells how far back the cluster's records of kept files reach.
         """
+        self.linked: LinkedThings | None = None
+        """Follows symbolic links, once the references have been read. None if the store cannot have any."""
         self._refusal = ""
         self._links: list[str] = []
         self._known_links: list[str] = []
@@ -232,16 +237,35 @@ class Comparison:
         """
         inventory = self.inventory
         store = self.store
-        linked = store.follow_links(inventory.unmatched, self._known_links) if self.base else ()
+        by_reference, linked = self._follow_links()
         may_have_been_restored = self.keeps.keeps_since_ms or not self.keeps.keeps_remembered
         if may_have_been_restored:
             self._unlisted = [*inventory.unmatched, *linked]
-        inventory.mark_folder_contents_used(linked)
+        matched = inventory.mark_folder_contents_used(linked)
+        inventory.mark_links_matched(by_reference, matched)
         if isinstance(store, ListedStore):
-            inventory.mark_parent_folders_used()
+            inventory.mark_parent_folders_used(linked)
         else:
             self._recheck_store()
         inventory.count_unmatched_references(lambda key, written: self._name_if_within_scan(key, written) is not None)
+
+    def _follow_links(self) -> tuple[dict[str, set[str]], set[str]]:
+        """Return the keys that each reference reaches through links, and all keys that are in use through links."""
+        store = self.store
+        if isinstance(store, Folder):
+            self.linked = LinkedThings.of_folder(self.inventory, store, self.base)
+        elif isinstance(store, ListedStore) and self.example:
+            self.linked = LinkedThings.of_listing(self.inventory, *self.example)
+        if self.linked is None:
+            return {}, set()
+        by_reference = self.linked.follow_references()
+        in_use = store.outer_links if isinstance(store, Folder) else self.linked.list_paths(*IN_USE)
+        return by_reference, self.linked.follow(chain(self._known_links, in_use)).union(*by_reference.values())
+
+    def describe_uncertainty(self) -> str:
+        """Return why an import might delete files that the scan has not judged rightly, or "" if no reason is known."""
+        unreadable = self.linked.tracer.unreadable if self.linked else ""
+        return self.store.describe_uncertainty(self.base) or unreadable
 
     def search_for_mentions(self, texts: Iterable[tuple[str, Iterator[str]]]) -> None:
         """Search the raw text of the reference lists for the names of files that seem unused, and mark those found.
@@ -256,19 +280,32 @@ class Comparison:
         if not names and not self._links:
             return
         mentions.index_names(names + self._links, [each.name for each in inventory.things.values() if each.is_used])
+        links: set[str] = set()
+
+        def record_if_link(path: str) -> None:
+            if self.linked and self.linked.tracer.passes_link(path):
+                links.add(path)
+
         for title, pieces in texts:
-            mentions.search(title, pieces)
+            mentions.search(title, pieces, record_if_link if self.linked else None)
         mentions.search_references("the references", whole)
         for thing in inventory.unused_things():
             if place := mentions.find_mention(thing.name):
                 inventory.mark_found_by_text_search(thing, place)
-        links = list(filter(mentions.find_mention, self._links))
-        linked = self.store.follow_links(links, ()) if links else None
-        if linked:
+        links.update(filter(mentions.find_mention, self._links))
+        self._mark_targets_of_mentioned_links(links)
+
+    def _mark_targets_of_mentioned_links(self, links: set[str]) -> None:
+        if self.linked is None:
+            return
+        if isinstance(self.store, ListedStore):
+            links.update(self.linked.list_paths(ThingClass.MENTIONED))
+        if linked := self.linked.follow(links):
             self._unlisted += [*links, *linked]
-            for key, thing in inventory.things.items():
-                if not linked.isdisjoint([key, *parent_folders(key)]):
-                    inventory.mark_found_by_text_search(thing, "a list that mentions a symbolic link to it")
+            above = {each for key in linked for each in parent_folders(key)}  # a listed thing may be a folder
+            for key, thing in self.inventory.things.items():
+                if key in above or not linked.isdisjoint([key, *parent_folders(key)]):
+                    self.inventory.mark_found_by_text_search(thing, "a list that mentions a symbolic link to it")
 
     async def find_referenced_pending_deletions(self, truck: Truck, invocation: Invocation) -> list[Trial]:
         """Return the resources that the cluster is going to delete, although the application still refers to them."""

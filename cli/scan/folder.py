@@ -4,13 +4,10 @@ Like the `file` handler, it follows no symbolic links and crosses no mount point
 """
 
 import errno
-import functools
 import os
 import stat
 import sys
 from collections.abc import Collection, Iterator
-from contextlib import suppress
-from itertools import chain
 from pathlib import Path
 
 from typing_extensions import override
@@ -18,7 +15,8 @@ from typing_extensions import override
 from garbagetruck.base.hosts import host_id
 from garbagetruck.cli.listings import Row
 from garbagetruck.cli.output.advice import shell_quote
-from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, RESERVED_PREFIX, parent_folders
+from garbagetruck.cli.scan.inventory import RESERVED_PREFIX
+from garbagetruck.cli.scan.links import describe_unreadable
 from garbagetruck.cli.scan.stores import LINK, ScanError, Skipped, Store
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
@@ -27,7 +25,6 @@ from garbagetruck.cluster.handlers.file.markers import (
     hash_root_path,
 )
 
-FOLDERS_CACHED_MAX = 10_000
 _LEADS_NOWHERE = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG)
 STAMPS_APART_S_MAX = 0.5
 """The largest gap between a folder's mtime and ctime that still counts as one change of the folder's content."""
@@ -48,15 +45,13 @@ class Folder(Store):
 
         Moving a folder does not change the timestamps of its files, so they would otherwise look old.
         """
-        self._links: list[str] = []
-        self._outer_links: list[str] = []
+        self.outer_links: list[str] = []
         """The symbolic links outside the scanned prefix.
 
         The scan does not ask the cluster about these links, so it assumes that all of them are in use.
         """
         self._unreadable = ""
         """Describes the first unreadable path. Such a path matters because it may hide a symlink to a scanned file."""
-        self._real_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(os.path.realpath)
 
     @override
     def rows(self) -> Iterator[Row | Skipped]:
@@ -82,7 +77,7 @@ class Folder(Store):
 
     def _record_unreadable(self, name: str, error: OSError) -> None:
         if error.errno not in _LEADS_NOWHERE:
-            self._unreadable = self._unreadable or f"{name!r} cannot be read ({error.strerror})"
+            self._unreadable = self._unreadable or describe_unreadable(name, error)
 
     def _is_within_scan(self, name: str) -> bool:
         """Return True if the name is within the scanned prefix, or is a folder on the way to it."""
@@ -92,7 +87,7 @@ class Folder(Store):
         """Look for symbolic links in an entry outside the scanned prefix, because they may point into the prefix."""
         try:
             if entry.is_symlink():
-                self._outer_links.append(name)
+                self.outer_links.append(name)
             elif entry.is_dir() and entry.stat().st_dev == device:
                 folders.append(f"{name}/")
         except PermissionError:
@@ -120,7 +115,6 @@ class Folder(Store):
             changed_s = max(status.st_mtime, status.st_ctime, self._parent_move_time_s(name))
             return Row(0, name, status.st_size, changed_s) if name.startswith(self.prefix) else None
         if stat.S_ISLNK(status.st_mode):
-            self._links.append(name)
             return Skipped(name, LINK)
         if not stat.S_ISDIR(status.st_mode):
             return Skipped(name, "a special file")
@@ -177,12 +171,7 @@ class Folder(Store):
             )
         if base.startswith("file:") and not self._matches_node_marker(base):
             return f"no node has left its marker in {self.real} or above it, so the nodes may see another disk there"
-        if self._unreadable:
-            return (
-                f"{self._unreadable}, so the scan cannot see symbolic links in it, and a file that seems unused may"
-                " still be in use through such a link"
-            )
-        return ""
+        return self._unreadable
 
     def _matches_worker_root(self, base: str) -> bool:
         """Return True if the target prefix `base` names this folder within a worker's root."""
@@ -205,56 +194,6 @@ class Folder(Store):
         return True
 
     # -- the steps after the references have been read ---------------------------------------------------------------
-
-    @override
-    def follow_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
-        inside = (name for name in chain(names, links, self._outer_links) if not name.startswith(OUTSIDE))
-        found = {each for name in inside for each in self._trace_links(name)}
-        left = set(self._links)
-        while used := {link for link in left if any(each in names or each in found for each in parent_folders(link))}:
-            found |= {each for link in used for each in self._trace_links(link)}
-            left -= used
-        return found
-
-    def _trace_links(self, name: str) -> Iterator[str]:
-        """Yield the path to which symbolic links resolve a name, and also each link that is followed on the way.
-
-        The name would break if any of these were deleted.
-        """
-        real = self._resolve_links(name)
-        if real == name:
-            return
-        if real is not None:
-            yield real
-        paths = [Path(self._start + name)]
-        links = set[Path]()
-        while paths:
-            path = paths.pop()
-            for step in (path, *path.parents):
-                link = Path(self._real_folder(str(step.parent)), step.name)
-                if link not in links:
-                    with suppress(OSError):  # `readlink` fails if the path is not a symbolic link
-                        paths.append(link.parent / link.readlink())
-                        links.add(link)
-        inside = {str(each).removeprefix(self._start) for each in links if each.is_relative_to(self._start)}
-        yield from inside - {name}
-
-    def _resolve_links(self, name: str) -> str | None:
-        """Resolve the symbolic links in a name, relative to the scanned folder.
-
-        Return None if the result is outside the folder, and `EVERYTHING` if it is the folder itself or a parent.
-        """
-        try:
-            os.stat(self._start + name)  # noqa: PTH116  # `islink` and `realpath` hide every error
-        except OSError as error:
-            self._record_unreadable(name, error)
-        folder, _, last = (self._start + name).rpartition("/")
-        real = f"{self._real_folder(folder or '/').rstrip('/')}/{last}"
-        if os.path.islink(real):  # noqa: PTH114  # pathlib is too slow here
-            real = os.path.realpath(real)
-        if self._start.startswith(real.rstrip("/") + "/"):
-            return EVERYTHING
-        return real.removeprefix(self._start) if real.startswith(self._start) else None
 
     @override
     def fetch_change_times(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:

@@ -8,7 +8,8 @@ Invariant: a thing's category only ever moves towards the start of `ThingClass`,
 no order of events makes a protected thing unexplained.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import lru_cache
@@ -120,10 +121,8 @@ class Inventory:
 
         Some of these references are outside the scanned prefix.
         """
-        self.refused: dict[str, None] = {}
-        """The references that the handler rejected as invalid, as an ordered set."""
-        self.refusal = ""
-        """The handler's reason for rejecting the first reference in `refused`."""
+        self.refused: dict[str, str] = {}
+        """The references that the handler rejected as invalid, each with the handler's reason."""
         self.missing = Tally()
         self.outside = 0
         self.mentions: list[dict[str, str]] = []
@@ -184,18 +183,17 @@ class Inventory:
     def add_refused_reference(self, written: str, why: str) -> None:
         """Record a reference of the current list that the handler rejected as invalid."""
         self.lists[-1].count += 1
-        self.refused[written] = None
+        self.refused[written] = sys.intern(why)
         self._unmatched_by_list[-1].add(written)
-        self.refusal = self.refusal or why
 
-    def mark_folder_contents_used(self, linked: Iterable[str] = ()) -> None:
-        """Mark everything inside a referenced folder as used.
+    def mark_folder_contents_used(self, linked: Iterable[str] = ()) -> set[str]:
+        """Mark everything inside a referenced folder as used. Return the keys that have matched a thing.
 
         `linked` has the keys that the references reach through symbolic links, which count as referenced too.
         """
         self._covering.update(linked)
         if not self._covering and not self.unmatched:
-            return
+            return set()
         matched = set()
 
         def match_reference(key: str) -> bool:
@@ -217,13 +215,24 @@ class Inventory:
                 thing.mark_used()
         for key in matched:
             self._mark_reference_matched(key)
+        return matched
 
-    def mark_parent_folders_used(self) -> None:
-        """Mark a listed entry as used if a reference points below it.
+    def mark_links_matched(self, linked: Mapping[str, set[str]], matched: set[str]) -> None:
+        """Count each reference as matched whose links lead to one of the `matched` keys.
+
+        `linked` has the keys that each reference reaches. A reference that covers everything stays in the report.
+        """
+        for reference, keys in linked.items():
+            if EVERYTHING not in keys and not keys.isdisjoint(matched):
+                self.refused.pop(reference, None)
+                self._mark_reference_matched(reference)
+
+    def mark_parent_folders_used(self, linked: Iterable[str] = ()) -> None:
+        """Mark a listed entry as used if a reference, or one of the `linked` keys, points below it.
 
         For example, the reference `a/b/c` shows that the entry `a/b` may be a folder that is in use.
         """
-        for key in list(self.unmatched):
+        for key in [*self.unmatched, *linked]:
             for thing in filter(None, map(self.things.get, parent_folders(key))):
                 thing.mark_used()
                 self._mark_reference_matched(key)

@@ -17,7 +17,7 @@ The search takes linear time in the length of the text. Hashes are stored instea
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain, compress, count
 from operator import itemgetter
@@ -46,6 +46,7 @@ _PART_OF_CELL = re.compile(r"""[^,;|\t"{}?=&#<>()\[\]']+""")
 """Matches a value inside a cell, such as a URL's query parameter, an array element, or text between HTML tags."""
 _QUOTED_CELL = re.compile(r'"[^"?]*"|[^,;|\t"{}?]+')
 _NO_CELL = re.compile(r'[,;|\t"{}\ufffd]|\?(?!\w+=)')
+_ABSOLUTE_PATH = re.compile(r"""(?:^|[,;|\t"{]|file://) *(/[^,;|\t"{}]*[^,;|\t"{} ])""")
 _UTF_16 = re.compile(r"\0[^\0]\0[^\0]\0")
 _PLAIN = re.compile(r"[a-z]*|[0-9]{1,9}")
 """Matches a bare word or number, which is too common in a list to count as a mention."""
@@ -117,14 +118,17 @@ class Mentions:
                 self._places[hash(cell)] = ""
                 self._cell_tails.add(cell.removesuffix("/").rpartition("/")[2][_TAIL])
 
-    def search(self, title: str, pieces: Iterable[str]) -> None:
+    def search(self, title: str, pieces: Iterable[str], on_path: Callable[[str], None] | None = None) -> None:
         """Search one list for the indexed names, and record where they occur.
 
-        `pieces` is the list's text, in chunks.
+        `pieces` is the list's text, in chunks. `on_path` is called with each cell that is an absolute path.
         """
         for number, line in _numbered_lines(pieces):
             place = f"{title}, line {number}" if self._found < LINE_NUMBERS_MAX else title
             texts = decoded_spellings(line)
+            if on_path:
+                for path in _ABSOLUTE_PATH.findall("\t".join({line, *texts})):
+                    on_path(path)
             hidden = {each for text in texts for each in decode_hex_and_base64(text)}
             explained: set[int] = set()
             for text in map(normalize_text, chain(texts, *map(decoded_spellings, hidden))):

@@ -72,13 +72,6 @@ class Store:
         """
         return ""
 
-    def follow_links(self, names: Collection[str], links: Collection[str]) -> set[str]:
-        """Return the names of the files that are in use because a symbolic link leads to them.
-
-        The links are followed from the referenced `names`, and from the `links` that are known to be in use.
-        """
-        return set()
-
     def fetch_change_times(self, names: Collection[str]) -> Iterator[tuple[str, float | None]]:
         """Check the names again, and yield each one that still exists with the time of its last change."""
         raise NotImplementedError

@@ -1,0 +1,183 @@
+"""Follows symbolic links on this machine, to find the scanned files that a reference uses without naming them.
+
+A path uses the file at which it ends, and every link on the way. If it ends at a folder, it also uses whatever the
+links within that folder use. The path and its links may lie anywhere, as when a workspace links into a cache.
+
+Invariant: whatever cannot be read is recorded in `LinkTracer.unreadable`, because it may hide a link (I17).
+
+All methods block.
+"""
+# ruff: noqa: PTH115, PTH117, PTH118, PTH120  # pathlib is too slow for millions of references
+
+import errno
+import functools
+import os
+import stat
+from collections.abc import Iterator
+from typing import NamedTuple
+from urllib.parse import unquote
+
+from garbagetruck.cli.scan.inventory import EVERYTHING
+
+FOLDERS_CACHED_MAX = 10_000
+LINKS_MAX = 255
+"""The most links that are followed in one path. A longer chain counts as a loop; Linux itself gives up after 40."""
+NAME_BYTES_MAX = 255
+FILE_URL = "file://"
+
+
+class _Trace(NamedTuple):
+    """Where a path leads."""
+
+    end: str
+    """The last path that was reached. No folder in it is a link."""
+    mode: int
+    """The `st_mode` of `end`, or 0 if the path leads nowhere, or cannot be followed."""
+    links: tuple[str, ...] = ()
+    """The links that were passed."""
+    error: OSError | None = None
+    """The reason why `end` cannot be read."""
+
+
+class LinkTracer:
+    """Finds what paths use within one folder, `top`. The names in its results are relative to that folder.
+
+    `top_on_nodes` is the path under which the nodes see that folder. A link that was made there contains that path.
+    """
+
+    def __init__(self, top: str, top_on_nodes: str = "") -> None:
+        self._top = os.path.join(os.path.realpath(top), "")
+        self._top_on_nodes = os.path.join(top_on_nodes or self._top, "")
+        self._searched: set[str] = set()
+        self._trace_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(self._trace_from_root)
+        self.unreadable = ""
+        """Describes the first path that could not be read."""
+        self.absent = ""
+        """The first absolute reference that ends outside `top`, at nothing. It may be a link on another machine."""
+
+    def follow_reference(self, written: str) -> set[str]:
+        """Return the names that a reference uses, if it is read as a path or a `file://` URL of this machine.
+
+        A relative path begins at `top`. If nothing is there, it is also tried from the current folder.
+        """
+        if written.startswith(FILE_URL):
+            encoded = written.removeprefix(FILE_URL).removeprefix("localhost")
+            written = unquote(encoded, errors="surrogateescape")
+        names = self.follow(written)
+        trace = self._trace(written)
+        if trace.mode or trace.error:
+            return names
+        if not os.path.isabs(written):
+            return names | self._follow_from_current_folder(written)
+        if not trace.end.startswith(self._top):
+            self.absent = self.absent or written
+        return names
+
+    def _follow_from_current_folder(self, written: str) -> set[str]:
+        if not os.path.lexists(written):
+            return set()
+        return self.follow(os.path.join(os.path.realpath("."), written))
+
+    def follow(self, path: str) -> set[str]:
+        """Return the names that a path uses. It is absolute, or relative to `top`.
+
+        The path's own name is left out, since using others does not make it used. Each folder is searched for links
+        only once, so the result may lack names that an earlier call has returned.
+        """
+        used: set[str] = set()
+        paths = [os.path.join(self._top, path)]
+        while paths:
+            path = paths.pop()
+            trace = self._trace(path)
+            if trace.error:
+                self._record_unreadable(trace.end, trace.error)
+            used.update(link for link in trace.links if link != self._to_local_path(path))
+            if trace.links and trace.mode:
+                used.add(trace.end)
+            if not stat.S_ISDIR(trace.mode):
+                continue
+            if not self._top.startswith(os.path.join(trace.end, "")):
+                paths += self._find_links_within(trace.end)
+            elif trace.links or not self._is_blank(trace.end):
+                used.add(self._top + EVERYTHING)
+        return {each.removeprefix(self._top) for each in used if each.startswith(self._top)}
+
+    def _is_blank(self, folder: str) -> bool:
+        """Return True for the paths into which a query turns an empty value. They do not refer to every file."""
+        return folder in {"/", self._top.removesuffix("/")}
+
+    def passes_link(self, path: str) -> bool:
+        return bool(self._trace(path).links)
+
+    def _find_links_within(self, top: str) -> Iterator[str]:
+        folders = [top]
+        while folders:
+            folder = folders.pop()
+            if folder in self._searched:
+                continue
+            self._searched.add(folder)
+            try:
+                with os.scandir(folder) as entries:
+                    for entry in entries:
+                        if entry.is_symlink():
+                            yield entry.path
+                        elif entry.is_dir(follow_symlinks=False):
+                            folders.append(entry.path)
+            except (FileNotFoundError, NotADirectoryError):
+                continue
+            except OSError as error:
+                self._record_unreadable(folder, error)
+
+    def _record_unreadable(self, path: str, error: OSError) -> None:
+        self.unreadable = self.unreadable or describe_unreadable(path.removeprefix(self._top), error)
+
+    def _trace(self, path: str) -> _Trace:
+        folder, name = os.path.split(self._to_local_path(os.path.join(self._top, path)))
+        return self._trace_from(self._trace_folder(folder), name)
+
+    def _to_local_path(self, path: str) -> str:
+        if f"{path}/".startswith(self._top_on_nodes) and not path.startswith(self._top):
+            return self._top + path[len(self._top_on_nodes) :]
+        return path
+
+    def _trace_from_root(self, path: str) -> _Trace:
+        return self._trace_from(_Trace("/", stat.S_IFDIR), path)
+
+    def _trace_from(self, trace: _Trace, path: str) -> _Trace:
+        """Follow a path one name at a time, as the kernel does. `realpath` would hide the links and the errors."""
+        names = path.split("/")[::-1]
+        while names and trace.mode:
+            name = names.pop()
+            if name == "..":
+                trace = _Trace(os.path.dirname(trace.end), stat.S_IFDIR, trace.links)
+            elif name not in {"", "."}:
+                trace, target = _step(trace, name)
+                names += reversed(self._to_local_path(target).split("/"))
+        return trace
+
+
+def _step(trace: _Trace, name: str) -> tuple[_Trace, str]:
+    """Go on to an entry of the folder at which `trace` ends. If it is a link, also return the path to follow next."""
+    path = os.path.join(trace.end, name)
+    nowhere = _Trace(path, 0, trace.links)
+    try:
+        mode = os.lstat(path).st_mode
+        if not stat.S_ISLNK(mode):
+            return _Trace(path, mode, trace.links), ""
+        target = os.readlink(path)
+    except (FileNotFoundError, NotADirectoryError, ValueError):  # no file's name has a NUL, for example
+        return nowhere, ""
+    except OSError as error:
+        is_no_name = error.errno == errno.ENAMETOOLONG and len(os.fsencode(name)) > NAME_BYTES_MAX
+        return nowhere._replace(error=None if is_no_name else error), ""
+    if len(trace.links) == LINKS_MAX:
+        return nowhere, ""
+    start = "/" if os.path.isabs(target) else trace.end
+    return _Trace(start, stat.S_IFDIR, (*trace.links, path)), target
+
+
+def describe_unreadable(name: str, error: OSError) -> str:
+    return (
+        f"{name!r} cannot be read ({error.strerror}), so the scan cannot see symbolic links in it, and a file that"
+        " seems unused may still be in use through such a link"
+    )

@@ -1,0 +1,147 @@
+"""A reference that is a symbolic link, passes through one or contains one refers to the link's target."""
+
+import errno
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from garbagetruck.cli.scan.links import LinkTracer
+
+IMPORTING = "--references used --import-file garbage"
+DIRECT = [f"cache/direct-{each}" for each in range(12)]
+STORES = {"folder": "--folder root", "prefix": "--folder root --prefix cache/", "listing": "--listing listed"}
+CASES = {
+    "absolute": ("{home}/work/data", {"work/data": "{home}/root/cache/ab/used"}),
+    "relative": ("{home}/work/data", {"work/data": "../root/cache/ab/used"}),
+    "chain": ("{home}/work/data", {"work/data": "b", "work/b": "../root/c", "root/c": "cache/ab/used"}),
+    "to a folder": ("{home}/work/data", {"work/data": "../root/cache/ab"}),
+    "through a folder": ("{home}/work/data/ab/used", {"work/data": "../root/cache"}),
+    "up from a link": ("{home}/work/data/../ab/used", {"work/data": "../root/cache/ab"}),
+    "folder of links": ("{home}/work/", {"work/a/b/data": "{home}/root/cache/ab/used"}),
+    "link to a folder of links": ("{home}/work", {"work/a": "../far", "far/data": "../root/cache/ab/used"}),
+    "out and in again": ("album", {"root/album/a": "../../far", "far/data": "../root/cache/ab/used"}),
+    "other root": ("{home}/other/data", {"other/data": "../root/cache/ab/used"}),
+    "from the folder": ("../work/data", {"work/data": "../root/cache/ab/used"}),
+    "from the current folder": ("work/data", {"work/data": "../root/cache/ab/used"}),
+    "url": ("file://{home}/work/my%20data", {"work/my data": "../root/cache/ab/used"}),
+    "loops": (
+        "{home}/work",
+        {"work/a": "b", "work/b": "a", "work/c": ".", "work/d": "none", "work/e": "../root/cache/ab/used"},
+    ),
+}
+
+
+@pytest.fixture
+def cache(site):
+    names = [*DIRECT, "cache/ab/used", "cache/lost"]
+    site.plant(*names)
+    site.write("listed", "path,mtime\n" + "".join(f"{each},2020-01-01\n" for each in names))
+    return site
+
+
+def link(links):
+    for name, to in links.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).symlink_to(to.format(home=Path.cwd()))
+
+
+def offered():
+    return sorted(json.loads(line)["resource"] for line in Path("garbage").read_text().splitlines())
+
+
+@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize("case", CASES)
+def test_i1_listed_link_refers_to_its_target(cache, store, case):
+    reference, links = CASES[case]
+    link(links)
+    cache.refer(*DIRECT, reference.format(home=Path.cwd()))
+    ran = cache.scan(IMPORTING, store=STORES[store])
+    assert offered() == ["cache/lost"]
+    assert json.loads(ran.stdout)["lists"][0]["matched"] == len(DIRECT) + 1
+    assert "Warning" not in ran.stderr
+
+
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        ("{0}\0", "da\nta"),
+        ("{0}\0", os.fsdecode(b"\xff")),
+        ("path,size\n{0},1\n", "data"),
+        ('[{{"path": "{0}"}}]', "data"),
+        ('{{"path": "{0}"}}\n', "data"),
+    ],
+)
+def test_i1_links_are_followed_in_every_format(cache, text, name):
+    link({f"work/{name}": "../root/cache/ab/used"})
+    cache.write("used", os.fsencode(text.format(Path.cwd() / "work" / name)))
+    assert cache.classes()["referenced"] == ["cache/ab/used"]
+
+
+@pytest.mark.parametrize("store", STORES)
+def test_i1_link_in_another_column_is_a_mention(cache, store):
+    link({"work/my data": "../root/cache/ab/used"})
+    cache.write("used", f"path,copy,route\n{DIRECT[0]},{Path.cwd()}/work/my data,{Path.cwd()}\n")
+    assert cache.classes(store=STORES[store])["mentioned"] == ["cache/ab/used"]
+
+
+def test_i1_link_in_a_listing_protects_the_listed_folder_that_it_enters(site):
+    site.plant("blobs/used", "lost")
+    link({"root/data": "blobs/used"})
+    site.write("listed", "path,mtime\nblobs,2020-01-01\nlost,2020-01-01\ndata,2020-01-01\n")
+    site.refer("data")
+    assert site.classes(store="--listing listed")["unexplained"] == ["lost"]
+
+
+def test_i1_folder_above_the_root_covers_it_but_an_empty_value_does_not(cache):
+    cache.refer(Path.cwd())
+    assert "unexplained" not in cache.classes()
+    cache.refer("/", ".", f"{cache.root}/")
+    assert "referenced" not in cache.classes()
+
+
+@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize(("call", "path"), [("lstat", "work/a"), ("readlink", "work/a/data"), ("scandir", "work/a")])
+def test_i17_unreadable_link_outside_prevents_the_import(cache, monkeypatch, store, call, path):
+    link({"work/a/data": "../../root/cache/ab/used"})
+    cache.refer(*DIRECT, Path.cwd() / ("work/a/data" if call == "lstat" else "work"))
+    real = getattr(os, call)
+
+    def denying(named, *more, **keys):
+        if str(named).rstrip("/").endswith(path):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return real(named, *more, **keys)
+
+    monkeypatch.setattr(os, call, denying)
+    assert cache.scan(IMPORTING, exits=5, store=STORES[store]).stderr.endswith("add --allow unverified\n")
+
+
+@pytest.mark.parametrize("links", [{}, {"work/data": "/not/mounted"}])
+def test_path_that_this_machine_lacks_is_warned_of(cache, links):
+    link(links)
+    cache.refer(*DIRECT, Path.cwd() / "work/data")
+    assert "to nothing on this machine" in cache.scan(IMPORTING, store=STORES["prefix"]).stderr
+
+
+def test_i1_link_may_spell_the_folder_as_the_nodes_do(cache):
+    link({"work/data": "/on/the/nodes/cache/ab/used"})
+    tracer = LinkTracer(str(cache.root), "/on/the/nodes")
+    assert tracer.follow(f"{Path.cwd()}/work/data") == {"cache/ab/used"}
+
+
+def test_link_on_trial_protects_its_target_without_counting_as_referenced(site):
+    site.plant("blob", "lost", "used")
+    link({"root/job/input": "../blob"})
+    site.truck.acquire("job", ttl="1h", cleanup="file:path=job")
+    site.write("listed", "path,mtime\n" + "".join(f"{each},2020-01-01\n" for each in ("job", "blob", "lost", "used")))
+    site.refer("used")
+    fields = json.loads(site.scan(store="--listing listed").stdout)
+    assert (fields["unexplained"]["samples"], fields["on_trial"]) == (["lost"], [])
+
+
+def test_i1_links_are_followed_for_a_handler_that_the_scan_cannot_verify(cache):
+    cache.cluster.handle("mine", kind="worker")
+    link({"work/data": "../root/cache/ab/used"})
+    cache.refer(Path.cwd() / "work/data")
+    assert cache.classes(cleanup="mine:path={path}")["referenced"] == ["cache/ab/used"]
