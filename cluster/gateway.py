@@ -136,6 +136,14 @@ class CleanupResolver(Protocol):
         """
         ...
 
+    def who_is_asked(self, cleanup: CleanupSpec) -> str:
+        """Return whom the cleanup asks whether it may delete, in words such as "the database".
+
+        Return "" if it asks nobody, or if this node lacks its handler. Performs no I/O.
+        """
+        del cleanup
+        return ""
+
     def has_handler(self, handler: str) -> bool:
         """Return True if the handler is registered on this node."""
         ...

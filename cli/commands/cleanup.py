@@ -131,6 +131,18 @@ def _get_cleanup_wait_reason(row: Fields) -> str | None:
     return end["kind"].replace("_", " ") if end and end["in_ms"] else None
 
 
+def _get_who_is_asked(row: Fields) -> str:
+    """Return whom the row's cleanup asks before it deletes, such as "the database", or "" if it asks nobody."""
+    whom: str = (row["expected_end"] or {}).get("asks_first", "")
+    return whom
+
+
+def _describe_questions(rows: Iterable[Fields]) -> list[str]:
+    """Return clauses that say how many of these rows' resources may stay, because their cleanups ask somebody first."""
+    asked = Counter(filter(None, map(_get_who_is_asked, rows)))
+    return [f"{count:,} may stay, because {whom} is asked first" for whom, count in sorted(asked.items())]
+
+
 # -- Commands ----------------------------------------------------------------------------------------------------------
 
 app = typer.Typer(name="cleanup", help="Show, pause, retry and discard cleanups.", no_args_is_help=True)
@@ -169,6 +181,7 @@ PREVIEW_COLUMNS = (
     TARGET,
     Column("LABELS", wide=True),
 )
+ASKS_FIRST = Column("ASKS FIRST", _get_who_is_asked)
 RECORD_COLUMNS = (
     Column("RESOURCE"),
     Column("AT", lambda row: format_local_or_cluster_time(row["cleaned_at"], row["cleaned_ms"])),
@@ -329,13 +342,17 @@ def preview(
     columns = _expand_commands_in_columns(
         invocation, with_namespace_column(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS
     )
+    if any(map(_get_who_is_asked, rows)):
+        columns.append(ASKS_FIRST)
     print_list(invocation.output, "cleanups", rows, columns, "resource", more)
     held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
     causes = ", ".join(f"{count} by {why}" for why, count in sorted(held.items()))
-    coming = f"{len(rows) - held.total()} cleaned within {format_duration(within)}, {held.total()} held back"
+    starting = [each for each in rows if not each["blocked_by"]]
+    cleaned = sum(not _get_who_is_asked(each) for each in starting)
+    coming = f"{cleaned} cleaned within {format_duration(within)}, {held.total()} held back"
     prefix = "Of the rows shown: " if more else ""
     suffix = f" ({causes})" if causes else ""
-    print_note(f"{prefix}{coming}{suffix}")
+    print_note("; ".join([f"{prefix}{coming}{suffix}", *_describe_questions(starting)]))
 
 
 @command(
@@ -637,8 +654,8 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     trash.
 
     Holds, pauses, brakes and circuit breakers still apply, as does the remaining TTL of a lease that was released on
-    its holder's behalf. A kept resource is not deleted. A new lease delays the cleanup. If that lease was taken with
-    --cleanup and without --existing, the grace applies again.
+    its holder's behalf. A kept resource is not deleted, and `keep_if` may still keep one. A new lease delays the
+    cleanup. If that lease was taken with --cleanup and without --existing, the grace applies again.
 
     A file without a lease is deleted even if a program is still writing to it, or still has it locked in a `with`
     block. The command and its dry run warn about the locks that the cluster knows of, but the cluster checks for locks
@@ -658,7 +675,9 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
     # The cluster refuses to clean a leased resource, so no warning is needed in that case.
     confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn
-    confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}, {IN_USE_RISK}."))
+    whom = seen.expected_end and seen.expected_end.asks_first
+    question = f" But {whom} is asked first, so it may stay." if whom else ""
+    confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}, {IN_USE_RISK}.{question}"))
 
     async def end_grace(truck: Truck) -> None:
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
@@ -942,6 +961,7 @@ def _apply_verdict_to_matching_cleanups(
     elif not found:
         _explain_no_matches(invocation, verdict)
     _warn_about_locks(found if is_now else ())
+    effect = "; ".join([effect, *_describe_questions(map(shapes.to_json, found if is_now else ()))])
     if invocation.dry_run:
         rows = [shapes.to_json(each) for each in found]
         print_list(invocation.output, "cleanups", rows, MOVES if retarget else COLUMNS, "resource")

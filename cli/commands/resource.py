@@ -294,7 +294,9 @@ def _warn_about_unprotected_resources(held: list[Resource]) -> None:
     """
     unprotected = [each for each in held if each.cleanup and not (each.lease_count or each.kept_by or each.holds[1:])]
     for each in unprotected[:NAMES_SHOWN_MAX]:
-        print_note(f"Warning: {printable(each.name)} has no lease, so it will be deleted, {IN_USE_RISK}")
+        whom = each.expected_end and each.expected_end.asks_first
+        condition = f" if {whom} agrees" if whom else ""
+        print_note(f"Warning: {printable(each.name)} has no lease, so it will be deleted{condition}, {IN_USE_RISK}")
     if len(unprotected) > NAMES_SHOWN_MAX:
         print_note(
             f"Warning: {len(unprotected) - NAMES_SHOWN_MAX:,} more resources have no lease, and will be deleted too"

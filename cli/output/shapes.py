@@ -112,7 +112,7 @@ SHAPES: Mapping[type, Shape] = {
         left_out="step_outcomes fencing_token cleaned_ms cleaned_at trash_until_at",
     ),
     client.Hold: Shape(null_if_empty="until_ms"),
-    client.ExpectedEnd: Shape(null_if_empty="at_ms", moment=_format_with_milliseconds),
+    client.ExpectedEnd: Shape(null_if_empty="at_ms", only_if_set="asks_first", moment=_format_with_milliseconds),
     client.CleanupStep: Shape(inlined="cleanup", only_if_set="trash_until_at"),
     client.Page: Shape(null_if_empty="record_since_ms", left_out="items next_page_token"),
     client.Story: Shape(null_if_empty="embargo_until_ms"),
@@ -236,6 +236,11 @@ def describe_expected_end(row: Mapping[str, Any]) -> str:
     """Describe when and why the row's resource is expected to be deleted, as in `in 3d (timer)`, or return ""."""
     if (end := row["expected_end"]) is None:
         return ""
+    when = _describe_start_of_cleanup(end)
+    return f"{when}, if {end['asks_first']} agrees" if "asks_first" in end and end["in_ms"] is not None else when
+
+
+def _describe_start_of_cleanup(end: Mapping[str, Any]) -> str:
     if end["kind"] == Wait.LEASE:
         return "after its use"
     kind = end["kind"].replace("_", " ")

@@ -84,7 +84,15 @@ export interface CleanupProgress {
    * When its cleanup starts if nobody touches it again. `kind` is what ends last, such as "timer", "ticket", "hold" or
    * "grace"; with "lease" it is being renewed. If `inMs` is null, it is the obstacle that does not end by itself.
    */
-  expectedEnd: { kind: string; description: string; atMs: ClusterTime; atWallMs: WallTime; inMs: number | null } | null;
+  expectedEnd: {
+    kind: string;
+    description: string;
+    atMs: ClusterTime;
+    atWallMs: WallTime;
+    inMs: number | null;
+    /** Whom the cleanup asks first, such as "the database", so that the resource may stay. Empty: nobody. */
+    asksFirst: string;
+  } | null;
 }
 
 export interface HoldRecord {

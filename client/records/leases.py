@@ -301,6 +301,11 @@ class ExpectedEnd:
     """`at_ms` in milliseconds since 1970, or 0 if unknown."""
     in_ms: int | None
     """The time until the cleanup starts. It is 0 if that time has come, and None if it will not start by itself."""
+    asks_first: str = ""
+    """Whom the cleanup asks before it deletes anything, such as "the database", or "" if it asks nobody.
+
+    The answer may keep the resource, or postpone its cleanup. Nodes before version 0.8 always send "".
+    """
 
 
 @dataclass(frozen=True, slots=True)

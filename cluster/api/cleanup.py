@@ -14,6 +14,7 @@ from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
+from garbagetruck.cluster.api.questions import find_question
 from garbagetruck.cluster.api.translate import OUTCOMES
 from garbagetruck.cluster.errors import OutcomeUnknown
 from garbagetruck.cluster.gateway import ReadView
@@ -307,7 +308,7 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
         call,
         call.namespace,
         partial(machine.resources, wanted, matches=is_due_in_period),
-        lambda resource: _build_preview_row(view, missing, resource, until_ms),
+        lambda resource: _build_preview_row(call, view, missing, resource, until_ms),
         lambda resource: resource.generation,
         after=after,
         size=size,
@@ -354,9 +355,9 @@ def _pending_cleanup_message(
 
     If the cleanup has failed and its target has moved, include the new target.
     """
-    message = translate.cleanup_message(
-        resource, view, _find_obstacle_if_overdue(view, missing, resource), missing.obstacle(resource)
-    )
+    obstacle = _find_obstacle_if_overdue(view, missing, resource)
+    question = find_question(call.node.cleanups, resource)
+    message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource), question)
     if resource.cleanup is not None and resource.last_error:
         target = _resolve_current_target(call, resource.cleanup)
         message.new_target = "" if target == resource.cleanup.target else target
@@ -400,14 +401,15 @@ async def _refuse_wrong_targets(call: Call, operations: Sequence[SettleCleanup])
 
 
 def _build_preview_row(
-    view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int
+    call: Call, view: ReadView, missing: MissingHandlers, resource: Resource, until_ms: int
 ) -> cleanup_pb2.Cleanup:
     """Build the message for one row of the preview of upcoming cleanups.
 
     If something blocks the cleanup for a limited time, such as the wait after a restore, the due time is postponed.
     """
     obstacle = _find_obstacle(view, missing, resource, until_ms)
-    message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource))
+    question = find_question(call.node.cleanups, resource)
+    message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource), question)
     if resource.state is ResourceState.LIVE:
         message.due_ms = view.machine.expected_end_from_leases(resource).until_ms
         message.due_wall_ms = view.machine.time_of_day(message.due_ms)

@@ -9,6 +9,7 @@ from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
+from garbagetruck.cluster.api.questions import find_question
 from garbagetruck.cluster.api.translate import build_explain_response
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState, Tombstone
@@ -37,7 +38,8 @@ async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> 
             "RESOURCE_NOT_FOUND", f"no resource {request.resource!r} in namespace {call.namespace!r}", field="resource"
         )
     leases = _lease_messages(resource, view) if isinstance(resource, Resource) else []
-    message = translate.resource_message(resource, view, leases, _missing_handler_obstacle(resource, missing))
+    question = find_question(call.node.cleanups, resource)
+    message = translate.resource_message(resource, view, leases, _missing_handler_obstacle(resource, missing), question)
     return resource_pb2.GetResourceResponse(resource=message)
 
 
@@ -69,6 +71,7 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
             view,
             [translate.lease_message(each) for each in leases],
             _missing_handler_obstacle(resource, missing),
+            find_question(call.node.cleanups, resource),
         )
 
     resources, after = await pages.read_page(
@@ -161,7 +164,7 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
         )
     if (missing := _missing_handler_obstacle(story.record, missing_handlers)) is not None:
         story = dataclasses.replace(story, obstacles=(*story.obstacles, missing))
-    return build_explain_response(story, view, missing)
+    return build_explain_response(story, view, missing, find_question(call.node.cleanups, story.record))
 
 
 async def bound_stories(call: Call, request: resource_pb2.BoundStoriesRequest) -> resource_pb2.BoundStoriesResponse:

@@ -16,8 +16,9 @@ from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.base.waits import REPEATED, EndedBy, Wait
+from garbagetruck.base.waits import PERMANENT, REPEATED, EndedBy, Wait
 from garbagetruck.cluster.api.errors import invalid
+from garbagetruck.cluster.api.questions import Question
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.expectations import copy_as_if_released
@@ -279,7 +280,11 @@ def describe_obstacle(obstacle: Obstacle) -> str:
 
 
 def resource_message(
-    resource: Resource | Tombstone, view: ReadView, leases: Iterable[lease_pb2.Lease], missing: Obstacle | None
+    resource: Resource | Tombstone,
+    view: ReadView,
+    leases: Iterable[lease_pb2.Lease],
+    missing: Obstacle | None,
+    question: Question | None,
 ) -> resource_pb2.Resource:
     """Build the `Resource` message for a tracked or cleaned resource.
 
@@ -306,7 +311,7 @@ def resource_message(
             trash_until_wall_ms=max(resource.trash, default=0),
         )
     message = resource_pb2.Resource()
-    _set_common_fields(message, resource, view, missing)
+    _set_common_fields(message, resource, view, missing, question)
     message.name = resource.name
     message.fencing_token = resource.fencing_token
     message.grace_ms = machine.grace_ms(resource)
@@ -332,7 +337,7 @@ def resource_message(
 
 
 def cleanup_message(
-    resource: Resource, view: ReadView, obstacle: Obstacle | None, missing: Obstacle | None
+    resource: Resource, view: ReadView, obstacle: Obstacle | None, missing: Obstacle | None, question: Question | None
 ) -> cleanup_pb2.Cleanup:
     """Build the `Cleanup` message for a resource whose cleanup has not finished.
 
@@ -342,7 +347,7 @@ def cleanup_message(
     message = cleanup_pb2.Cleanup()
     machine = view.machine
     clock_ms = view.clock_ms
-    _set_common_fields(message, resource, view, missing)
+    _set_common_fields(message, resource, view, missing, question)
     message.resource = resource.name
     message.due_in_ms = max(0, resource.due_ms - clock_ms)
     message.last_holder = resource.last_holder
@@ -361,7 +366,11 @@ def cleanup_message(
 
 
 def _set_common_fields(
-    message: resource_pb2.Resource | cleanup_pb2.Cleanup, resource: Resource, view: ReadView, missing: Obstacle | None
+    message: resource_pb2.Resource | cleanup_pb2.Cleanup,
+    resource: Resource,
+    view: ReadView,
+    missing: Obstacle | None,
+    question: Question | None,
 ) -> None:
     """Set the fields that the `Resource` and `Cleanup` messages have in common."""
     machine = view.machine
@@ -369,6 +378,9 @@ def _set_common_fields(
     expected = message.expected_end
     expected.kind = end.kind
     expected.description = describe_obstacle(end)
+    if question is not None and end.kind not in PERMANENT:
+        expected.description += f"; {question.describe()}"
+        expected.asks_first = "" if question.later_step else question.whom
     if end.until_ms:
         expected.at_ms = end.until_ms
         expected.at_wall_ms = machine.time_of_day(end.until_ms)
@@ -481,15 +493,21 @@ HOLDERS_NAMED_MAX = 3
 """The most holders that the summary of `Explain` lists by name."""
 
 
-def build_explain_response(story: Story, view: ReadView, missing: Obstacle | None) -> resource_pb2.ExplainResponse:
+def build_explain_response(
+    story: Story, view: ReadView, missing: Obstacle | None, question: Question | None = None
+) -> resource_pb2.ExplainResponse:
     """Build the `Explain` response from a resource's record, leases and events, and the reasons why it is not
     cleaned.
     """
     machine = view.machine
     leases = [lease_message(each, machine) for each in story.leases]
+    summary = summarize_resource_status(story, view)
+    is_permanent = any(each.kind in PERMANENT for each in story.obstacles)
+    if question is not None and not is_permanent:
+        summary += f"; {question.describe()}"
     return resource_pb2.ExplainResponse(
-        resource=None if story.record is None else resource_message(story.record, view, leases, missing),
-        summary=summarize_resource_status(story, view),
+        resource=None if story.record is None else resource_message(story.record, view, leases, missing, question),
+        summary=summary,
         obstacles=[
             build_message(resource_pb2.Obstacle, each, description=describe_obstacle(each)) for each in story.obstacles
         ],

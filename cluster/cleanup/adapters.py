@@ -37,7 +37,7 @@ from garbagetruck.cluster.cleanup.registry import (
     build_registry,
 )
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.cleanup.wrappers import MakeThread
+from garbagetruck.cluster.cleanup.wrappers import MakeThread, Retirable
 from garbagetruck.cluster.config.checks import Problem
 from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from garbagetruck.cluster.config.settings import NodeSettings
@@ -54,6 +54,7 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
+from garbagetruck.cluster.handlers.sql.handler import SqlHandler
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
@@ -115,6 +116,21 @@ class RegistryResolver(CleanupResolver):
     @override
     def may_keep(self, handler: str, parameters: Mapping[str, str]) -> bool:
         return self._registry.may_keep(handler, parameters)
+
+    @override
+    def who_is_asked(self, cleanup: CleanupSpec) -> str:
+        registered = self._registry.find(cleanup.handler)
+        if registered is None:
+            return ""
+        parameters = dict(cleanup.parameters)
+        handler = registered.handler.inner if isinstance(registered.handler, Retirable) else registered.handler
+        if isinstance(handler, SqlHandler):
+            with suppress(InvalidParametersError):  # The statement may have been removed from the options.
+                if handler.asks_database(parameters):
+                    return "the database"
+        elif registered.may_keep(parameters):
+            return "a worker" if isinstance(handler, WorkerHandler) else "its handler"
+        return ""
 
     @override
     def has_handler(self, handler: str) -> bool:

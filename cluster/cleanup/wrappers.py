@@ -48,6 +48,10 @@ class _Wrapper(Handler):
         self._inner = inner
         self.scheme = inner.scheme  # type: ignore[misc]  # one class wraps handlers of any scheme
 
+    @property
+    def inner(self) -> Handler:
+        return self._inner
+
     @override
     def check(self) -> Sequence[str]:
         return self._inner.check()

@@ -95,6 +95,11 @@ class SqlHandler(Handler):
     def may_keep(self, parameters: Mapping[str, str]) -> bool:
         return self._catalogue.find_statement(parameters).keep_if is not None
 
+    def asks_database(self, parameters: Mapping[str, str]) -> bool:
+        """Return True if a query of the statement may keep the rows, or postpone their cleanup."""
+        statement = self._catalogue.find_statement(parameters)
+        return statement.keep_if is not None or statement.unless is not None
+
     @override
     def list_stores(self) -> Sequence[Store]:
         return self._stores

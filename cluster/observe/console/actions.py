@@ -13,6 +13,7 @@ matches what the operator saw. These actions are exceptions:
 
 import re
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -241,9 +242,19 @@ async def plan_decision_on_cleanups(verdict: int, detail: str, visit: Visit) -> 
     if verdict == cleanup_pb2.VERDICT_NOW:
         locked = (each.resource for each in unchanged if each.locked)
         effects += (f"A running program has locked {name}. This overrules that lock." for name in locked)
+        effects += _describe_questions(unchanged)
     if changed := len(matches) - len(unchanged):
         effects.append(f"{changed} of the selected cleanups changed in the meantime, and will be skipped.")
     return Plan(title, effects, run_action, "/cleanups", cleanups=unchanged, is_dangerous=is_dangerous)
+
+
+def _describe_questions(records: Sequence[Any]) -> list[str]:
+    """Return sentences that say how many of these resources may stay, because their cleanups ask somebody first."""
+    asked = Counter(each.expected_end.asks_first for each in records if each.expected_end.asks_first)
+    return [
+        f"{counted(count, 'resource')} may stay, because {whom} is asked first."
+        for whom, count in sorted(asked.items())
+    ]
 
 
 async def _fetch_selected_resource(visit: Visit) -> tuple[Any, dict[str, str], str, str]:
@@ -308,6 +319,7 @@ async def plan_remove_hold(visit: Visit) -> Plan:
             f"As soon as its grace is over, which may be now, its cleanup deletes {_format_remaining_targets(found)}."
         )
         effects.append("Targets that were kept are not deleted.")
+        effects += _describe_questions([found])
     run = _make_api_call_runner(
         visit, "The hold is removed", "ResourceService.Unhold", hold_id=visit.get("hold"), **fields
     )

@@ -300,6 +300,7 @@ class ExpectedEnd(_message.Message):
     AT_MS_FIELD_NUMBER: _builtins.int
     AT_WALL_MS_FIELD_NUMBER: _builtins.int
     IN_MS_FIELD_NUMBER: _builtins.int
+    ASKS_FIRST_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """What decides it. With a time, that is what ends last before the grace: "timer", "ticket", "lease" (one that is being
     renewed, so the time will move), "hold", "grace", or another Obstacle.kind. "due": it only waits for its turn.
@@ -313,6 +314,11 @@ class ExpectedEnd(_message.Message):
     """The same by the leader's wall clock, in milliseconds since 1970. For people only. 0: not known."""
     in_ms: _builtins.int
     """How long until `at_ms`, in milliseconds; 0 once it is reached. Absent: not by itself."""
+    asks_first: _builtins.str
+    """Whom the cleanup asks before it deletes anything, in words such as "the database". The answer may keep the resource,
+    or postpone its cleanup. Empty: the answering node knows of nobody. If only a later one of several cleanups asks,
+    only `description` says so. Since version 0.8.
+    """
     def __init__(
         self,
         *,
@@ -321,10 +327,11 @@ class ExpectedEnd(_message.Message):
         at_ms: _builtins.int = ...,
         at_wall_ms: _builtins.int = ...,
         in_ms: _builtins.int | None = ...,
+        asks_first: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_in_ms", b"_in_ms", "in_ms", b"in_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_ms", b"_in_ms", "at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "description", b"description", "in_ms", b"in_ms", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_in_ms", b"_in_ms", "asks_first", b"asks_first", "at_ms", b"at_ms", "at_wall_ms", b"at_wall_ms", "description", b"description", "in_ms", b"in_ms", "kind", b"kind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__in_ms: _TypeAlias = _typing.Literal["in_ms"]  # noqa: Y015
     _WhichOneofArgType__in_ms: _TypeAlias = _typing.Literal["_in_ms", b"_in_ms"]  # noqa: Y015

@@ -1,0 +1,37 @@
+"""Says whether a resource's cleanup asks somebody before it deletes, and whom.
+
+The state machine predicts only when a cleanup starts. Whether it then deletes can depend on an answer, as with the
+`keep_if` of an `sql` handler. Only a node's configuration shows that, so the API adds it to each prediction.
+"""
+
+from typing import NamedTuple
+
+from garbagetruck.cluster.gateway import CleanupResolver
+from garbagetruck.cluster.machine.model import Resource, Tombstone
+
+
+class Question(NamedTuple):
+    """The first question that one of a resource's remaining cleanups asks before it deletes."""
+
+    whom: str
+    """Who is asked, in words such as "the database"."""
+    later_step: int = 0
+    """The number of the cleanup that asks, counted from 1, if other cleanups delete before it. Otherwise 0."""
+
+    def describe(self) -> str:
+        """Return a clause that can follow a prediction of the resource's cleanup."""
+        if self.later_step:
+            return f"{self.whom} is asked before cleanup {self.later_step}, so a part may stay"
+        return f"{self.whom} is asked first, so it may stay"
+
+
+def find_question(handlers: CleanupResolver, record: Resource | Tombstone | None) -> Question | None:
+    """Return the next question that the resource's cleanups will ask, or None if this node knows of none."""
+    if not isinstance(record, Resource):
+        return None
+    remaining = record.cleanups_left
+    done = len(record.cleanups) - len(remaining)
+    for position, cleanup in enumerate(remaining):
+        if whom := handlers.who_is_asked(cleanup):
+            return Question(whom, later_step=done + position + 1 if position else 0)
+    return None
