@@ -56,7 +56,7 @@ def build_report(key: ResourceKey, token: int, result: CleanupResult, *, untouch
     untouched = untouched or result.untouched is True
     match result.verdict:
         case Verdict.ALREADY_GONE:
-            return report(ReportResult.ALREADY_GONE)
+            return report(ReportResult.ALREADY_GONE, error)
         case Verdict.GOES_ON:
             return report(ReportResult.GOES_ON, error)
         case Verdict.ACCEPTED:

@@ -313,7 +313,10 @@ def _apply_target_gone_report(
         return _schedule_erase_from_trash(state, resource, until_ms)
     if outcome is ALREADY_GONE:
         removed_bytes = None if earlier_trash_until_ms else 0
-        reported = _record_target_gone(state, resource, current_claim, outcome, earlier_trash_until_ms, removed_bytes)
+        because = _truncate_error(operation.error) if state.features.cleanup_notes else ""
+        reported = _record_target_gone(
+            state, resource, current_claim, outcome, earlier_trash_until_ms, removed_bytes, because=because
+        )
     else:
         because = _truncate_error(operation.error) if state.features.trash_bypasses else ""
         reported = _record_target_gone(
@@ -583,7 +586,7 @@ def _record_target_gone(
     if outcome and resource.interrupted is None:
         _update_outcome_counters(state, resource, outcome)
         if outcome is ALREADY_GONE:
-            detail = sentences.describe_target_already_gone(current_claim)
+            detail = sentences.describe_target_already_gone(current_claim, because)
     if trash_until_ms:
         previous = state.cleaned.rows.get(resource.namespace) or Cleaned(resource.namespace)
         state.cleaned.put(resource.namespace, replace(previous, trashed=previous.trashed + 1))
@@ -598,6 +601,8 @@ def _record_target_gone(
     )
     if because and not ending.reason:
         ending = replace(ending, reason=because)
+    elif because and state.features.cleanup_notes:
+        ending = replace(ending, reason=f"{ending.reason}; {because}")
     if outcome is not ALREADY_GONE and state.features.sizes:
         _update_byte_counters(state, ending)
     remaining = _complete_current_cleanup(state, resource, outcome, ending, detail, token=current_claim.token)

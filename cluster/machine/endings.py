@@ -66,7 +66,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
     cause: Cause = Cause.UNKNOWN
     reason: str = ""
-    """The reason that the operator gave, or the handler's reason for keeping the target or for bypassing its trash."""
+    """The reason that the operator gave, and the handler's note, such as why it kept the target or what remains."""
     removed_bytes: int | None = None
     """The number of bytes that were deleted or moved to the trash, or None if unknown."""
 

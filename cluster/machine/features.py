@@ -379,6 +379,9 @@ class Features:
     This feature applies that rule to resources with several cleanups.
     """
 
+    cleanup_notes = Since(13)
+    """A handler's note on a finished cleanup is also told if the target was gone, or an operator gave a reason."""
+
 
 @lru_cache(maxsize=16)
 def for_level(level: int) -> Features:

@@ -154,8 +154,9 @@ def describe_attempt(claim: Claim) -> Sentence:
     return Sentence(f"attempt {claim.attempt} by {claim.executor}")
 
 
-def describe_target_already_gone(claim: Claim) -> Sentence:
-    return Sentence(f"nothing was there: {describe_attempt(claim)}")
+def describe_target_already_gone(claim: Claim, note: str = "") -> Sentence:
+    attempt = describe_report(claim, note) if note else describe_attempt(claim)
+    return Sentence(f"nothing was there: {attempt}")
 
 
 def append_step_number(detail: Sentence, done: int, steps: int) -> Sentence:
