@@ -31,7 +31,7 @@ from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-from garbagetruck.cluster.handlers.sql import advice
+from garbagetruck.cluster.handlers.sql import advice, row_addresses, syntax
 from garbagetruck.cluster.handlers.sql.errors import (
     CommitUnknownError,
     ConflictError,
@@ -70,6 +70,9 @@ _MAY_IDENTIFY = "SELECT pg_catalog.has_function_privilege('pg_catalog.pg_control
 _CHANGE_COUNTERS = """SELECT relation,
     pg_catalog.pg_stat_get_xact_tuples_deleted(relation) + pg_catalog.pg_stat_get_xact_tuples_updated(relation)
 FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() AND relation IS NOT NULL"""
+_HAS_VIEW_OF_CTID = """SELECT EXISTS (SELECT FROM pg_catalog.pg_depend
+WHERE classid = 'pg_catalog.pg_rewrite'::regclass AND objid >= 16384 AND refobjsubid = -1)"""
+"""A query that tells whether any view or rule in the database uses a `ctid`, which is the column number -1."""
 _REWRITTEN = """SELECT held.relation::regclass::text
 FROM pg_catalog.pg_locks held LEFT JOIN pg_catalog.pg_class seen ON seen.oid = held.relation
 WHERE held.pid = pg_catalog.pg_backend_pid() AND held.relation >= 16384 AND (
@@ -123,6 +126,7 @@ class Transaction:
     def __init__(self, connection: Any, kinds: Mapping[str, ParameterKind]) -> None:
         self._connection = connection
         self._kinds = kinds
+        self._has_view_of_ctid: bool | None = None
         self.changing_s = 0.0
         """The total time that this transaction has spent on steps that change rows. A rollback wastes this work."""
 
@@ -169,6 +173,16 @@ class Transaction:
         await self._connection.execute("ROLLBACK TO SAVEPOINT trial")
         return touched
 
+    async def try_finding_a_row(self, query: SqlText, values: Mapping[str, str]) -> bool | None:
+        """Return whether a part of a step finds a row, or None if that part is not a valid query on its own."""
+        found = None
+        await self._connection.execute("SAVEPOINT trial")
+        with suppress(*_VALUE_ERRORS, asyncpg.SyntaxOrAccessError, AttemptError):
+            prepared = await self.prepare(query.with_rows_as_text(1))
+            found = await prepared.fetch_first_row(values) is not None
+        await self._connection.execute("ROLLBACK TO SAVEPOINT trial")
+        return found
+
     async def read_change_counters(self) -> Counter[int]:
         """Return this session's count of deleted and updated rows for each table in use, by table OID.
 
@@ -177,9 +191,37 @@ class Transaction:
         return Counter(dict(await self._connection.fetch(_CHANGE_COUNTERS)))
 
     async def check_privileges(self, sql: SqlText) -> None:
-        """Plan a statement with EXPLAIN, without running it, to detect missing privileges."""
+        """Plan a statement with EXPLAIN, without running it, to detect missing privileges or an unsafe `ctid`."""
         explain = await self._connection.prepare(f"EXPLAIN {sql.text}")
         await explain.fetch(*(None for _ in sql.names))
+        await self.check_row_addresses(sql)
+
+    async def check_row_addresses(self, sql: SqlText, subject: str = "this step") -> None:
+        """Raise `AttemptError` if a step would mistake the rows of one partition for those of another (I1).
+
+        The step is only planned, for the tables as they are now. The message begins with `subject`.
+        """
+        if not syntax.changes_rows(sql) or not await self._may_use_ctid(sql):
+            return
+        prepared = await self._connection.prepare(sql.text, name="")
+        # The planner does not look into these subqueries, so it leaves out no partition because of a value.
+        unknown_values = [f'(SELECT NULL::"{each.schema}"."{each.name}")' for each in prepared.get_parameters()]
+        explain_sql = f"EXPLAIN (VERBOSE, FORMAT JSON) {sql.with_placeholders_as(unknown_values)}"
+        explain = await self._connection.prepare(explain_sql, name="")
+        plans = [each["Plan"] for each in json.loads(await explain.fetchval()) if "Plan" in each]
+        if row_addresses.mixes_up_partitions(plans):
+            message = (
+                f"{subject} uses ctid without tableoid on a table with partitions or children, so it would change the"
+                " rows at the same positions in all of them, and is not run"
+            )
+            raise AttemptError(f"{message}; {advice.NAME_ROWS_EXACTLY}", of_target=True)
+
+    async def _may_use_ctid(self, sql: SqlText) -> bool:
+        if syntax.names_ctid(sql):
+            return True
+        if self._has_view_of_ctid is None:
+            self._has_view_of_ctid = bool(await self._connection.fetchval(_HAS_VIEW_OF_CTID))
+        return self._has_view_of_ctid
 
     async def check_snapshot(self) -> None:
         """Raise `ConflictError` if a table in use was rewritten or replaced after the transaction's snapshot.

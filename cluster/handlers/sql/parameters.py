@@ -15,7 +15,7 @@ import decimal
 import enum
 import re
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime
 from types import MappingProxyType
@@ -157,6 +157,8 @@ _TOKEN = re.compile(
 _BLOCK_EDGE = re.compile(r"/\*|\*/")
 _CHANGING_PART = re.compile(r"\(\s*(?:DELETE|UPDATE|INSERT|MERGE|WITH)\b", re.IGNORECASE)
 _WORD_OR_SIGN = re.compile(r"[\w$]+|[-+*/<>=~!@#%^&|`?:]+|[^\s;]")
+_PARENTHESIS = re.compile(r"[()]")
+_SELECT = re.compile(r"\s*SELECT\b", re.IGNORECASE)
 _FIRST_WORD = re.compile(r"[\s(]*([A-Za-z]+)")
 
 
@@ -183,6 +185,13 @@ class SqlText:
 
     Comments, string literals and placeholders are blanked out, and quoted identifiers are turned into plain words.
     """
+    written: str = field(default="", compare=False)
+    """The SQL as the operator wrote it."""
+
+    def with_placeholders_as(self, expressions: Sequence[str]) -> str:
+        """Return the SQL with one of these expressions in place of each parameter, in the order of `names`."""
+        by_number = {f"${number}": each for number, each in enumerate(expressions, 1)}
+        return "".join(by_number.get(part, part) for part, _ in _tokenize(self.written, {}))
 
     def with_rows_as_text(self, rows_max: int) -> "SqlText":
         """Wrap this query so that it returns at most `rows_max` rows, each cast to a single text value.
@@ -219,7 +228,35 @@ def read_sql(written: str) -> SqlText:
     first = _FIRST_WORD.match(statement)
     verb = first.group(1).upper() if first else ""
     has_changing_parts = verb == "WITH" and bool(_CHANGING_PART.search(statement))
-    return SqlText("".join(text), tuple(names), verb, has_changing_parts, statement)
+    return SqlText("".join(text), tuple(names), verb, has_changing_parts, statement, written)
+
+
+@dataclass(frozen=True, slots=True)
+class Subquery:
+    """A SELECT in parentheses, and its position in the `written` text of its statement."""
+
+    sql: SqlText
+    code_before: str
+    """The statement up to the opening parenthesis, with spaces in place of comments, quoted text and placeholders."""
+    end: int
+    """The position after the closing parenthesis."""
+
+
+def find_subqueries(sql: SqlText) -> list[Subquery]:
+    """Return the statement's subqueries at any depth, in the order in which they end."""
+    placeholders = {f"${number}": f":{name}" for number, name in enumerate(sql.names, 1)}
+    code = ""
+    for part, is_code in _tokenize(sql.written, {}):
+        code += part if is_code else " " * len(placeholders.get(part, part))
+    found = []
+    opened = []
+    for each in _PARENTHESIS.finditer(code):
+        if each.group() == "(":
+            opened.append(each)
+        elif opened and _SELECT.match(code, (opening := opened.pop()).end()):
+            inner = read_sql(sql.written[opening.end() : each.start()])
+            found.append(Subquery(inner, code[: opening.start()], each.end()))
+    return found
 
 
 def _mask_non_code(part: str) -> str:

@@ -5,7 +5,7 @@ Any exception raised here rolls the transaction back.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
@@ -14,6 +14,7 @@ from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, Cleanu
 from garbagetruck.cluster.handlers.sql import advice, queries, syntax
 from garbagetruck.cluster.handlers.sql.errors import LeftoverError
 from garbagetruck.cluster.handlers.sql.leftovers import Leftovers, is_batch_stuck
+from garbagetruck.cluster.handlers.sql.missing_parents import leaves_rows_without_parent
 from garbagetruck.cluster.handlers.sql.options import Statement, Step
 from garbagetruck.cluster.handlers.sql.parameters import get_built_in_parameter_values
 from garbagetruck.cluster.handlers.sql.transactions import check_may_proceed
@@ -43,10 +44,7 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
     ran: dict[Step, Touched] = {}
     leftovers = Leftovers(transaction, values)
     for step in statement.steps:
-        prepared = await transaction.prepare(step.sql, explained=step.sql.has_changing_parts)
-        check_may_proceed(call)
-        with transaction.measure_step_time(is_changing=not step.only_locks):
-            touched = await prepared.execute_step(values)
+        touched = await _run_step(statement, step, values, call, transaction)
         _check_row_bounds(statement, step, touched)
         if step.batches_max is not None:
             if rows := _count_batch_rows(step, touched):
@@ -61,7 +59,37 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
         raise AttemptError(f"{message}; {_describe_rollback(statement)}; {advice.REPEAT_IT}", of_target=True)
     if await queries.read_identity(transaction, statement, values) not in (ABSENT, NOT_OBSERVED):
         raise _build_leftover_error(statement, call)
-    return CleanupResult.done() if _did_target_exist(identity, ran) else CleanupResult.already_gone()
+    did_exist = _did_target_exist(identity, ran)
+    if identity == ABSENT or not did_exist:
+        idle_steps = [step for step, touched in ran.items() if not touched.removed_rows]
+        await _check_no_parent_is_missing(statement, idle_steps, identity, values, transaction)
+    return CleanupResult.done() if did_exist else CleanupResult.already_gone()
+
+
+async def _run_step(
+    statement: Statement, step: Step, values: Mapping[str, str], call: CleanupCall, transaction: Transaction
+) -> Touched:
+    subject = f"{step.name} of {statement.name}"
+    await transaction.check_row_addresses(step.sql, subject)
+    prepared = await transaction.prepare(step.sql, explained=step.sql.has_changing_parts)
+    check_may_proceed(call)
+    with transaction.measure_step_time(is_changing=not step.only_locks):
+        touched = await prepared.execute_step(values)
+    # The transaction's locks do not keep a table from getting a child between the first check and the step.
+    await transaction.check_row_addresses(step.sql, subject)
+    return touched
+
+
+async def _check_no_parent_is_missing(
+    statement: Statement, idle_steps: Sequence[Step], identity: str, values: Mapping[str, str], transaction: Transaction
+) -> None:
+    """Raise `AttemptError` if one of these steps has changed nothing only because the parent of its rows is gone."""
+    for step in idle_steps:
+        if await leaves_rows_without_parent(step, values, transaction, is_target_absent=identity == ABSENT):
+            message = f"{step.name} of {statement.name} leaves rows whose parent is gone"
+            raise AttemptError(
+                f"{message}; {_describe_rollback(statement)}; {advice.RESTORE_THE_PARENT}", of_target=True
+            )
 
 
 def _count_batch_rows(step: Step, touched: Touched) -> int:

@@ -40,6 +40,11 @@ def _find_observe_warnings(statement: Statement) -> Iterator[str]:
 def _find_step_warnings(statement: Statement, step: Step) -> Iterator[str]:
     if step.unbatched_limit is not None:
         yield f"this step has a LIMIT, but runs only once; {advice.REPEAT_IT}"
+    if syntax.may_mix_up_partitions(step.sql):
+        yield (
+            "this step uses ctid without tableoid, so it will not run on a table with partitions or children, where it"
+            f" would change other rows too; {advice.NAME_ROWS_EXACTLY}"
+        )
     later = statement.steps[statement.steps.index(step) + 1 :]
     if step.batches_max is None:
         if syntax.calls_function(step.sql) and any(each.batches_max for each in later):
