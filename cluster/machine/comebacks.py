@@ -8,6 +8,8 @@ This is called a *comeback*. Each expired lease allows one comeback, and a new s
   the record.
 - A holder may open one session beyond the limits for each lease that it lost with a session. Such a session counts
   against that allowance until it has reacquired a lease.
+- An operator who closes a session because its holder is silent only ends the wait for that holder. So the holder is
+  told of an expiry, and may come back. Everybody else still sees a closed session.
 - A restore leaves no record of the leases and sessions that it lost. So while cleanups wait after a restore, any
   session may be replaced. During that wait, a holder that names a lost lease may also lease a resource that the
   restored cluster would otherwise clean.
@@ -24,9 +26,17 @@ from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine import kinds, quarantine
 from garbagetruck.cluster.machine.comeback_tables import Absence, Admission, Returning
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EndReason, Lease, ResourceKey, Session
+from garbagetruck.cluster.machine.model import (
+    TOKEN_COUNTER_BITS,
+    EndedSession,
+    EndReason,
+    Lease,
+    LeaseState,
+    ResourceKey,
+    Session,
+)
 from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.outcomes import LeaseView, Reason, Refused, SessionView
 from garbagetruck.cluster.machine.state import State
 
 ABSENT_MS_MAX = 7 * DAY_MS
@@ -60,7 +70,33 @@ def record_lost_lease(state: State, lease: Lease, reason: EndReason, ended_ms: i
     oldest = state.absences.oldest(key)
     if oldest and oldest.ended_ms + state.grace_ms(state.resources[key]) + ABSENT_MS_MAX < state.clock_ms:
         state.absences.pop(oldest.id)
+    if reason is EndReason.SESSION_CLOSED:
+        may_return = _allows_comeback(state, state.draining[lease.session_id])
     state.absences.put(lease.id, Absence(lease.id, *key, lease.holder, lease.session_id, ended_ms, reason, may_return))
+
+
+def _allows_comeback(state: State, ended: EndedSession) -> bool:
+    return ended.reason is EndReason.EXPIRED or (ended.was_silent and state.features.silent_comebacks)
+
+
+def _was_closed_as_silent(state: State, session_id: str) -> bool:
+    ended = state.draining.get(session_id) or state.ended_sessions.get(session_id)
+    return ended is not None and ended.was_silent
+
+
+def view_session_for_holder(state: State, view: SessionView) -> SessionView:
+    """Return a session as its holder is told of it: a close because of silence counts as an expiry."""
+    return replace(view, end_reason=EndReason.EXPIRED.value) if _was_closed_as_silent(state, view.id) else view
+
+
+def view_lease_for_holder(state: State, view: LeaseView) -> LeaseView:
+    """Return a lease as its holder is told of it: a close of its session because of silence counts as an expiry."""
+    if view.end_reason != EndReason.SESSION_CLOSED.value:
+        return view
+    absence = state.absences.get(view.id)  # It can outlast the record of the session.
+    if (absence is not None and absence.may_return) or _was_closed_as_silent(state, view.session_id):
+        return replace(view, state=LeaseState.EXPIRED, end_reason=EndReason.SESSION_EXPIRED.value)
+    return view
 
 
 def is_too_late_to_reacquire(state: State, key: ResourceKey, generation: int) -> bool:
@@ -89,7 +125,7 @@ def find_expired_lease_id(state: State, key: ResourceKey, generation: int, holde
 
 def _expired_sessions_with_leases(state: State, namespace: str, holder: str) -> set[str]:
     """Return the ids of the holder's expired sessions whose leases have not all been ended yet."""
-    expired = (each for each in state.draining.values() if each.reason is EndReason.EXPIRED)
+    expired = (each for each in state.draining.values() if _allows_comeback(state, each))
     return {each.id for each in expired if (each.namespace, each.holder) == (namespace, holder)}
 
 

@@ -381,6 +381,8 @@ class Features:
 
     cleanup_notes = Since(13)
     """A handler's note on a finished cleanup is also told if the target was gone, or an operator gave a reason."""
+    silent_comebacks = Since(13)
+    """A holder whose session was closed because it was silent may come back, as after an expiry: see `comebacks`."""
 
 
 @lru_cache(maxsize=16)

@@ -275,7 +275,7 @@ def respond_to_retried_acquire(state: State, operation: AcquireLease, lease_id: 
     if is_active and view.session_id in state.overdue.rows:
         view = replace(view, remaining_ms=overdue.promised_remaining_ms(state, view.session_id))
     resource = state.resources[operation.namespace, operation.resource] if is_active else None
-    return _build_acquire_response(state, view, resource)
+    return _build_acquire_response(state, comebacks.view_lease_for_holder(state, view), resource)
 
 
 def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
@@ -924,6 +924,7 @@ def build_ended_lease_refusal(state: State, lease_id: str, namespace: str) -> Re
         view = view_ended_lease(state, ended)
     if view is None or view.namespace != namespace:
         return build_lease_not_found_refusal(lease_id, namespace)
+    view = comebacks.view_lease_for_holder(state, view)
     ago = format_remaining(state.clock_ms - view.ended_ms)
     return Refused(
         Reason.LEASE_ENDED,
@@ -951,6 +952,7 @@ def build_ended_session_refusal(state: State, session_id: str, namespace: str) -
             f"no session {session_id!r} in namespace {namespace!r}: it never existed here, or ended too long ago",
             "session_id",
         )
+    view = comebacks.view_session_for_holder(state, view)
     ago = format_remaining(state.clock_ms - view.ended_ms)
     return Refused(
         Reason.SESSION_ENDED,

@@ -9,7 +9,7 @@ import sys
 import tempfile
 import textwrap
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import psutil
@@ -79,10 +79,10 @@ class Scene(ExitStack):
     def variables(self, namespace):
         return os.environ | {"GARBAGETRUCK_ENDPOINTS": self.cluster.endpoints, "GARBAGETRUCK_NAMESPACE": namespace}
 
-    def start(self, *command, namespace=HASTY, **variables):
+    def start(self, *command, namespace=HASTY, stdin=subprocess.DEVNULL, **variables):
         """Return the process, and the path that it prints."""
         variables = self.variables(namespace) | {"GARBAGETRUCK_DIR": str(self.cluster.files)} | variables
-        process = self.enter_context(running(*command, env=variables, stdout=subprocess.PIPE, text=True))
+        process = self.enter_context(running(*command, env=variables, stdin=stdin, stdout=subprocess.PIPE, text=True))
         return process, Path(process.stdout.readline().strip())
 
     def block(self, before="", within="", **options):
@@ -170,6 +170,76 @@ def test_i18_close_if_silent_waits_for_the_writer(scene):
     assert "released 1 lease" in scene.command(f"{notice.go_on} --yes", "default")
     scene.until_put_off(work, STILL_WRITTEN, "default")
     goes_with(process, work)
+
+
+SAVES = """
+    import sys, garbagetruck
+    with garbagetruck.temp_file(ttl=2) as file:
+        file.path.write_text("content")
+        print(file, flush=True)
+        input()
+        file.keep_as(sys.argv[1])
+"""
+SAVES_WITH_ASYNC = """
+    import asyncio, sys, garbagetruck
+    async def save():
+        async with garbagetruck.temp_file(ttl=2) as file:
+            file.path.write_text("content")
+            print(file, flush=True)
+            await asyncio.to_thread(input)
+            await file.keep_as(sys.argv[1])
+    asyncio.run(save())
+"""
+SAVES_IN_NODE_JS = """
+    require("garbagetruck-cluster").tempFile({ ttlMs: 2000, graceMs: 3600000 }, async (file) => {
+      require("fs").writeFileSync(file.path, "content");
+      console.log(file.path);
+      await require("events").once(process.stdin, "data");
+      await file.keepAs(process.argv[1]);
+    });
+"""
+"""Node.js cannot lock a file, so only a grace saves it."""
+SAVES_IN_SHELL = 'printf content > "$FILE"; echo "$FILE"; read -r _; cp "$FILE" "$0"'
+
+
+@pytest.mark.long
+def test_i15_suspended_programs_go_on_after_close_if_silent(scene, node_project):
+    """The programs have real streams, so the node needs half a minute to see that its pings are not answered."""
+    files = scene.cluster.files
+    terms = ("--ttl", "2s", "--grace", "1h", "--cleanup", "file:path=exec", "--resume")
+    commands = {
+        "with": python(SAVES),
+        "async": python(SAVES_WITH_ASYNC),
+        "node": (program("node"), "-e", SAVES_IN_NODE_JS),
+        "run": (GARBAGETRUCK, "run", "--ttl", "2s", "--", "sh", "-c", f'FILE="$TMPDIR/file"; {SAVES_IN_SHELL}'),
+        "exec": (GARBAGETRUCK, "lease", "exec", "exec", *terms, "--", "sh", "-c", SAVES_IN_SHELL),
+    }
+    variables = {"NODE_PATH": str(node_project / "node_modules"), "FILE": str(files / "exec")}
+    started = {
+        name: scene.start(*command, files / f"saved-{name}", namespace="default", stdin=subprocess.PIPE, **variables)[0]
+        for name, command in commands.items()
+    }
+    parents = [psutil.Process(each.pid) for each in started.values()]
+    family = [each for parent in parents for each in (parent, *parent.children(recursive=True))]
+    sessions = [each.id for each in scene.operator.sessions.list()]
+    assert len(sessions) == len(commands)
+    for each in family:
+        each.suspend()
+
+    def are_closed():
+        scene.command(f"session close --if-silent --yes {' '.join(sessions)}", "default")
+        return not [*scene.operator.sessions.list()]
+
+    until(are_closed, 90, period_s=3)
+    assert {scene.operator.sessions.get(each).state for each in sessions} == {"closed"}
+    for each in family:
+        each.resume()
+    with suppress(AssertionError):  # a program that does not take its file back fails below
+        until(lambda: len([*scene.operator.list_leases()]) == len(commands) + 1)  # `lease exec` has two
+    for process in started.values():
+        process.communicate("\n", 30)
+    assert {name: each.returncode for name, each in started.items()} == dict.fromkeys(commands, 0)
+    assert [(files / f"saved-{name}").read_text() for name in commands] == ["content"] * len(commands)
 
 
 @pytest.mark.long

@@ -23,9 +23,9 @@ def postgres_url():
 
 
 @contextmanager
-def running(*command, port=None, **options):
+def running(*command, port=None, stdin=subprocess.DEVNULL, **options):
     """A process that listens on `port`, if that is given. Afterwards it is killed, with its children."""
-    with subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, **options) as process:
+    with subprocess.Popen(command, stdin=stdin, start_new_session=True, **options) as process:
         try:
             until(lambda: port is None or process.poll() is not None or _listens(port))
             assert process.poll() is None

@@ -31,6 +31,7 @@ FAULTS = {
     "outage": "The cluster has no leader during the step. The client knows that, and has fail_fast.",
     "expiry": "The program was cut off until its session expired. No cleanup has run meanwhile.",
     "loss": "The same, but whatever had no other lease has been deleted.",
+    "silent_close": "The program was cut off until an operator ended the wait for it. No cleanup has run meanwhile.",
     "others_leave": "The maker leaves its block, and another receiver of the same message ends the ticket.",
     "reader": "Another program begins to use the thing, until after the block.",
     "alarm": "The node was restarted, and its disk is nearly full from then on.",

@@ -34,6 +34,7 @@ KINDS = {
 """The model's kinds of error that the clients spell differently. The others are the API's reasons."""
 TICKETS = {3_600: "entered", 7_200: "made"}
 """By their TTLs."""
+CUTS = {"expiry", "loss", "silent_close"}
 GOING = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED)
 
 
@@ -59,7 +60,7 @@ class Stage:
                 if fault:
                     self._strike(fault, given, players)
                 seen = [each for player in players for each in player.said()]
-            if fault == "expiry":
+            if fault in {"expiry", "silent_close"}:
                 self._truck.cleanups.resume()
             played = [(row, one | other) for row, one, other in zip(rows, given, seen, strict=True)]
             with suppress(AssertionError):  # what a client still owes goes with its heartbeats
@@ -102,7 +103,7 @@ class Stage:
         return row._asdict() | fields | {"unanswered_at": row.at if row.fault in UNANSWERED else -1}
 
     def _players(self, stack, address, given, fault):
-        ttl_s = 6 if fault in {"expiry", "loss"} else 10
+        ttl_s = 6 if fault in CUTS else 10
         terms = {"endpoints": address, "ttl_s": ttl_s, "tokens": {each: token(each) for each in ("app", "consumer")}}
         terms["fail_fast"] = fault == "outage"
         node = [program("node"), shutil.copy(HERE / "play.mjs", self._node_project)]
@@ -116,8 +117,8 @@ class Stage:
     def _strike(self, fault, given, players):
         for each in players:
             each.said()
-        if fault in {"expiry", "loss"}:
-            self._cut_off(deletes=fault == "loss")
+        if fault in CUTS:
+            self._cut_off(fault)
         elif fault == "reader":
             for path in (each for row in given if row["at"] for each in _things_of(row)):
                 self._others.enter_context(self._truck.use(path, ttl=600))
@@ -147,21 +148,43 @@ class Stage:
         for each in players:
             each.tell()
 
-    def _cut_off(self, *, deletes):
+    def _cut_off(self, fault):
         def sessions():
             return [each for each in self._truck.sessions.list() if not each.holder.startswith("temp@")]
 
         assert sessions(), "the fault did not bite"
         self._truck.cleanups.pause(reason="the table")
         self._proxy.fault = "cut"
-        self._proxy.reconnect()
+        if fault == "silent_close":
+            self._close_when_silent(sessions)
+        else:
+            self._proxy.reconnect()
         until(lambda: not sessions())
-        if deletes:
+        if fault == "loss":
             for each in [*self._truck.resources.list(states=GOING)]:
                 self._truck.cleanups.now(each.name, reason="despite its lock")
             self._truck.cleanups.resume()
             until(self._is_idle)
         self._proxy.fault = ""
+
+    def _close_when_silent(self, sessions):
+        """The streams end only after the heartbeats, so that their end does not look like an exit."""
+
+        def are_silent():
+            printed = " ".join(each.go_on or "" for each in self._truck.status().cleanup.held_back)
+            return all(each.id in printed for each in sessions() if each.lease_count)
+
+        def are_closed():
+            for each in sessions():
+                with suppress(garbagetruck.Refused):
+                    closed.append(self._truck.sessions.close(each.id, if_silent=True))
+            return not sessions()
+
+        closed = []
+        until(are_silent, period_s=0.2)
+        self._proxy.reconnect()
+        until(are_closed, period_s=0.2)
+        assert any(closed), "the fault did not bite"
 
     # -- Afterwards ----------------------------------------------------------------------------------------------------
 
