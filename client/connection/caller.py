@@ -145,9 +145,23 @@ class Listing(ShortTracebacks, Generic[ItemT]):
 
     Iterate over it with `async for` to get all items, or call `page` to get one page at a time. Errors are raised when
     a page is fetched, not when the listing is created.
+
+    `fetch` is another name for the argument `fetch_page`.
     """
 
-    def __init__(self, fetch_page: Callable[[int, str], Awaitable[Page[ItemT]]], page_size: int) -> None:
+    def __init__(
+        self,
+        fetch_page: Callable[[int, str], Awaitable[Page[ItemT]]] | None = None,
+        page_size: int | None = None,
+        *,
+        fetch: Callable[[int, str], Awaitable[Page[ItemT]]] | None = None,
+    ) -> None:
+        if fetch_page is None:
+            fetch_page = fetch
+        elif fetch is not None:
+            raise TypeError("Listing takes either fetch_page or fetch, but not both")
+        if fetch_page is None or page_size is None:
+            raise TypeError("Listing needs fetch_page and page_size")
         self._fetch_page = fetch_page
         self._page_size = page_size
 

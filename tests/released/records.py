@@ -3,7 +3,7 @@
 A record is written once, by the release's own code, and never again. Unpack a `git archive` of the release, put `buf`
 on the PATH, and run the release's copy of this file there: `PYTHONPATH=$PWD python -m tests.released.records FOLDER`.
 Name FOLDER after the commit, put it beside this file, and add the release to `tests/cluster_fixtures/releases.py`.
-`clusters.py`, `tickets.py`, `init_folders.py`, `surface.py` and `commands.py` write the rest of FOLDER.
+`clusters.py`, `tickets.py`, `init_folders.py`, `surface.py`, `signatures.py` and `commands.py` write the rest.
 
 Targets in a record name files in the temporary folder of that run. No test needs those files.
 """
