@@ -7,13 +7,12 @@ the same severities.
 Invariants:
 
 - Apart from the orphans whose files are still locked, only a few resources of each namespace are read.
-- Each suggested command is complete and quoted for a shell, and the commands work in the listed order.
+- Each suggested command is complete, and the commands work in the listed order.
 
 This module does not deal with the gRPC messages or the HTML that carry the notices, or with how their reader connects
 to the cluster.
 """
 
-import shlex
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from pathlib import PurePosixPath
 from statistics import median
 from typing import NamedTuple, TypeVar
 
+from garbagetruck.base.commands import PROGRAM, argument_words, encode_words, flag_words
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes
@@ -34,11 +34,10 @@ from garbagetruck.base.waits import (
     CLOSE_IF_SILENT_RISK,
     END_WAIT_RISK,
     IN_USE_RISK,
-    KEEP_LEASES,
-    LEASE_TO_KEEP,
     RELEASE_BRAKE_RISK,
     UNHOLD_RISK,
     Wait,
+    format_keep_all_pipeline,
 )
 from garbagetruck.cluster.machine import reused_roots, sentences
 from garbagetruck.cluster.machine.brake_scopes import FLEET
@@ -62,9 +61,9 @@ from garbagetruck.cluster.status import NodeRole, NodeStatus
 
 SilentT = TypeVar("SilentT", Silence, IdleLoss)
 
-LIST = "garbagetruck cleanup list"
-RESUME = "garbagetruck cleanup resume"
-RELEASE_BRAKE = "--release-brake --reason 'holders are gone'"
+LIST = "cleanup list"
+RESUME = "cleanup resume"
+RELEASE_BRAKE = ("--release-brake", "--reason", "holders are gone")
 BRAKE_RELEASED = "was released, and cleanups wait for holders that may still come back"
 SCALED_IN = "other holders still renew, as after a scale-in, so only the missing holders' resources are held back"
 DEAD_LETTERS_READ_MAX = 8
@@ -224,11 +223,11 @@ def held_back_notices(
         )
     for handler, reason, advice in disabled_handlers:
         text = f"the handler {handler} is disabled: {reason}; it is tried again automatically"
-        go_on = f"garbagetruck {advice}" if advice else ""
+        go_on = f"{PROGRAM} {advice}" if advice else ""
         yield Notice(Wait.HANDLER_DISABLED, text, _format_list_cleanups_command(handler), go_on, handler=handler)
     if machine.reused_roots():
         yield Notice(
-            Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; all other cleanups wait for an operator", f"{LIST} -A"
+            Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; all other cleanups wait for an operator", _command(LIST, "-A")
         )
     for handler, number in absent_workers:
         yield _build_missing_worker_notice(handler, number, discards=handler in discarding)
@@ -251,7 +250,12 @@ def build_missing_target_notices(machine: Queries, *, with_names: bool) -> Itera
             f"{cleaned.recent.bit_count()} of the last {cleaned.sample_size} cleanups of namespace {name} found nothing"
             f"{named}; if their targets are wrong, the real data is never deleted"
         )
-        yield Notice("finds_nothing", text, f"{LIST} -n {name} --state done --outcome already_gone", namespace=name)
+        yield Notice(
+            "finds_nothing",
+            text,
+            _command(LIST, "-n", name, "--state", "done", "--outcome", "already_gone"),
+            namespace=name,
+        )
 
 
 def warn_about_keep_retention(machine: Machine, clock_ms: int) -> Iterator[tuple[str, str]]:
@@ -264,7 +268,7 @@ def warn_about_keep_retention(machine: Machine, clock_ms: int) -> Iterator[tuple
         risk = "keeps are not remembered, so a later lease with the same cleanup deletes a kept thing"
         if machine.features.remembered_keeps:
             advice = f"{SET_KEEPS} {KEEPS_MIB_DEFAULT}"
-            yield f"{risk}; unless your programs rely on that to delete things, run `garbagetruck {advice}`", advice
+            yield f"{risk}; unless your programs rely on that to delete things, run `{advice}`", advice
         else:
             yield f"{risk}; to remember them, upgrade every member to version 0.3 or later", ""
     elif facts.remembered and facts.bytes >= facts.bytes_max * KEEPS_WARNING_SHARE:
@@ -282,7 +286,7 @@ def warn_about_keep_retention(machine: Machine, clock_ms: int) -> Iterator[tuple
             " or a retried job could delete a kept thing"
         )
         advice = f"{SET_KEEPS} {2 * mib_max}"
-        text = f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise the limit with `garbagetruck {advice}`"
+        text = f"the memory of keeps ({mib_max} MiB) {state}; {risk}; raise the limit with `{advice}`"
         warning = Critical(text) if facts.forgotten else text
         yield warning, advice
 
@@ -395,12 +399,14 @@ def _build_pause_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     if machine.cleanups_paused:
         reason = sentences.format_pause_reason(machine.cleanups_pause_reason)
         text = f"cleanups are paused in the whole cluster: {reason or 'no reason given'}"
-        yield Notice(Wait.PAUSED, text, f"{LIST} -A", f"{RESUME} -A")
+        yield Notice(Wait.PAUSED, text, _command(LIST, "-A"), _command(RESUME, "-A"))
     yield from _build_restore_wait_notices(machine, clock_ms)
     for each in machine.namespaces():
         if each.paused:
             text = f"cleanups are paused in namespace {each.name}: {each.pause_reason or 'no reason given'}"
-            yield Notice(Wait.PAUSED, text, f"{LIST} -n {each.name}", f"{RESUME} -n {each.name}", each.name)
+            yield Notice(
+                Wait.PAUSED, text, _command(LIST, "-n", each.name), _command(RESUME, "-n", each.name), each.name
+            )
 
 
 def _build_restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -426,13 +432,13 @@ def _build_restore_wait_notices(machine: Queries, clock_ms: int) -> Iterator[Not
         for_all_ms = None  # an operator has ended the wait of one namespace, so no wait applies to all
     if for_all_ms:  # 0 if the backup had only timer leases: the wait is then set per namespace
         text = f"the cluster was restored, so cleanups{exception} wait for holders whose leases are not in the backup"
-        yield make_notice(for_all_ms, text, f"{LIST} -A")
+        yield make_notice(for_all_ms, text, _command(LIST, "-A"))
     in_doubt = machine.count_in_doubt()
     for name, left_ms in waits_ms.items():
         if left_ms > (for_all_ms or 0):
             text = f"cleanups in namespace {name}{exception} wait for tickets and timers that the restore may have lost"
-            go_on = "" if name in in_doubt else _format_end_wait_command(f"-n {name}")
-            yield make_notice(left_ms, text, f"garbagetruck cleanup preview -n {name}", go_on, name)
+            go_on = "" if name in in_doubt else _format_end_wait_command("-n", name)
+            yield make_notice(left_ms, text, _command("cleanup preview", "-n", name), go_on, name)
 
 
 def _build_lost_keep_notices(machine: Queries, may_name: Callable[[str], bool]) -> Iterator[Notice]:
@@ -458,7 +464,7 @@ def _build_lost_keep_notice(name: str, text: str, *, is_wait_over: bool) -> Noti
     The notice suggests the `--end-wait` command only once the waiting period after the restore has run out. If the
     command were run earlier, it would also cause the deletion of files whose tickets the restore has lost.
     """
-    scope = f"-n {name}" if name else "-A"
+    scope = ("-n", name) if name else ("-A",)
     text += (
         ", because the restore may have lost keeps; keep them all, or find the ones that you need with scan"
         " --references and keep those (see `garbagetruck docs disaster-recovery`)"
@@ -466,27 +472,13 @@ def _build_lost_keep_notice(name: str, text: str, *, is_wait_over: bool) -> Noti
     go_on = ""
     if is_wait_over:
         text += f"; {END_WAIT_RISK}"
-        go_on = _format_end_wait_command(scope)
-    look = f"garbagetruck resource list {scope} --state in_doubt"
-    return Notice(Wait.RESTORED, text, look, go_on, name, keep_all=_format_keep_all_command(name))
+        go_on = _format_end_wait_command(*scope)
+    look = _command("resource list", *scope, "--state", "in_doubt")
+    return Notice(Wait.RESTORED, text, look, go_on, name, keep_all=format_keep_all_pipeline(name))
 
 
-def _format_end_wait_command(scope: str) -> str:
-    return f"{RESUME} {scope} --end-wait --reason 'not needed'"
-
-
-def _format_keep_all_command(name: str) -> str:
-    """Return a shell pipeline that keeps every resource for which a restore may have lost a request to keep it.
-
-    An empty `name` means all namespaces.
-    """
-    if not name:
-        return f"garbagetruck namespace list -o name | while read -r ns; do {_format_keep_all_command('$ns')}; done"
-    return (
-        f"garbagetruck resource list -n {name} --state in_doubt -o name"
-        f" | xargs -rd '\\n' garbagetruck {LEASE_TO_KEEP} -n {name} --"
-        f" | xargs -r garbagetruck {KEEP_LEASES} -n {name}"
-    )
+def _format_end_wait_command(*scope: str) -> str:
+    return _command(RESUME, *scope, "--end-wait", "--reason", "not needed")
 
 
 def _build_silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -499,7 +491,6 @@ def _build_silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[No
     idle = _group_by_namespace(machine.silent_idle_holders())
     together = machine.count_holders_silent_together()
     for name in sorted({*silences, *idle}):
-        look = f"garbagetruck session list -n {name}"
         machines = group_by_host(silences[name])
         if name in together or FLEET in together:
             simultaneous = together.get(name) or f"{together[FLEET]} across all namespaces"
@@ -507,7 +498,7 @@ def _build_silent_holder_notices(machine: Queries, clock_ms: int) -> Iterator[No
         elif len(machines) > SILENCES_SHOWN_MAX:
             yield _summarise_silent_holders(machine, silences[name], [], clock_ms)
         for sessions in machines[:SILENCES_SHOWN_MAX]:
-            yield _build_silent_machine_notice(sessions[:SESSIONS_NAMED_MAX], clock_ms, look)
+            yield _build_silent_machine_notice(sessions[:SESSIONS_NAMED_MAX], clock_ms)
 
 
 def _group_by_namespace(silent: Iterable[SilentT]) -> defaultdict[str, list[SilentT]]:
@@ -540,11 +531,11 @@ def _summarise_silent_holders(
     else:
         ends_ms = max(map(machine.awaited_until_ms, idle))
         text += f"; one of them is {min(holders)}, and none had a lease{_format_end_time(ends_ms, clock_ms)}"
-    look = f"garbagetruck session list -n {name}"
+    look = _command("session list", "-n", name)
     return Notice(Wait.SILENT, text, look, namespace=name, ends_ms=ends_ms, severity=severity)
 
 
-def _build_silent_machine_notice(sessions: list[Silence], clock_ms: int, look: str) -> Notice:
+def _build_silent_machine_notice(sessions: list[Silence], clock_ms: int) -> Notice:
     """Build the notice for the silent sessions of one machine, with the command that closes them."""
     name = sessions[0].namespace
     holders = sorted({each.holder for each in sessions})
@@ -557,9 +548,9 @@ def _build_silent_machine_notice(sessions: list[Silence], clock_ms: int, look: s
         f" stay, because the program may only be paused or disconnected{_format_end_time(ends_ms, clock_ms)}{later};"
         f" {CLOSE_IF_SILENT_RISK}"
     )
-    if len(holders) == 1:
-        look += f" --holder={shlex.quote(holders[0])}"
-    go_on = f"garbagetruck {CLOSE_IF_SILENT} -n {name} {' '.join(each.session_id for each in sessions)}"
+    only_holder = [f"--holder={holders[0]}"] if len(holders) == 1 else []
+    look = _command("session list", "-n", name, *only_holder)
+    go_on = _command(CLOSE_IF_SILENT, "-n", name, *argument_words(*(each.session_id for each in sessions)))
     return Notice(Wait.SILENT, text, look, go_on, name, ends_ms=ends_ms, severity=Severity.INFO)
 
 
@@ -579,8 +570,8 @@ def _build_locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Call
         )
         go_on = ""
         if is_named:
-            go_on = f"garbagetruck cleanup now -n {name} --reason 'not in use' {shlex.quote(oldest.name)}"
-        yield Notice(Wait.NOT_YET, text, f"{LIST} -n {name} --outcome not_yet", go_on, name)
+            go_on = _command("cleanup now", "-n", name, "--reason", "not in use", *argument_words(oldest.name))
+        yield Notice(Wait.NOT_YET, text, _command(LIST, "-n", name, "--outcome", "not_yet"), go_on, name)
 
 
 def _build_brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -599,14 +590,14 @@ def _build_brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     elif fleet is not None and fleet.cleanups_not_before_ms > clock_ms:
         ends_ms = fleet.cleanups_not_before_ms
         text = f"the brake of the whole cluster {BRAKE_RELEASED}{_format_end_time(ends_ms, clock_ms)}"
-        yield Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", ends_ms=ends_ms, severity=Severity.INFO)
+        yield Notice(Wait.FLEET_BRAKE, text, _command(LIST, "-A"), ends_ms=ends_ms, severity=Severity.INFO)
     for each in machine.namespaces():
         if each.brake_engaged:
             yield _build_namespace_brake_notice(machine, each, clock_ms, brake_severity(each.name))
         elif each.cleanups_not_before_ms > clock_ms:
             ends_ms = each.cleanups_not_before_ms
             text = f"the brake of namespace {each.name} {BRAKE_RELEASED}{_format_end_time(ends_ms, clock_ms)}"
-            look = f"{LIST} -n {each.name}"
+            look = _command(LIST, "-n", each.name)
             yield Notice(Wait.BRAKE, text, look, namespace=each.name, ends_ms=ends_ms, severity=Severity.INFO)
 
 
@@ -621,8 +612,8 @@ def _build_cluster_brake_notice(machine: Queries, fleet: FleetBrake, clock_ms: i
             " namespace's brake"
         )
     text += f"; {RELEASE_BRAKE_RISK}{_format_end_time(ends_ms, clock_ms)}"
-    go_on = f"{RESUME} -A {RELEASE_BRAKE}"
-    return Notice(Wait.FLEET_BRAKE, text, f"{LIST} -A", go_on, ends_ms=ends_ms, severity=severity)
+    go_on = _command(RESUME, "-A", *RELEASE_BRAKE)
+    return Notice(Wait.FLEET_BRAKE, text, _command(LIST, "-A"), go_on, ends_ms=ends_ms, severity=severity)
 
 
 def _build_namespace_brake_notice(machine: Queries, namespace: Namespace, clock_ms: int, severity: Severity) -> Notice:
@@ -635,8 +626,8 @@ def _build_namespace_brake_notice(machine: Queries, namespace: Namespace, clock_
     elif ends_ms:
         text += f"; cleanups after expired leases are paused for up to {format_remaining(namespace.brake_wait_ms_max)}"
     text += f"; {RELEASE_BRAKE_RISK}{_format_end_time(ends_ms, clock_ms)}"
-    go_on = f"{RESUME} -n {name} {RELEASE_BRAKE}"
-    return Notice(Wait.BRAKE, text, f"{LIST} -n {name}", go_on, name, ends_ms=ends_ms, severity=severity)
+    go_on = _command(RESUME, "-n", name, *RELEASE_BRAKE)
+    return Notice(Wait.BRAKE, text, _command(LIST, "-n", name), go_on, name, ends_ms=ends_ms, severity=severity)
 
 
 def _build_missing_worker_notice(handler: str, number: int, *, discards: bool) -> Notice:
@@ -647,7 +638,7 @@ def _build_missing_worker_notice(handler: str, number: int, *, discards: bool) -
     if discards:
         text += ", or are discarded once their host has been absent for the handler's absent_max"
     severity = Severity.INFO if discards else Severity.WARNING
-    return Notice(Wait.NO_WORKER, text, "garbagetruck handler list", handler=handler, severity=severity)
+    return Notice(Wait.NO_WORKER, text, _command("handler list"), handler=handler, severity=severity)
 
 
 def _build_open_breaker_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -655,7 +646,7 @@ def _build_open_breaker_notices(machine: Queries, clock_ms: int) -> Iterator[Not
         text = f"the breaker of handler {each.handler} is open: {each.reason}; it closes when a trial cleanup succeeds"
         if each.trial_ms > clock_ms:
             text += f", and the next trial is in {format_remaining(each.trial_ms - clock_ms)}"
-        go_on = f"garbagetruck cleanup close-breaker {shlex.quote(each.handler)}"
+        go_on = _command("cleanup close-breaker", *argument_words(each.handler))
         yield Notice(Wait.BREAKER, text, _format_list_cleanups_command(each.handler), go_on, handler=each.handler)
 
 
@@ -669,7 +660,7 @@ def _build_unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
                 f"namespace {name} has {counted(number, 'orphan')} whose target contains something kept; the "
                 "preview shows how to erase or forget each one"
             )
-            yield Notice(Wait.CONTAINS_KEPT, text, f"garbagetruck cleanup preview -n {name}", namespace=name)
+            yield Notice(Wait.CONTAINS_KEPT, text, _command("cleanup preview", "-n", name), namespace=name)
         if usage.dead_letters:
             yield _build_dead_letter_notice(machine, name, usage.dead_letters)
     summary = machine.summary()
@@ -677,16 +668,12 @@ def _build_unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
         text = f'handlers say "not yet" to {counted(summary.postponed, "cleanup")}'
         if summary.postponed_long:
             text += f", to {summary.postponed_long} of them for more than {format_remaining(LONG_MS)}"
-        look = f"{LIST} -A --outcome not_yet"
+        look = _command(LIST, "-A", "--outcome", "not_yet")
         yield Notice(Wait.NOT_YET, f"{text}; those cleanups are retried automatically", look, severity=Severity.INFO)
 
 
 def _build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceUsage) -> Iterator[Notice]:
     """Yield notices about resources that the cluster put on hold because access control refused a holder or a keep."""
-
-    def format_resource_command(verb: str, hold_id: str) -> str:
-        return f"garbagetruck resource {verb} -n {name} --hold {hold_id}"
-
     if number := usage.refused_leases:
         text = (
             f"namespace {name} protects {counted(number, 'resource')} whose holders were denied access; remove the "
@@ -697,8 +684,8 @@ def _build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceU
                 "; if the restore lost a holder's ticket, that holder gets no lease back, so wait until it has finished"
             )
         text += f"; {UNHOLD_RISK}"
-        look = format_resource_command("list", REFUSED_HOLD)
-        go_on = format_resource_command("unhold", REFUSED_HOLD)
+        look = _command("resource list", "-n", name, "--hold", REFUSED_HOLD)
+        go_on = _command("resource unhold", "-n", name, "--hold", REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, go_on, name, severity=Severity.CRITICAL)
     if number := usage.refused_keeps:
         text = (
@@ -706,7 +693,7 @@ def _build_refused_holder_notices(machine: Queries, name: str, usage: NamespaceU
             f"was refused; keep each with `garbagetruck lease exec NAME -n {name} --ttl 30s --existing "
             "--keep-resource -- true`, which removes the hold"
         )
-        look = format_resource_command("list", KEEP_REFUSED_HOLD)
+        look = _command("resource list", "-n", name, "--hold", KEEP_REFUSED_HOLD)
         yield Notice(Wait.HOLDER_REFUSED, text, look, namespace=name, severity=Severity.CRITICAL)
 
 
@@ -719,12 +706,17 @@ def _build_dead_letter_notice(machine: Queries, name: str, number: int) -> Notic
         advice = "a target has moved; check that its data is at the new location, then retry"
         flag = "--retarget"
     text = f"namespace {name} has {counted(number, 'dead letter')}; {advice}"
-    go_on = f"garbagetruck cleanup retry -n {name} {flag}"
-    return Notice(Wait.DEAD_LETTER, text, f"{LIST} -n {name} --state dead_letter", go_on, name)
+    look = _command(LIST, "-n", name, "--state", "dead_letter")
+    return Notice(Wait.DEAD_LETTER, text, look, _command("cleanup retry", "-n", name, flag), name)
 
 
 def _format_list_cleanups_command(handler: str) -> str:
-    return f"{LIST} -A --handler {shlex.quote(handler)}"
+    return _command(LIST, "-A", *flag_words("--handler", handler))
+
+
+def _command(name: str, *words: str) -> str:
+    """Return a command as a notice's field carries it. `name` is fixed text, and each of `words` is one word."""
+    return encode_words((PROGRAM, *name.split(), *words))
 
 
 def _format_end_time(ends_ms: int, clock_ms: int) -> str:

@@ -7,11 +7,11 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.exits import UsageError
-from garbagetruck.cli.output.advice import shell_quote
 from garbagetruck.client import Cleanup, PendingCleanup, Resource, Story
 from garbagetruck.client.records.cleanup_text import format_cleanup_text, parse_cleanup_text
 

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 import typer
 
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.cli.arguments.flags import Shape, format_examples
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
@@ -416,7 +417,7 @@ def _parse_duration_flag(flag: str, flags: Flags, default: float) -> float:
 
 
 def _format_rerun_command(name: str, seed: int, flags: Flags) -> str:
-    given = "".join(f" {flag} {value}" for flag, value in flags.items() if value is not None)
+    given = "".join(f" {flag} {shell_quote(str(value))}" for flag, value in flags.items() if value is not None)
     return f"garbagetruck chaos run {name} --seed {seed}{given}"
 
 

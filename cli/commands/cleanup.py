@@ -61,7 +61,7 @@ from garbagetruck.cli.commands.host_names import (
 )
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import ERASING, TO_ERASE, expand_commands, format_inline_command, shell_quote
+from garbagetruck.cli.output.advice import TO_ERASE, add_full_commands, format_erasing_advice, format_inline_command
 from garbagetruck.cli.output.events import format_local_or_cluster_time
 from garbagetruck.cli.output.render import (
     Column,
@@ -247,26 +247,25 @@ def list_(
             "cleanups",
             list_matching_cleanups,
             shapes.to_json,
-            _expand_commands_in_columns(invocation),
+            _with_full_commands(invocation, COLUMNS),
             "resource",
         )
 
 
-def _expand_commands_in_columns(invocation: Invocation, columns: Sequence[Column] = COLUMNS) -> list[Column]:
-    """Return the table's columns, changed so that the commands which a cell suggests can be copied and run.
+def _with_full_commands(invocation: Invocation, columns: Sequence[Column]) -> list[Column]:
+    """Return the table's columns, changed so that the commands which a cell names can be copied and run.
 
-    In the cells with errors and wait reasons, each short command becomes a full command line for the row's resource.
+    The full command lines follow the text that says what blocks the cleanup. For a dead letter, that is its error.
     """
 
     def format_cell_with_commands(column: Column, row: Fields) -> str:
-        shows_obstacle = column is BECAUSE and column.value(row) is not None
-        advice = (row.get("blocked_advice") or ()) if shows_obstacle else ()
         text = str(column.value(row) or "")
-        if "`" not in text and not advice:
+        shows_obstacle = column is BECAUSE or row["state"] == ResourceState.DEAD_LETTER
+        if not (text and shows_obstacle and row["blocked_advice"]):
             return text
         cleanups = read_cleanups(row.get("steps") or {key: row[key] for key in ("handler", "parameters")})
-        there = replace(invocation, namespace=row["namespace"])
-        return expand_commands(with_resource_context(there, row["resource"], cleanups), text, *advice)
+        there = with_resource_context(replace(invocation, namespace=row["namespace"]), row["resource"], cleanups)
+        return add_full_commands(there, text, row["blocked_advice"])
 
     return [
         each._replace(source=partial(format_cell_with_commands, each)) if each in (OUTCOME, BECAUSE) else each
@@ -314,7 +313,7 @@ def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, i
 def get(invocation: Invocation, resource: Name) -> None:
     """Show the pending cleanup of one resource."""
     record = run_with_client(invocation, lambda truck: truck.cleanups.get(resource))
-    print_record(invocation.output, shapes.to_json(record), _expand_commands_in_columns(invocation), "resource")
+    print_record(invocation.output, shapes.to_json(record), _with_full_commands(invocation, COLUMNS), "resource")
 
 
 @command(
@@ -339,7 +338,7 @@ def preview(
     )
     rows, more = fetch_rows(invocation, listing, shapes.to_json)
     rows.sort(key=lambda each: (each["expected_end"] or {}).get("at_ms") or each["due_ms"] or 0)
-    columns = _expand_commands_in_columns(
+    columns = _with_full_commands(
         invocation, with_namespace_column(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS
     )
     if any(map(_get_who_is_asked, rows)):
@@ -686,7 +685,7 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
                 if each.kind not in ROUTINE:
                     print_note(
                         "Warning: the resource is not cleaned yet:"
-                        f" {expand_commands(with_resource, each.description, *each.advice)}"
+                        f" {add_full_commands(with_resource, each.description, each.advice)}"
                     )
 
     run_with_client(with_resource, end_grace)
@@ -710,9 +709,7 @@ async def _print_warnings_and_fetch_resource(truck: Truck, invocation: Invocatio
                 f"Warning: {resource}: {shapes.describe_trash_status(shapes.to_json(story.resource))}. {TO_PURGE}"
             )
         if story.kept:
-            erase = expand_commands(
-                with_resource_context(invocation, resource, cleanups_blocked_by_keep(story)), ERASING
-            )
+            erase = format_erasing_advice(with_resource_context(invocation, resource, cleanups_blocked_by_keep(story)))
             print_note(f"Warning: something named {resource} was kept, so it stays. {erase}")
         if story.resource and story.resource.in_doubt:
             print_note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
@@ -741,9 +738,8 @@ async def _warn_about_blocked_cleanups(truck: Truck, invocation: Invocation, nam
 
 
 def _format_resource_list_command(invocation: Filtered) -> str:
-    return format_inline_command(
-        invocation, f"resource list --prefix={shell_quote(invocation.prefix)}" if invocation.prefix else "resource list"
-    )
+    flags = [f"--prefix={invocation.prefix}"] if invocation.prefix else []
+    return format_inline_command(invocation, "resource list", flags=flags)
 
 
 async def _warn_about_remaining_data(truck: Truck, invocation: Filtered) -> None:
@@ -761,7 +757,7 @@ async def _warn_about_remaining_data(truck: Truck, invocation: Filtered) -> None
         with suppress(GarbageTruckError):
             for obstacle in (await truck.resources.explain(each.name)).obstacles:
                 if obstacle.kind == Wait.SILENT:
-                    print_note(expand_commands(invocation, obstacle.description, *obstacle.advice))
+                    print_note(add_full_commands(invocation, obstacle.description, obstacle.advice))
         break
 
 
@@ -1153,7 +1149,7 @@ async def _find_resources_on_host(truck: Truck, invocation: Bulk, host: str) -> 
 
 def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str) -> tuple[str, str] | None:
     """Return the error reason and message if `discard --host` must skip this resource, and otherwise None."""
-    forget = format_inline_command(invocation, "resource forget --force --reason 'given up'", resource.name)
+    forget = format_inline_command(invocation, "resource forget --force", resource.name, flags=("--reason", "given up"))
     if resource.holds:
         unhold = format_inline_command(invocation, "resource unhold", resource.name, resource.holds[0].id)
         return "HOLD_CONFLICT", f"not discarded, because it is held; run {unhold}, and repeat the command"

@@ -5,10 +5,11 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.commands import flag_words
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command
 from garbagetruck.cli.calling import run_with_client
-from garbagetruck.cli.output.advice import format_inline_command, shell_quote
+from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, Fields, print_data, print_list, print_note, print_rows
 from garbagetruck.cli.output.shapes import to_json
 from garbagetruck.client import Handler, Truck
@@ -78,7 +79,7 @@ def list_(invocation: Invocation) -> None:
         for row in rows:
             if row["waiting_for_worker"]:
                 list_command = format_inline_command(
-                    invocation, f"cleanup list -A --handler {shell_quote(row['name'])}"
+                    invocation, "cleanup list -A", flags=flag_words("--handler", row["name"])
                 )
                 waiting = counted(row["waiting_for_worker"], "cleanup")
                 print_note(

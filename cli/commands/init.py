@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from garbagetruck.base.printing import printable
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.commands.docs import SHARE
 from garbagetruck.cli.exits import Exit, UsageError
@@ -235,16 +235,16 @@ def _generate_next_step_commands(
     """
     file = partial(format_path_for_shell, folder.path)
     if adds_storage:
-        yield f"# If the database needs a password, first save it as {printable(file('secrets/db.password'))}."
+        yield f"# If the database needs a password, first save it as {file('secrets/db.password')}."
     if adds_scratch and len(folder.hosts) > 1 and not folder.is_new:
         yield "# First mount the same storage at the new root on every machine."
     if folder.is_new:
         founder, *new = new
         yield "# Create the cluster. Each machine needs the package, and must let you in with ssh and sudo."
-        yield f"sh {file('send')} --bootstrap {founder}"
+        yield f"sh {file('send')} --bootstrap {shell_quote(founder)}"
     if new:
         yield "# Add the other machines. Each must mount the same storage at every root."
-        yield from (f"sh {file('send')} --join {host}" for host in new)
+        yield from (f"sh {file('send')} --join {shell_quote(host)}" for host in new)
     if new or not folder.is_new:
         yield "# Give all machines the current files."
         yield f"sh {file('send')}"

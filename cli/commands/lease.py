@@ -36,7 +36,7 @@ from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import allow_unusable_token, list_across_namespaces, print_listing, run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import ERASING, expand_commands, format_inline_command
+from garbagetruck.cli.output.advice import format_erasing_advice, format_inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, print_note, print_record, print_result, print_rows
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
@@ -205,7 +205,7 @@ async def _acquire_lease_and_print_warnings(
     if hosting.host:
         lease_options["cleanup"] = (await hosting.fetch_handlers(truck)).add_host_parameter(lease_options["cleanup"])
     lease = await truck.acquire(resource, request_id=invocation.request_id, **lease_options)
-    erase = expand_commands(with_resource_context(invocation, resource, lease_options["cleanup"] or ()), ERASING)
+    erase = format_erasing_advice(with_resource_context(invocation, resource, lease_options["cleanup"] or ()))
     if lease.similar_resource:
         print_note(f"Warning: {leases.format_similar_name_warning(lease)} and --existing")
     if lease.kept:

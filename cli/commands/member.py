@@ -11,7 +11,7 @@ from garbagetruck.cli.arguments.flags import MUTATION, Invocation, command, dura
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import shapes
-from garbagetruck.cli.output.advice import expand_commands, format_inline_command
+from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, fail, print_list, print_note, print_record, print_result
 from garbagetruck.client import DeadlineExceeded, Member, MemberRole, Truck, Unavailable, connect
 
@@ -169,9 +169,9 @@ async def _wait_for_membership_change(
             if is_reachable
             else f"No node answers, so it is unknown whether {member_id} {undone}"
         )
-        print_note(
-            expand_commands(invocation, f"{ends}. The change continues; `member list` and `status` show the progress.")
-        )
+        list_members = format_inline_command(invocation, "member list")
+        show_status = format_inline_command(invocation, "status")
+        print_note(f"{ends}. The change continues; {list_members} and {show_status} show the progress.")
         raise typer.Exit(Exit.UNKNOWN) from error
 
 

@@ -206,7 +206,7 @@ def _confirm_and_describe_grace_change(
         )
     if old_scratch_ms is not None and scratch_ms is None and new_ms > old_ms:
         again = format_inline_command(
-            invocation, f"namespace set --scratch-grace {format_duration(old_scratch_ms)}", known.name
+            invocation, "namespace set", known.name, flags=("--scratch-grace", format_duration(old_scratch_ms))
         )
         effects.append(
             f"This unsets the scratch grace, so scratch files now wait for the full grace. {again} sets it again."

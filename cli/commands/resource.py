@@ -42,7 +42,12 @@ from garbagetruck.cli.calling import (
 from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
-from garbagetruck.cli.output.advice import ERASING, expand_commands, format_command, format_inline_command
+from garbagetruck.cli.output.advice import (
+    add_full_commands,
+    format_command,
+    format_erasing_advice,
+    format_inline_command,
+)
 from garbagetruck.cli.output.render import (
     Column,
     fail,
@@ -358,9 +363,8 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
     resource = invocation.resource
     if is_text:
         invocation = with_resource_context(invocation, resource, cleanups_blocked_by_keep(story))
-        for line in format_explanation_lines(resource, story):
-            advice = next((each.advice for each in story.obstacles if each.description in line), ())
-            print_data(printable(expand_commands(invocation, line, *advice)))
+        for line in format_explanation_lines(invocation, story):
+            print_data(printable(line))
     else:
         print_record(invocation.output, explanation_to_json(resource, story), (), "name")
 
@@ -449,25 +453,27 @@ def _ended_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
     }
 
 
-def format_explanation_lines(name: str, story: Story) -> list[str]:
-    """Return the text output of `resource explain`, line by line."""
+def format_explanation_lines(invocation: Invocation, story: Story) -> list[str]:
+    """Return the text output of `resource explain` for the invocation's resource, line by line."""
     summary = story.summary
     trash_times = {each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None} - {0}
     for until_ms in trash_times:  # convert the summary's UTC times to local time, to match the other lines
         here = shapes.describe_trash_status({"trash_until_at": shapes.format_utc_or_none(until_ms)})
         summary = summary.replace(f"in the trash until {format_moment(until_ms)}", here)
-    lines = [f"{name}: {summary}"]
+    lines = [f"{invocation.resource}: {summary}"]
     if trash_times:
         lines.append(TRASH_MAY_DIFFER)
     if story.kept:
         when = f" on {shapes.format_unix_ms_as_local_time(story.kept_wall_ms)}" if story.kept_wall_ms else ""
-        lines += ["", f"A thing of this name was kept{when}, and is not cleaned. {ERASING}"]
+        lines += ["", f"A thing of this name was kept{when}, and is not cleaned. {format_erasing_advice(invocation)}"]
     resource = story.resource
     if resource is not None:
         lines += ["", *_resource_detail_lines(resource)]
     if story.obstacles:
         lines += ["", "Not cleaned, because:"]
-        lines += [f"  {each.kind}: {each.description}" for each in story.obstacles]
+        lines += [
+            f"  {each.kind}: {add_full_commands(invocation, each.description, each.advice)}" for each in story.obstacles
+        ]
     held = resource.leases if resource is not None else ()
     if held or story.ended_leases:
         lines += ["", "Leases:"]

@@ -21,7 +21,7 @@ from garbagetruck.cli.importing.importer import Importer, ImportReport
 from garbagetruck.cli.importing.lines import Templates, read_lines
 from garbagetruck.cli.listings import Format
 from garbagetruck.cli.listings.spool import LINES_MAX, SPLIT, spool_input
-from garbagetruck.cli.output.errors import describe_invalid_field, expand_error_commands
+from garbagetruck.cli.output.errors import add_error_command, describe_invalid_field
 from garbagetruck.cli.output.render import Column, fail, print_note, print_record
 from garbagetruck.client import Truck
 from garbagetruck.client.errors import GarbageTruckError
@@ -127,7 +127,7 @@ def _describe_line_error(invocation: Invocation, error: GarbageTruckError) -> st
     problems = [describe_invalid_field(each, error.metadata).removeprefix("--") for each in error.violations] or [
         error.message
     ]
-    return expand_error_commands("; ".join(problems), error, invocation)
+    return add_error_command("; ".join(problems), error, invocation)
 
 
 def _reject_whole_input(invocation: Invocation, file: str, error: TextError) -> NoReturn:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -28,7 +29,7 @@ from garbagetruck.cli.arguments.flags import (
 from garbagetruck.cli.calling import fetch_rows, run_with_client
 from garbagetruck.cli.commands.config import load_settings_or_exit
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import format_command, shell_quote
+from garbagetruck.cli.output.advice import format_command
 from garbagetruck.cli.output.render import (
     Column,
     Fields,

@@ -9,18 +9,19 @@ from typing import Annotated, Any
 
 import typer
 
+from garbagetruck.base.commands import decode_words, format_words
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.base.quorum import compute_quorum
 from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import MIB, MINUTE_MS
-from garbagetruck.base.waits import Wait
+from garbagetruck.base.waits import Wait, format_keep_all_pipeline
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, filter_option
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output import events, shapes
-from garbagetruck.cli.output.advice import expand_commands, expand_pipeline_commands, format_command
+from garbagetruck.cli.output.advice import add_full_commands, complete_words, iter_connection_flags
 from garbagetruck.cli.output.render import (
     Column,
     format_local_time,
@@ -80,7 +81,7 @@ def status(
     found = run_with_client(invocation, _fetch_status_with_quorum if safe_to_stop else Truck.status)
     shown = shapes.to_json(found)
     for notice in (*shown["cleanup"]["held_back"], *shown["cleanup"]["finds_nothing"]):
-        _expand_notice_commands(notice, invocation)
+        _complete_notice_commands(notice, invocation)
     if invocation.output.is_structured:
         print_record(invocation.output, shown, COLUMNS, "cluster_id")
     else:
@@ -98,7 +99,7 @@ def status(
         print_rows(invocation.output, shown["nodes"], columns, "id")
     for warning in shown["warnings"]:
         mark = CRITICAL if warning in found.critical_warnings else ""
-        print_note(f"Warning: {mark}{expand_commands(invocation, warning, found.warning_advice.get(warning, ''))}")
+        print_note(f"Warning: {mark}{add_full_commands(invocation, warning, [found.warning_advice.get(warning, '')])}")
     fails = not shown["healthy"] or (strict and _list_blocked_cleanup_reasons(shown["cleanup"]))
     if safe_to_stop:
         fails = not shown["quorum"]["safe_to_stop"]
@@ -123,15 +124,17 @@ async def _fetch_status_with_quorum(truck: Truck) -> ClusterStatus:
     return replace(found, quorum=compute_quorum(roles, serving, found.leader_id))
 
 
-def _expand_notice_commands(notice: shapes.Fields, invocation: Invocation) -> None:
-    """Add the current endpoints, credentials and namespace to the commands that a status message suggests, in place."""
+def _complete_notice_commands(notice: shapes.Fields, invocation: Invocation) -> None:
+    """Add the current endpoints, credentials and namespace to the commands of a notice, in place."""
     there = replace(invocation, namespace=notice["namespace"] or invocation.namespace)
-    notice["description"] = expand_commands(there, notice["description"] or "")
+    notice["description"] = notice["description"] or ""
     for key in ("look", "go_on"):
         if notice[key]:
-            notice[key] = format_command(there, notice[key].removeprefix("garbagetruck "))
-    if "keep_all" in notice:
-        notice["keep_all"] = expand_pipeline_commands(there, notice["keep_all"])
+            notice[key] = format_words(complete_words(there, decode_words(notice[key])))
+    # The pipeline is built again, because it cannot be edited safely. One from another version is shown as it is.
+    namespace = notice["namespace"] or ""
+    if notice.get("keep_all") == format_keep_all_pipeline(namespace):
+        notice["keep_all"] = format_keep_all_pipeline(namespace, tuple(iter_connection_flags(invocation)))
 
 
 def _list_blocked_cleanup_reasons(cleanup: shapes.Fields) -> list[str]:

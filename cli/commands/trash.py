@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.base.batching import batched
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
@@ -208,7 +209,7 @@ def _open_trash(root: str) -> Iterator[RootTrash]:
         with open_root_trash(root) as trash:
             if not trash.exists:
                 if above := find_ancestor_with_trash(trash.root.real):
-                    fail(f"{root} is not a root, but is inside one; give --root {above}", Exit.USAGE)
+                    fail(f"{root} is not a root, but is inside one; give --root {shell_quote(str(above))}", Exit.USAGE)
                 print_note(f"{root} has no trash: nothing was moved there, or it is not a root.")
             yield trash
     except SelectionError as error:

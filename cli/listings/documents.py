@@ -2,10 +2,10 @@
 
 import json
 import re
-import shlex
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.reading import DEPTH_MAX, TextError
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON
 from garbagetruck.cli.listings import s3
@@ -94,7 +94,7 @@ def _find_columns(entry: dict[str, object], column: str | None, number: int) -> 
         if number > 1:
             raise TextError(f"has other keys in entry {number}", f"give each entry one key {column!r}") from None
         if lists := [key for key, each in entry.items() if isinstance(each, list)]:
-            jq = "jq " + shlex.quote(f".. | .[{json.dumps(lists[0])}]? | arrays")
+            jq = "jq " + shell_quote(f".. | .[{json.dumps(lists[0])}]? | arrays")
             raise TextError(error.problem, f"{error.remedy}, or extract a list, as with `{jq}`") from None
         raise
 

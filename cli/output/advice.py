@@ -1,24 +1,27 @@
-"""Formats the commands that messages suggest, so that users can copy and run them unchanged.
+"""Completes the commands that messages advise, so that users can copy and run them unchanged.
 
-A suggested command gets the namespace, endpoints and credentials of the current command, and is quoted for a shell. If
-stdin is not a terminal, commands that would ask for confirmation also get --yes.
+An advised command gets the namespace, endpoints and credentials of the current command. If stdin is not a terminal,
+commands that would ask for confirmation also get --yes. A command stays a list of words until `base/commands.py` quotes
+it, and no message is searched or edited.
 """
 
 import os
-import re
-import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
-from garbagetruck.base import wording
+from garbagetruck.base.commands import (
+    END_OF_FLAGS,
+    PROGRAM,
+    Words,
+    argument_words,
+    decode_words,
+    flag_words,
+    format_words,
+)
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_prompt
 
 TO_ERASE = "`garbagetruck docs erasing` shows how to erase what was kept."
 """The advice on how to delete files that were made permanent (kept), for messages about many resources."""
-ERASING = "To erase what was kept, delete it yourself, or run `lease acquire --unkeep`."
-"""The advice on how to delete one resource that was made permanent (kept).
-
-`expand_commands` adds the arguments to the command that this text suggests.
-"""
+UNKEEP = "lease acquire --unkeep"
 UNKNOWN_CLEANUP = "HANDLER:KEY=VALUE"
 """The placeholder that a suggested command shows for --cleanup when the real value is unknown.
 
@@ -38,100 +41,107 @@ NEEDS_CONFIRMATION = (
 """The suggested commands that may ask for confirmation."""
 NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
 """The commands that act within one namespace, and so may need -n."""
-NEEDS_RESOURCE = (
-    "lease acquire --unkeep",
-    "resource forget",
-    "cleanup retry",
-    "cleanup discard",
-    "cleanup history",
-    "cleanup now",
-)
-"""The commands that messages may suggest and that take a resource name.
+NAMESPACE_FLAGS = ("-n", "-A", "--all-namespaces")
+NEEDS_RESOURCE: dict[str, Words] = {
+    UNKEEP: ("--ttl", "1s"),
+    "resource forget": ("--reason", "given up"),
+    "cleanup retry": (),
+    "cleanup discard": (),
+    "cleanup history": (),
+    "cleanup now": ("--reason", "not in use"),
+}
+"""The commands that the cluster may advise and that take a resource's name, with the flags that they require."""
 
-They are expanded into full command lines only if the current command names a resource.
-"""
+# -- Commands that the command line advises ----------------------------------------------------------------------------
 
 
-def format_command(invocation: Invocation, words: str, *arguments: str) -> str:
+def format_command(invocation: Invocation, name: str, *arguments: str, flags: Sequence[str] = ()) -> str:
     """Return a full command line, with the current invocation's namespace, endpoints and credentials.
 
-    `words` is the subcommand with its flags, already quoted. `arguments` are positional arguments, which are quoted
-    here.
+    `name` is fixed text, such as "cleanup list -A". A user's text belongs in `arguments` or in `flags`, where each item
+    is one word.
     """
-    flags = " ".join(["garbagetruck", words, *_flags_for_suggested_command(invocation, words)])
-    dashes = ["--"] if any(each.startswith("-") for each in arguments) else []
-    return " ".join([flags, *dashes, *map(shell_quote, arguments)])
+    words = complete_words(invocation, (*name.split(), *flags))
+    return format_words((*words, *argument_words(*arguments)))
 
 
-def format_inline_command(invocation: Invocation, words: str, *arguments: str) -> str:
+def format_inline_command(invocation: Invocation, name: str, *arguments: str, flags: Sequence[str] = ()) -> str:
     """Return a full command line like `format_command`, but in backticks, for use in a sentence."""
-    return f"`{format_command(invocation, words, *arguments)}`"
+    return f"`{format_command(invocation, name, *arguments, flags=flags)}`"
 
 
-def expand_commands(invocation: Invocation, text: str, *advice: str) -> str:
-    """Expand the short commands in a message, such as `status`, into full command lines.
+def format_erasing_advice(invocation: Invocation) -> str:
+    """Return the advice on how to delete the invocation's resource, which was made permanent (kept)."""
+    return f"To erase what was kept, delete it yourself, or run {_format_resource_command(invocation, UNKEEP)}."
 
-    The cluster cannot expand them, because it does not know the user's endpoints and credentials. `advice` lists the
-    commands that the cluster sent in separate fields. If the message does not mention one of those commands, the
-    command is appended to the message.
+
+# -- Commands that the cluster advises ---------------------------------------------------------------------------------
+
+
+def add_full_commands(invocation: Invocation, message: str, advice: Iterable[str]) -> str:
+    """Return a message of the cluster as it is, followed by the full command lines of the commands that it names.
+
+    `advice` has those commands as the cluster sent them in a field. The cluster cannot complete them, because it does
+    not know the user's endpoints and credentials.
     """
-    text += "".join(f"; see `{words}`" for words in advice if words and f"{words}`" not in text)
-    mentioned = (*advice, *re.findall(wording.COMMAND, text))
-    commands = "|".join(re.escape(words) for words in mentioned if words)
-    if commands:
-        return re.sub(f"`(?:garbagetruck )?({commands})`", lambda found: _expand_command(invocation, found[1]), text)
-    return text
+    return append_commands(message, [format_advised_command(invocation, each) for each in advice])
 
 
-def expand_pipeline_commands(invocation: Invocation, pipe: str) -> str:
-    """Add the current namespace, endpoints and credentials to each `garbagetruck` command in a shell pipeline."""
-    return re.sub(r"garbagetruck (.*?)(?= -- | \||;|$)", lambda found: format_command(invocation, found[1]), pipe)
+def append_commands(message: str, commands: Iterable[str]) -> str:
+    """Return the message, followed by those of the formatted commands that are not empty."""
+    listed = " or ".join(filter(None, commands))
+    return f"{message} (in full: {listed})" if listed else message
 
 
-def _expand_command(invocation: Invocation, words: str) -> str:
-    """Expand one short command into a full command line, including the arguments and flags that it requires."""
-    if words == "namespace set":
-        return format_inline_command(invocation, words, invocation.namespace)
-    if words not in NEEDS_RESOURCE:
-        return format_inline_command(invocation, words)
-    if not invocation.resource:
-        return f"`{words}`"
-    if words == "resource forget":
-        words += " --reason 'given up'"
-    elif words == "cleanup now":
-        words += " --reason 'not in use'"
-    elif words == "lease acquire --unkeep":
-        words += " --ttl 1s" + "".join(f" --cleanup {shell_quote(each)}" for each in invocation.cleanups)
-        if not invocation.cleanups:
-            with_blank = format_inline_command(invocation, f"{words} --cleanup {UNKNOWN_CLEANUP}", invocation.resource)
-            return f"{with_blank} (fill in the resource's original cleanup)"
-    return format_inline_command(invocation, words, invocation.resource)
+def format_advised_command(invocation: Invocation, advice: str) -> str:
+    """Return the full command line, in backticks, for one field of advice. Return "" if it cannot be completed."""
+    if not advice:
+        return ""
+    if advice == "namespace set":
+        return format_inline_command(invocation, advice, invocation.namespace)
+    if advice in NEEDS_RESOURCE:
+        return _format_resource_command(invocation, advice) if invocation.resource else ""
+    return f"`{format_words(complete_words(invocation, decode_words(advice)))}`"
 
 
-def shell_quote(word: str) -> str:
-    """Quote a word for a shell. A word with unprintable characters is escaped in the form `$'…'`."""
-    if word.isprintable():
-        return shlex.quote(word)
-    return "$'" + "".join(map(_escape_character, word)) + "'"
+def _format_resource_command(invocation: Invocation, name: str) -> str:
+    """Return the full command line, in backticks, of one of `NEEDS_RESOURCE` for the invocation's resource."""
+    flags = [*NEEDS_RESOURCE[name]]
+    if name == UNKEEP:
+        for each in invocation.cleanups or [UNKNOWN_CLEANUP]:
+            flags += flag_words("--cleanup", each)
+    command = format_inline_command(invocation, name, invocation.resource, flags=flags)
+    has_blank = name == UNKEEP and not invocation.cleanups
+    return f"{command} (fill in the resource's original cleanup)" if has_blank else command
 
 
-def _escape_character(character: str) -> str:
-    if character.isprintable() and character not in "\\'":
-        return character
-    return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
+# -- Flags -------------------------------------------------------------------------------------------------------------
 
 
-def _flags_for_suggested_command(invocation: Invocation, words: str) -> Iterator[str]:
-    """Yield the flags that a suggested command needs to reach the same cluster and namespace, and --yes if needed."""
-    has_namespace_flag = {"-n", "-A", "--all-namespaces"}.intersection(words.split())
+def complete_words(invocation: Invocation, words: Words) -> Words:
+    """Return a command's words with the program's name, and with the flags that let it run as the current one does."""
+    end = words.index(END_OF_FLAGS) if END_OF_FLAGS in words else len(words)
+    before, after = words[:end], words[end:]
+    return (PROGRAM, *before, *_iter_missing_flags(invocation, before), *after)
+
+
+def _iter_missing_flags(invocation: Invocation, words: Words) -> Iterator[str]:
+    """Yield the flags that a command needs to reach the same cluster and namespace, and --yes if it needs that."""
+    name = " ".join(words[:2])
+    has_namespace_flag = any(each in NAMESPACE_FLAGS for each in words)
     is_default_namespace = invocation.namespace == Invocation.namespace == _flag_value_if_omitted("namespace")
-    if words.startswith(NAMESPACED) and not has_namespace_flag and not is_default_namespace:
-        yield f"-n {shell_quote(invocation.namespace)}"
+    if name.startswith(NAMESPACED) and not has_namespace_flag and not is_default_namespace:
+        yield from ("-n", invocation.namespace)
+    yield from iter_connection_flags(invocation)
+    if name in NEEDS_CONFIRMATION and not can_prompt():
+        yield "--yes"
+
+
+def iter_connection_flags(invocation: Invocation) -> Iterator[str]:
+    """Yield the flags with the invocation's endpoints and credentials, except those that would be implied."""
     for name in ("endpoints", *CREDENTIALS):
         if (value := getattr(invocation, name)) != _flag_value_if_omitted(name):
-            yield f"--{name.replace('_', '-')} {shell_quote(value)}"
-    if words.startswith(NEEDS_CONFIRMATION) and not can_prompt():
-        yield "--yes"
+            yield from flag_words(f"--{name.replace('_', '-')}", value)
 
 
 def _flag_value_if_omitted(name: str) -> str:

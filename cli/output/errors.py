@@ -8,10 +8,11 @@ import re
 from collections.abc import Mapping
 
 from garbagetruck.base import wording
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.cli.arguments.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import expand_commands, format_inline_command, shell_quote
+from garbagetruck.cli.output.advice import append_commands, format_advised_command, format_inline_command
 from garbagetruck.client import errors
 
 # -- Exit codes --------------------------------------------------------------------------------------------------------
@@ -106,25 +107,22 @@ FLAG_OF_FIELD = {
 }
 """Maps the API's field names to the flags or arguments that error messages show instead."""
 
-REMEDY_OF_REASON = {
-    "LEASE_NOT_FOUND": "`lease list` shows the existing leases",
-    "MEMBER_NOT_FOUND": "`member list` shows the existing members",
-    "NAMESPACE_NOT_EMPTY": "`resource list` and `session list` show what is left",
-    "NOT_PAUSED": "`status` shows what holds cleanups back, including cluster-wide pauses",
-    "NO_LEADER": "is a majority of the nodes up? Check with `status`",
-    "PERMISSION_DENIED": "`access who` shows your grant",
-    "REQUEST_ID_REUSED": "or leave --request-id out",
-    "RESOURCE_NOT_FOUND": "`resource list` shows the existing resources",
-    "SESSION_NOT_FOUND": "`session list` shows the existing sessions",
-    "SNAPSHOT_NOT_FOUND": "`snapshot list` shows the existing snapshots",
+REMEDY_OF_REASON: Mapping[str, tuple[str, ...]] = {
+    "LEASE_NOT_FOUND": ("{} shows the existing leases", "lease list"),
+    "MEMBER_NOT_FOUND": ("{} shows the existing members", "member list"),
+    "NAMESPACE_NOT_EMPTY": ("{} and {} show what is left", "resource list", "session list"),
+    "NOT_PAUSED": ("{} shows what holds cleanups back, including cluster-wide pauses", "status"),
+    "NO_LEADER": ("is a majority of the nodes up? Check with {}", "status"),
+    "PERMISSION_DENIED": ("{} shows your grant", "access who"),
+    "REQUEST_ID_REUSED": ("or leave --request-id out",),
+    "RESOURCE_NOT_FOUND": ("{} shows the existing resources", "resource list"),
+    "SESSION_NOT_FOUND": ("{} shows the existing sessions", "session list"),
+    "SNAPSHOT_NOT_FOUND": ("{} shows the existing snapshots", "snapshot list"),
     "STORAGE_ABSENT": (
-        "add a storage to the nodes' configuration, or start a trial cluster with `garbagetruck up --storage postgres`"
+        "add a storage to the nodes' configuration, or start a trial cluster with `garbagetruck up --storage postgres`",
     ),
 }
-"""The advice that is appended to an error message, by the error's reason.
-
-Before it is printed, the commands in it are completed so that they can be run as shown.
-"""
+"""The advice that is appended to an error message, by the error's reason: a sentence, and the commands for its gaps."""
 REMEDY_OF_RESOURCE = {"CLEANUP_NOT_FOUND": "shows who holds it", "HOLD_NOT_FOUND": "shows its holds"}
 """For errors whose hint suggests running `resource get`, the words that say what it shows, by error reason."""
 
@@ -139,31 +137,22 @@ def describe_error(error: errors.GarbageTruckError, invocation: Invocation, requ
     if error.reason:
         suffix += f" [{error.reason}]"
     problems = [describe_invalid_field(each, error.metadata) for each in error.violations] or [error.message]
-    problems = [
-        expand_error_commands(wording.reword_older_node_error(error.reason, each), error, invocation)
-        for each in problems
-    ]
     if isinstance(error, errors.Unavailable) and not error.reason:
         where = (
             "To start a cluster on this machine, run `garbagetruck up`. To reach a cluster elsewhere, use --endpoints."
         )
         hint = [where] if invocation.endpoints == DEFAULT_ENDPOINTS else []
         return [f"Error: no node answered at {invocation.endpoints}: {error.message}", *hint]
-    problems[-1] += suffix
+    problems[-1] = add_error_command(problems[-1], error, invocation) + suffix
     return [f"Error: {each}" for each in problems]
 
 
-def expand_error_commands(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:
-    """Expand the commands that an error message suggests into full command lines."""
-    if isinstance(error, errors.QuotaExceeded) and (raise_command := _command_to_raise_limit(error, invocation)):
-        named = f"`{error.advice or ''.join(re.findall(wording.COMMAND, message))}`"
-        return (
-            message.replace(named, raise_command)
-            if named in message
-            else f"{message}; {raise_command} raises the limit"
-        )
+def add_error_command(message: str, error: errors.GarbageTruckError, invocation: Invocation) -> str:
+    """Return an error's message, followed by the full command line of the command that the error advises, if any."""
+    if isinstance(error, errors.QuotaExceeded) and (command := _command_to_raise_limit(error, invocation)):
+        return append_commands(message, [command])
     there = dataclasses.replace(invocation, namespace=error.metadata.get("namespace", invocation.namespace))
-    return expand_commands(there, message, error.advice)
+    return append_commands(message, [format_advised_command(there, error.advice)])
 
 
 def describe_invalid_field(violation: errors.FieldViolation, metadata: Mapping[str, str]) -> str:
@@ -186,7 +175,8 @@ def describe_invalid_field(violation: errors.FieldViolation, metadata: Mapping[s
 def _suggest_remedy(error: errors.GarbageTruckError, invocation: Invocation, request_id: str) -> str:
     """Return advice on what to do about an error, or "" if there is none or the cluster's message already has it."""
     is_transient = error.reason in {"RESOURCE_BEING_CLEANED", "OVERLOADED"}
-    if is_transient and error.retry_after_s and wording.SAYS_WHEN not in error.message:
+    message_says_when = "until_ms" in error.metadata
+    if is_transient and error.retry_after_s and not message_says_when:
         return f"try again in {format_remaining(max(1, round(error.retry_after_s)) * 1_000)}"
     match error:
         case errors.OutcomeUnknown():
@@ -206,7 +196,9 @@ def _suggest_remedy(error: errors.GarbageTruckError, invocation: Invocation, req
             return f"are the nodes at {invocation.endpoints} up? If they are, raise --timeout"
         case errors.Unauthenticated() | errors.PermissionDenied() if not invocation.has_credentials:
             return f"use --token-file, {TOKEN_VARIABLE} or --tls-certificate"
-    return "" if wording.SAYS_HOW in error.message else _suggest_diagnostic_command(error, invocation)
+    if error.reason == "STORAGE_ABSENT" and error.advice:
+        return ""
+    return _suggest_diagnostic_command(error, invocation)
 
 
 def _suggest_diagnostic_command(error: errors.GarbageTruckError, invocation: Invocation) -> str:
@@ -218,18 +210,17 @@ def _suggest_diagnostic_command(error: errors.GarbageTruckError, invocation: Inv
     if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
         command = format_inline_command(invocation, "resource get", invocation.resource)
         return f"{command} {REMEDY_OF_RESOURCE[error.reason]}"
-    return expand_commands(invocation, REMEDY_OF_REASON.get(error.reason, ""))
+    sentence, *commands = REMEDY_OF_REASON.get(error.reason, ("",))
+    return sentence.format(*(format_inline_command(invocation, each) for each in commands))
 
 
 def _command_to_raise_limit(error: errors.GarbageTruckError, invocation: Invocation) -> str:
     """Return the command that raises the exceeded limit by 50%, or "" if no flag sets that limit."""
     limit = error.metadata.get("limit", "")
     value = error.metadata.get("value", "")
-    higher = int(value) + 1 + int(value) // 2 if value.isdecimal() else "N"
+    higher = str(int(value) + 1 + int(value) // 2) if value.isdecimal() else "N"
     if flag := FLAG_OF_FIELD.get(f"limits.{limit}"):
-        return format_inline_command(invocation, f"namespace set {flag} {higher}", invocation.namespace)
-    return (
-        format_inline_command(invocation, f"namespace limits {FLAG_OF_FIELD[limit]} {higher}")
-        if limit in FLAG_OF_FIELD
-        else ""
-    )
+        return format_inline_command(invocation, "namespace set", invocation.namespace, flags=(flag, higher))
+    if flag := FLAG_OF_FIELD.get(limit):
+        return format_inline_command(invocation, "namespace limits", flags=(flag, higher))
+    return ""

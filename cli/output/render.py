@@ -15,11 +15,11 @@ from typing import Any, NamedTuple, NoReturn
 
 import typer
 
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.flags import Output, is_stdout_terminal
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.output.advice import shell_quote
 
 Fields = Mapping[str, Any]
 GAP = "  "

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
+from garbagetruck.base.commands import PROGRAM, format_inline, shell_quote
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.command_lines import find_programs
@@ -107,7 +108,8 @@ class Warnings:
         with suppress(OSError):  # the command may have removed the folder
             found = self.folder.stat()
             if found.st_uid != uid and not found.st_mode & 0o022:
-                remedies.append(f"""use `garbagetruck run -- sh -c 'chown {name} "$TMPDIR" && exec "$@"' - COMMAND`""")
+                script = f'chown {shell_quote(name)} "$TMPDIR" && exec "$@"'
+                remedies.append(f"use {format_inline(PROGRAM, 'run', '--', 'sh', '-c', script, '-', 'COMMAND')}")
             if closed := next((each for each in reversed(self.folder.parents) if not _can_user_enter(uid, each)), None):
                 remedies.append(f"use another --dir, because that user cannot enter {closed}")
         if remedies:

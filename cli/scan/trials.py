@@ -122,8 +122,8 @@ def _format_cancel_deletion_command(invocation: Invocation, resource: str, lease
         return format_command(invocation, "lease release --keep-resource", lease_id)
     # The printed command always needs --yes, because it may be run in a pipe. The flag is added here only if there is
     # a terminal, because otherwise `format_command` adds it.
-    yes = " --yes" if can_prompt() else ""
-    return format_command(invocation, f"resource forget --reason referenced{yes}", resource)
+    yes = ["--yes"] if can_prompt() else []
+    return format_command(invocation, "resource forget --reason referenced", resource, flags=yes)
 
 
 def _describe_resource_in_doubt(invocation: Invocation, resource: Resource) -> Trial:

@@ -15,13 +15,13 @@ import hashlib
 import json
 import re
 import secrets
-import shlex
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 from garbagetruck.base import reading
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.files import PRIVATE, create_file, list_folder, path_exists, replace_file
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cluster.access import grants, issuing
@@ -68,7 +68,7 @@ def format_path_for_shell(folder: Path, name: str) -> str:
     path = str(folder / name)
     if "/" not in path or path.startswith("-"):
         path = f"./{path}"
-    return shlex.quote(path)
+    return shell_quote(path)
 
 
 class OperatorFolder(ABC):

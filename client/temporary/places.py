@@ -9,7 +9,6 @@ The functions block. They run on the program's thread, so that a hanging disk do
 import errno
 import os
 import re
-import shlex
 import stat
 import sys
 import tempfile
@@ -22,6 +21,7 @@ from itertools import count
 from pathlib import Path
 
 from garbagetruck.base import mounts, nfs
+from garbagetruck.base.commands import format_words
 from garbagetruck.base.hosts import HOST_FILE, fingerprint_root_folder
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.printing import printable
@@ -405,7 +405,7 @@ def _suggest_worker_command(choices: str, endpoints: str, has_credentials: bool)
     script = Path(sys.executable).with_name("garbagetruck")
     program = str(script) if script.exists() else script.name
     handler = "host" if "host" in handlers else handlers[0]
-    worker = shlex.join([program, "worker", handler, "--root", root, "--endpoints", endpoints])
+    worker = format_words([program, "worker", handler, "--root", root, "--endpoints", endpoints])
     remedy = f"keep `install -d -m 700 {root} && {worker}` running, and use the folder {root}"
     lack = f"This host lacks {' and '.join(missing) or 'a unit for that handler'}"
     needs = "so that command needs the TLS files and a worker's token in its environment variables"

@@ -25,6 +25,7 @@ from subprocess import CompletedProcess, Popen
 from typing import Any, TypeVar
 from uuid import UUID
 
+from garbagetruck.base.printing import truncate_message
 from garbagetruck.client.connection.caller import hide_attributes
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import get_client_logger
@@ -257,7 +258,7 @@ def build_not_started_answer() -> TaskAnswer:
 
 
 def _build_answer(outcome: worker_pb2.TaskOutcome.ValueType, reason: object = "", again_in: Duration = 0) -> TaskAnswer:
-    text = "".join(each if each.isprintable() else " " for each in str(reason)[:TEXT_CHARACTERS_MAX])
+    text = "".join(each if each.isprintable() else " " for each in truncate_message(str(reason), TEXT_CHARACTERS_MAX))
     return TaskAnswer(
         outcome=outcome, reason=text.strip(), retry_after_ms=max(0, to_milliseconds(again_in, "again_in"))
     )

@@ -21,7 +21,7 @@ from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 from grpc import StatusCode
 
-from garbagetruck.base.printing import without_tickets
+from garbagetruck.base.printing import truncate_message, without_tickets
 from garbagetruck.cluster.errors import (
     Draining,
     FeatureNotEnabled,
@@ -312,10 +312,11 @@ def _attach_detail(status: status_pb2.Status, detail: Message) -> None:
 
 
 def _truncate(text: str) -> str:
-    """Truncate the text to at most `TEXT_BYTES_MAX` bytes of UTF-8, without splitting a character."""
+    """Truncate the text to at most `TEXT_BYTES_MAX` bytes of UTF-8, without splitting a character or a command."""
     if len(text) * 4 <= TEXT_BYTES_MAX:
         return text
     raw = text.encode("utf-8", "replace")
     if len(raw) <= TEXT_BYTES_MAX:
         return raw.decode("utf-8")
-    return raw[: TEXT_BYTES_MAX - 3].decode("utf-8", "ignore") + "…"
+    fitting = raw[: TEXT_BYTES_MAX - 3].decode("utf-8", "ignore")
+    return truncate_message(raw.decode("utf-8"), len(fitting)).removesuffix("…") + "…"

@@ -27,7 +27,7 @@ A long search thus makes progress over several calls, instead of timing out.
 MAYBE_UNREPORTED = frozenset({history_pb2.HISTORY_OUTCOME_DELETED, history_pb2.HISTORY_OUTCOME_ALREADY_GONE})
 NO_STORAGE = (
     "the history is kept in a storage, and this node has none. To see recent deletions without a storage, run"
-    " `garbagetruck cleanup list --state done`. To set up a storage, use `up --storage folder`, or [storage] in the"
+    " `cleanup list --state done`. To set up a storage, use `up --storage folder`, or [storage] in the"
     " configuration"
 )
 _TOKEN_POSITION = re.compile(r"([0-9]{1,16}) (-?[0-9]{1,19}) (-?[0-9]{1,19})")

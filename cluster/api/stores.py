@@ -3,9 +3,9 @@
 Also builds the record of a handler's store that the command `handler accept` writes (I16).
 """
 
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 
+from garbagetruck.base.commands import argument_words, decode_words, encode_words, format_inline
 from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.machine.model import HandlerStores, MemberRecord, MemberRole
@@ -41,10 +41,10 @@ class StoreReport:
                     reason = WarningReason.STORE_CHANGED
                     then = (
                         "if the handler's location was changed by mistake, put that back; if the data has moved to the"
-                        f" new location, run `garbagetruck {advice}`"
+                        f" new location, run {format_inline(*decode_words(advice))}"
                     )
                 elif advice:
-                    then = f"meanwhile let another node run the cleanups, with `garbagetruck {advice}`"
+                    then = f"meanwhile let another node run the cleanups, with `{advice}`"
                 else:
                     waits = (
                         "its cleanups wait"
@@ -61,7 +61,7 @@ class StoreReport:
         """
         if self._has_store_moved(handler):
             all_handlers = next(iter(self._voters.values()))
-            return shlex.join(["handler", "accept", *filter(self._has_store_moved, all_handlers)])
+            return encode_words(("handler", "accept", *argument_words(*filter(self._has_store_moved, all_handlers))))
         disabled = {voter: dict(self._statuses[voter].disabled_handlers) for voter in self._voters}
         if any(
             (handler, WarningReason.ROOT_LOCKED) in self._statuses[voter].disabled_reasons for voter in self._voters
@@ -101,7 +101,9 @@ class StoreReport:
             message = (
                 f"the voting nodes that responded {problem} stores of the handler {handler!r}: {listing}; see `status`"
             )
-            raise errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "handlers"))
+            raise errors.from_refusal(
+                Refused(Reason.STORES_DIFFER, message, "handlers", metadata=(("advice", "status"),))
+            )
         before = records[handler].stores if handler in records else ()
         changed = not {*stores} <= {*before}
         spellings = {each.spelling for each in stores}

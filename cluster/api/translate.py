@@ -38,7 +38,7 @@ from garbagetruck.cluster.machine.model import (
     Tombstone,
     overall_outcome,
 )
-from garbagetruck.cluster.machine.obstacles import Obstacle
+from garbagetruck.cluster.machine.obstacles import Obstacle, list_dead_letter_advice
 from garbagetruck.cluster.machine.outcomes import LeaseView
 from garbagetruck.cluster.machine.queries import Queries, Story
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
@@ -357,6 +357,8 @@ def cleanup_message(
         message.blocked_by = obstacle.kind
         message.blocked_because = describe_obstacle(obstacle)
         message.blocked_advice.extend(obstacle.advice)
+    elif resource.state is ResourceState.DEAD_LETTER:
+        message.blocked_advice.extend(list_dead_letter_advice(resource))
     if answer := machine.handler_answer(resource):
         message.locked = answer.is_locked
     if resource.claims or resource.last_error or answer:

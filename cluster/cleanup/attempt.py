@@ -98,10 +98,7 @@ STILL_UNDECIDED = (
     " still confirm this target as permanent after they are gone; confirm or remove that target, or lease the resource"
     " with --unkeep"
 )
-MAY_BE_IN_USE = (
-    f"{MADE_AGAIN}, so it stays; if nobody needs it, run `garbagetruck cleanup retry`, and otherwise "
-    "`garbagetruck cleanup discard`"
-)
+MAY_BE_IN_USE = f"{MADE_AGAIN}, so it stays; if nobody needs it, run `cleanup retry`, and otherwise `cleanup discard`"
 SHORT_ATTEMPT_MS_MAX = Bounds().claim_ms_max - MARGIN_MS
 BEFORE_LONG_CLAIMS = (
     "an attempt_timeout of 15 minutes or more needs version 0.4 on every member; "
@@ -356,7 +353,7 @@ class Attempt:
             return None
         refusal = (
             f"{TARGET_MOVED}, or the handler is configured differently than at lease time; to clean at "
-            "the new target, run `garbagetruck cleanup retry --retarget`: "
+            "the new target, run `cleanup retry --retarget`: "
             f"this node's handler would touch {target}, and the cluster committed {self._spec.target}"
         )
         return CleanupResult.failed(refusal, retryable=False)

@@ -28,6 +28,7 @@ from typing import Any
 import structlog
 
 from garbagetruck.base.backoff import Backoff
+from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
 from garbagetruck.base.printing import truncate_message
 from garbagetruck.base.reasons import WarningReason, attach_warning_reason, get_warning_reason
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
@@ -675,8 +676,9 @@ class HandlerRegistry:
 def _format_duplicate_handler_advice(settings: HandlerSettings) -> str:
     """Return the advice for a handler that is configured for a store that another handler already uses."""
     instead = SHARE_THE_NAME if settings.kind == "sql" else "use that handler"
+    accept = format_inline(PROGRAM, "handler", "accept", *argument_words(settings.name))
     risk = "a second handler for one store could delete what was kept through the first"
-    return f"{risk}; {instead}, or run `garbagetruck handler accept {settings.name}`"
+    return f"{risk}; {instead}, or run {accept}"
 
 
 async def _run_and_describe_failure(work: Awaitable[None], timeout_message: str) -> str:

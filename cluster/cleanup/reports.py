@@ -15,6 +15,7 @@ from typing import TypeGuard
 
 from msgspec.structs import replace
 
+from garbagetruck.base.printing import truncate_message
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, CleanupResult, Keep, NotYet, Verdict
 from garbagetruck.cluster.machine.model import BYTES_MAX, ReportResult, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import KeepCleanup, PostponeCleanup, ReportCleanup
@@ -144,7 +145,7 @@ def _sanitize_text(text: str) -> str:
 
     Surrogates come from file names that are not UTF-8.
     """
-    return text.encode("utf-8", "backslashreplace").decode()[:ERROR_CHARACTERS_MAX]
+    return truncate_message(text.encode("utf-8", "backslashreplace").decode(), ERROR_CHARACTERS_MAX)
 
 
 def _to_milliseconds(span_s: float | None) -> int:

@@ -30,6 +30,7 @@ from typing import TextIO
 from garbagetruck.base.addresses import split_address
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.children import python
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import list_settings, load_settings
@@ -342,7 +343,7 @@ class Supervisor:
                 if not self._announced:
                     return  # `_wait_until_ready` reports an exit during startup
                 self._print_message(
-                    f"{_describe_exit(child)}; start it again with: garbagetruck serve --config {child.node.config}"
+                    f"{_describe_exit(child)}; start it again with: garbagetruck serve --config {shell_quote(str(child.node.config))}"
                 )
                 return
             if asyncio.get_running_loop().time() - began_s > RESTART_DELAY_S_MAX:

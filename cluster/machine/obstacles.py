@@ -410,15 +410,28 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
                 yield Obstacle(Wait.FINISHED, f"{verdict_text}, which takes effect when the claim ends")
             yield Obstacle(Wait.CLAIM, f"{claim.executor} is cleaning it (attempt {claim.attempt})", claim.deadline_ms)
         case ResourceState.DEAD_LETTER:
-            awaits_handler = resource.revival is Revival.AWAITED
-            next_step = (
-                "it is tried once more when its handler works" if awaits_handler else "an operator has to decide"
-            )
-            yield Obstacle(Wait.DEAD_LETTER, f"its attempts are used up, and {next_step}: {resource.last_error}")
+            yield _build_dead_letter_obstacle(resource)
         case _ if sweep_behind:
             yield Obstacle(Wait.SWEEP, "the cluster is still processing leases that have ended")
         case _:
             pass
+
+
+def _build_dead_letter_obstacle(resource: Resource) -> Obstacle:
+    """Return the obstacle that describes a dead letter."""
+    awaits_handler = resource.revival is Revival.AWAITED
+    next_step = "it is tried once more when its handler works" if awaits_handler else "an operator has to decide"
+    why = f"its attempts are used up, and {next_step}: {resource.last_error}"
+    return Obstacle(Wait.DEAD_LETTER, why, advice=list_dead_letter_advice(resource))
+
+
+def list_dead_letter_advice(resource: Resource) -> tuple[str, ...]:
+    """Return the commands that a dead letter's last error names."""
+    if sentences.is_target_moved_error(resource.last_error):
+        return ("cleanup retry --retarget",)
+    if sentences.is_recreated_error(resource.last_error):
+        return ("cleanup retry", "cleanup discard")
+    return ()
 
 
 def _build_grace_obstacle(state: State, resource: Resource) -> Obstacle:

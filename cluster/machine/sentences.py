@@ -409,7 +409,7 @@ def format_pause_reason(reason: str) -> str:
     returned unchanged.
     """
     before, mark, after = reason.partition(" ms after that")
-    is_from_restore = mark and "cleanups begin" in before
+    is_from_restore = mark and reason.startswith("restored from ")
     if is_from_restore:
         return reword_duration(before + mark) + after
     return reason

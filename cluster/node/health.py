@@ -15,6 +15,7 @@ from statistics import median
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.commands import PROGRAM, flag_words, format_inline
 from garbagetruck.base.quorum import LAG_ENTRIES_MAX
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.gateway import PeerStatus
@@ -307,6 +308,7 @@ class MajorityWatch:
     def _log_no_majority(self, missing: list[str]) -> None:
         voters = len(self._status().voters)
         needed = voters // 2 + 1
+        restore = format_inline(PROGRAM, "snapshot", "restore", *flag_words("--from", str(self._data_dir)))
         _log.warning(
             "no_majority",
             not_connected=missing,
@@ -314,8 +316,8 @@ class MajorityWatch:
             of=voters,
             what_to_do=(
                 f"start the other nodes with their own data folders: {needed} nodes must be up. Only if too many of"
-                " their disks are lost for that, stop this node, and see `garbagetruck snapshot restore --from"
-                f" {self._data_dir}` (docs/operations/disaster-recovery.md). Never bootstrap them,"
+                " their disks are lost for that, stop this node, and see"
+                f" {restore} (docs/operations/disaster-recovery.md). Never bootstrap them,"
                 " because that would create another cluster"
             ),
         )

@@ -20,6 +20,7 @@ from pathlib import Path
 import structlog
 
 from garbagetruck.base.following import fingerprint_files
+from garbagetruck.base.printing import truncate_message
 from garbagetruck.base.reading import read_pem
 from garbagetruck.cluster.access.certificates import (
     load_certificates,
@@ -103,7 +104,7 @@ class RestartCheck:
     def _run_check(self) -> RestartFacts:
         """Return the first problem that would prevent a restart or, if there is none, this node's peer certificates."""
         if problem := next(self._find_problems(), None):
-            return RestartFacts(problem=str(problem)[:PROBLEM_CHARACTERS_MAX])
+            return RestartFacts(problem=truncate_message(str(problem), PROBLEM_CHARACTERS_MAX))
         return _read_peer_certificates(self._latest.settings)
 
     def _find_problems(self) -> Iterator[Problem | str]:

@@ -36,13 +36,15 @@ def truncate_message(text: str, characters_max: int) -> str:
     """Truncate a message to `characters_max` characters.
 
     If that would cut a command in backticks, the whole command is dropped, because a partial command could do something
-    else.
+    else. A command has no backtick of its own, and the one that opens it follows a space. So this also holds if a
+    user's text in the message has backticks.
     """
     if len(text) <= characters_max:
         return text
     start = text[:characters_max]
-    ends_in_command = start.count("`") % 2 == 1
-    return start.rpartition("`")[0] + "…" if ends_in_command else start
+    before, backtick, _ = start.rpartition("`")
+    may_end_in_command = backtick and before[-1:] in ("", " ", "(")
+    return f"{before}…" if may_end_in_command else start
 
 
 def format_moment(wall_ms: int) -> str:

@@ -6,6 +6,8 @@ The API sends each reason as its enum value. A newer node may send values that a
 from enum import Enum, StrEnum, auto
 from typing import Self
 
+from garbagetruck.base.commands import PROGRAM, Words, format_words, shell_quote
+
 
 class EndedBy(Enum):
     """Who or what has to act before a waiting resource can be cleaned up."""
@@ -113,3 +115,20 @@ END_WAIT_RISK = (
     "ending the wait deletes whatever has no lease, even if the restore lost its keep, ticket or timer, and a running"
     " program still needs it"
 )
+
+
+def format_keep_all_pipeline(namespace: str, flags: Words = ()) -> str:
+    """Return a shell pipeline that keeps every resource for which a restore may have lost a request to keep it.
+
+    An empty `namespace` means all namespaces. Each command of the pipeline gets the `flags`.
+    """
+    shared = f" {format_words(flags)}" if flags else ""
+    scope = f"-n {shell_quote(namespace) if namespace else '$ns'}"
+    pipeline = (
+        f"{PROGRAM} resource list {scope} --state in_doubt -o name{shared}"
+        f" | xargs -rd '\\n' {PROGRAM} {LEASE_TO_KEEP} {scope}{shared} --"
+        f" | xargs -r {PROGRAM} {KEEP_LEASES} {scope}{shared}"
+    )
+    if namespace:
+        return pipeline
+    return f"{PROGRAM} namespace list -o name{shared} | while read -r ns; do {pipeline}; done"

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import typer
 
+from garbagetruck.base.waits import format_keep_all_pipeline
 from garbagetruck.cli.app import app
 from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.pages import blocks
@@ -95,7 +96,7 @@ def on_page(page):
 
 def in_source():
     """Each command, with one of its places."""
-    found = {}
+    found = dict.fromkeys(in_script(format_keep_all_pipeline(BLANK)), "garbagetruck/base/waits.py")
     for path in (path.relative_to(ROOT) for pattern in SOURCES for path in sorted(ROOT.glob(pattern))):
         module = "garbagetruck." + ".".join(path.with_suffix("").parts).removeprefix("garbagetruck.")
         for line, text in _strings(ast.parse((ROOT / path).read_text(encoding="utf-8")), module):
@@ -122,11 +123,29 @@ def _strings(node, module):
             pass
         case ast.Constant(str(text)):
             yield node.lineno, text
+        case ast.Call(ast.Name("_command"), [name, *words]):
+            yield node.lineno, " ".join(["garbagetruck", *_words([name], module), shlex.join(_words(words, module))])
+        case ast.Call(ast.Name("format_inline"), [ast.Name("PROGRAM"), *words]):
+            yield node.lineno, f"garbagetruck {shlex.join(_words(words, module))}"
         case ast.JoinedStr(parts):
             yield node.lineno, "".join(_filled(each, module) for each in parts)
         case _:
             for child in ast.iter_child_nodes(node):
                 yield from _strings(child, module)
+
+
+def _words(nodes, module):
+    """The words of a command that the source builds as a list."""
+    for node in nodes:
+        match node:
+            case ast.Constant(word):
+                yield word
+            case ast.Starred(ast.Name(name)) if name.isupper():
+                yield from getattr(importlib.import_module(module), name)
+            case ast.Starred(ast.Call(ast.Name("flag_words"), words)):
+                yield from _words(words, module)
+            case _:
+                yield _filled(ast.FormattedValue(node), module)
 
 
 def _filled(part, module):

@@ -5,6 +5,7 @@ answers is not new, so it must still be left out where the release left it out.
 """
 
 import json
+import re
 from functools import cache
 
 import pytest
@@ -19,6 +20,8 @@ CASES = [
     for release, cases in RELEASES.items()
     for each in cases
 ]
+EDITED_SENTENCE = re.compile("see `garbagetruck cleanup list[^`]*`")
+"""A wrong result of the releases up to 0.7: they edited a node's sentence, which may contain a user's text."""
 
 
 @cache
@@ -55,7 +58,8 @@ def test_json_matches_release(release, case):
     known = paths_in([recorded[each.name] for each in RELEASES[release] if each.line == case.line])
     now, then = ordered(only(known, run(release, case))), ordered(recorded[case.name])
     # As text, because 1 equals both 1.0 and True.
-    assert json.dumps(now, indent=1, sort_keys=True) == json.dumps(then, indent=1, sort_keys=True)
+    expected = EDITED_SENTENCE.sub("see `cleanup list`", json.dumps(then, indent=1, sort_keys=True))
+    assert json.dumps(now, indent=1, sort_keys=True) == expected
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -4,11 +4,10 @@ Only the run that creates the folder prints an uncommented command that bootstra
 was lost, a later run must not lead the operator to create an empty cluster instead of restoring.
 """
 
-import shlex
 from collections.abc import Iterator
 from functools import partial
 
-from garbagetruck.base.printing import printable
+from garbagetruck.base.commands import shell_quote
 from garbagetruck.cli.setup.kubernetes.folder import CHART, EXAMPLE, SECRETS, VALUES, KubernetesFolder
 from garbagetruck.cli.setup.operator_folder import format_path_for_shell
 
@@ -18,7 +17,7 @@ def generate_next_step_commands(folder: KubernetesFolder) -> Iterator[str]:
     release = folder.release
     values = folder.values
     # Use the cluster id as kubectl's field manager, so that this command cannot overwrite another cluster's Secrets.
-    manager = shlex.quote(folder.cluster_id)
+    manager = shell_quote(folder.cluster_id)
     apply_secrets = f"kubectl apply --server-side --field-manager {manager} --filename {file(SECRETS)}"
     chart = f"{release.name} {file(CHART)} --namespace {release.namespace} --values {file(VALUES)}"
     install = f"helm install {chart} --set found=true"
@@ -43,7 +42,7 @@ def generate_next_step_commands(folder: KubernetesFolder) -> Iterator[str]:
     else:
         if values.incarnation == 1:
             yield "# If this cluster has never been installed, run the next line in place of `helm upgrade`:"
-            yield f"#   {printable(install)} && {printable(apply_example)}"
+            yield f"#   {install} && {apply_example}"
         yield "# Give the cluster the current files."
         yield apply_secrets
         yield f"helm upgrade {chart}"

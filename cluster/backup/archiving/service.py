@@ -411,8 +411,8 @@ class NodeSnapshots(SnapshotSource):
     def _require_service(self) -> StorageService:
         if self._service is None:
             raise errors.StorageAbsent(
-                f"{self._node_id} keeps no backups, because its configuration names no storage; use `garbagetruck"
-                " snapshot save FILE` instead, or set up a storage with `up --storage folder` or [storage]",
+                f"{self._node_id} keeps no backups, because its configuration names no storage; use"
+                " `snapshot save FILE` instead, or set up a storage with `up --storage folder` or [storage]",
                 advice="snapshot save FILE",
             )
         return self._service

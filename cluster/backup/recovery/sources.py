@@ -21,6 +21,7 @@ from zlib import crc32
 
 import structlog
 
+from garbagetruck.base.commands import PROGRAM, flag_words, format_inline
 from garbagetruck.cluster.backup.recovery.errors import (
     NothingToRestore,
     RestoreRefused,
@@ -135,10 +136,9 @@ def _read_snapshot_file(path: Path, cluster_id: str, level: int) -> Source:
         with closing(READ_ONLY_DISK.open(path)) as file:
             header, state = store.verify(file, lambda chunks: decode_state(chunks, level))
     except JournalForeign as error:
+        listing = format_inline(PROGRAM, "snapshot", "list", *flag_words("--from", str(path)), "-o", "wide")
         raise RestoreRefused(
-            f"{path} does not belong to cluster {cluster_id}; set cluster.id to what `garbagetruck snapshot list"
-            f" --from {path}"
-            " -o wide` shows"
+            f"{path} does not belong to cluster {cluster_id}; set cluster.id to what {listing} shows"
         ) from error
     except StorageRefused as error:
         raise to_source_error(error) from error

@@ -19,6 +19,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from garbagetruck.base.printing import truncate_message
 from garbagetruck.cluster.cleanup.reports import Unanswered
 from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker, WorkerTask
 from garbagetruck.cluster.handlers.batches import NotStarted
@@ -241,7 +242,8 @@ def claim_task_id(generation: int, token: int, idempotency_key: str) -> str:
 
 def format_worker_reason(answer: worker_pb2.TaskAnswer, who: str) -> str:
     """Return the reason in a worker's answer as printable text of limited length, prefixed with `who`."""
-    reason = "".join(each if each.isprintable() else " " for each in answer.reason[:ERROR_CHARACTERS_MAX])
+    shortened = truncate_message(answer.reason, ERROR_CHARACTERS_MAX)
+    reason = "".join(each if each.isprintable() else " " for each in shortened)
     return f"{who}: {reason.strip() or 'it gave no reason'}"
 
 

@@ -31,13 +31,13 @@ import errno
 import hashlib
 import os
 import re
-import shlex
 import struct
 import threading
 import time
 from collections.abc import Collection
 from typing import Any
 
+from garbagetruck.base.commands import format_inline
 from garbagetruck.base.in_use import UNSUPPORTED
 from garbagetruck.base.nfs import get_remote_fs_type, refresh_cached_name
 from garbagetruck.base.platforms import F_OFD_SETLK, fcntl
@@ -133,7 +133,7 @@ def require_unlocked(path: str) -> None:
         if not try_lock(file, os.fstat(file).st_dev):
             problem = (
                 "a node that is stopped or dead holds a lock; resume or kill its process. NFS 3 keeps the lock until "
-                f"a dead machine boots; if that machine is off, run `rm {shlex.quote(path)}` as the nodes' user"
+                f"a dead machine boots; if that machine is off, run {format_inline('rm', path)} as the nodes' user"
             )
             raise RootChangedError(attach_warning_reason(problem, WarningReason.ROOT_LOCKED))
 

@@ -690,7 +690,7 @@ def _require_committed_target(place: Place, committed: str) -> None:
         former = committed.removeprefix(f"{SCHEME}:").removesuffix(f"/{place.path}")
         message = (
             f"the root is another folder now: it was {former} when this was leased, and is {place.root.real}; "
-            "to clean the same path in the new folder, run `garbagetruck cleanup retry --retarget`"
+            "to clean the same path in the new folder, run `cleanup retry --retarget`"
         )
         raise RootChangedError(message, retryable=False, of_target=True)
 

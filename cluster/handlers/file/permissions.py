@@ -10,12 +10,12 @@ All functions block, and change nothing. If a folder cannot be examined, no advi
 """
 
 import os
-import shlex
 import stat
 from contextlib import suppress
 from itertools import chain, islice
 from pathlib import Path
 
+from garbagetruck.base.commands import format_inline, format_words
 from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, walk_statuses
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX
 
@@ -46,8 +46,9 @@ def add_trash_permission_advice(problem: str, entry: str) -> str:
     """
     with suppress(OSError):
         if _find_inaccessible_folder(Path(entry)):
-            command = f"sudo find {shlex.quote(entry)} -type d -exec chown {os.geteuid()} {{}} +"
-            return f"{DENIED} in another user's folder, so run `{command}`; {problem}"
+            chown = ("-exec", "chown", str(os.geteuid()), "{}", "+")
+            command = format_inline("sudo", "find", entry, "-type", "d", *chown)
+            return f"{DENIED} in another user's folder, so run {command}; {problem}"
     return problem
 
 
@@ -129,10 +130,10 @@ def _find_shared_group(root: str) -> int | None:
 
 
 def _build_fix_command(path: Path, owner: int, changes: list[list[str]], *, with_subfolders: bool) -> str:
-    as_owner = shlex.join(["sudo", "-u", f"#{owner}"])
+    as_owner = ("sudo", "-u", f"#{owner}")
     if not with_subfolders:
-        return " && ".join(f"{as_owner} {shlex.join([*change, str(path)])}" for change in changes)
-    # With `-exec … \;`, `find` fixes each folder's permissions before it enters that folder. `env -C /` runs the
+        return " && ".join(format_words((*as_owner, *change, str(path))) for change in changes)
+    # With `-exec … ;`, `find` fixes each folder's permissions before it enters that folder. `env -C /` runs the
     # command in `/`, because the folder's owner may not have access to the current directory.
-    actions = " ".join(rf"-exec {shlex.join(change)} {{}} \;" for change in changes)
-    return f"{as_owner} env -C / find {shlex.quote(str(path))} -type d {actions}"
+    actions = chain.from_iterable(("-exec", *change, "{}", ";") for change in changes)
+    return format_words((*as_owner, "env", "-C", "/", "find", str(path), "-type", "d", *actions))

@@ -44,12 +44,12 @@ import contextlib
 import errno
 import hashlib
 import os
-import shlex
 import stat
 from dataclasses import replace
 from pathlib import Path
 from typing import NoReturn
 
+from garbagetruck.base.commands import PROGRAM, format_inline
 from garbagetruck.base.nfs import is_nfs, refresh_cached_name
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.xattrs import getxattr, listxattr
@@ -660,8 +660,8 @@ class Removal:
 
     def _format_full_trash_advice(self) -> str:
         """Return the advice for a trash that has no room while no minimum free space is configured."""
-        purge = f"garbagetruck trash purge --root {shlex.quote(self.place.root.real)} --until 1d"
-        free = f"run `{purge}` (or a shorter time)" if self._purger.space.trash_entries else "free some space"
+        purge = format_inline(PROGRAM, "trash", "purge", "--root", self.place.root.real, "--until", "1d")
+        free = f"run {purge} (or a shorter time)" if self._purger.space.trash_entries else "free some space"
         floor = 'set `free_space_min = "5%"` (for a worker, `--free-space-min 5%`)'
         return f"{floor}, so that files bypass the trash while there is no room; or {free}"
 

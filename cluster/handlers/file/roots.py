@@ -17,13 +17,13 @@ import contextlib
 import os
 import re
 import secrets
-import shlex
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 
+from garbagetruck.base.commands import format_inline
 from garbagetruck.base.files import path_exists, replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.in_use import lacks_file_lock_support
@@ -158,8 +158,8 @@ class Markers:
         if self.is_marked(real, folder):
             return None
         digest = hash_root_path(real)
-        command = shlex.join(["touch", f"{real}/{MARKER_PREFIX}{digest}"])
-        remedy = f"Mount its disk, or, if this is the right folder, confirm it with `{command}`"
+        command = format_inline("touch", f"{real}/{MARKER_PREFIX}{digest}")
+        remedy = f"Mount its disk, or, if this is the right folder, confirm it with {command}"
         if digest in self._seen or self._read_recorded_id(digest) is not None:
             return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
         if self._joined and _has_only_internal_files(real):

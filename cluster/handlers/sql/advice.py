@@ -5,9 +5,7 @@ OBSERVE_ONE_ROW = "select the token or xmin of the parent's row, or of the last 
 REPEAT_IT = "give the step `batches_max`, so that it repeats until no row is left"
 LIMIT_THE_BATCH = "give the step a LIMIT, and a `rows_max` that is at least as high"
 ALLOW_MORE_ROWS = "if that many rows are expected, raise `rows_max`, or give the step a LIMIT and `batches_max`"
-ALLOW_MORE_BATCHES = (
-    "if the statement is correct, run `garbagetruck cleanup retry` to allow the same number of batches again"
-)
+ALLOW_MORE_BATCHES = "if the statement is correct, run `cleanup retry` to allow the same number of batches again"
 SELECT_WHAT_GOES = "put every condition before the LIMIT, and write a soft delete as an UPDATE"
 NAME_ROWS_EXACTLY = "select the rows by their key, or write (tableoid, ctid) IN (SELECT tableoid, ctid …)"
 RESTORE_THE_PARENT = (

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from aiohttp import web
 
+from garbagetruck.base.commands import PROGRAM, decode_words, format_words
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import HOUR_MS
@@ -122,6 +123,8 @@ class Problem(NamedTuple):
     meaning: str = ""
     """Advice that explains what the problem means for the user's data, and what to do."""
     kind: str = ""
+    commands: tuple[tuple[str, str], ...] = ()
+    """The advised commands, each after the words that introduce it."""
 
 
 class Overdue(NamedTuple):
@@ -195,10 +198,12 @@ def list_cluster_problems(status: Any) -> list[Problem]:
     """Return the warnings in a `ClusterStatus` as problems, the most severe first."""
     title = "The cluster needs attention" if status.leader_id else "The cluster has no leader"
     levels = {each: "bad" if each in status.critical_warnings else "warn" for each in status.warnings}
-    return sorted(
-        (Problem(level, title, text, "/cluster", "Show the cluster") for text, level in levels.items()),
-        key=_severity_sort_key,
-    )
+    found = []
+    for text, level in levels.items():
+        advice = status.warning_advice.get(text)
+        commands = (("In full:", _format_command(advice)),) if advice else ()
+        found.append(Problem(level, title, text, "/cluster", "Show the cluster", commands=commands))
+    return sorted(found, key=_severity_sort_key)
 
 
 def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
@@ -215,9 +220,9 @@ def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
         if action and each.go_on:
             button = build_url(f"/do/{action}", ns=each.namespace, handler=each.handler), f"{label}…"
         elif each.kind == Wait.SILENT and each.go_on:
-            session_ids = each.go_on.partition(f" -n {each.namespace} ")[2]
+            words = decode_words(each.go_on)
+            session_ids = " ".join(words[words.index("-n") + 2 :])
             button = build_url("/do/close-silent", ns=each.namespace, sessions=session_ids), "End the wait…"
-            meaning += f" The command for that is `{each.go_on}`."
         elif each.kind in HANDLER_WAITS:
             button = build_url("/handlers", name=each.handler), "Show the handler"
         elif each.kind == "finds_nothing":
@@ -226,12 +231,25 @@ def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
             button = _build_waiting_cleanups_url(each.namespace, each.kind), "Show the cleanups"
         if action and not each.go_on:  # Omit the standard advice if no command can currently end this wait.
             meaning = ""
-        if each.kind == Wait.RESTORED and each.go_on:
-            meaning = f"Once nobody needs the waiting resources, `{each.go_on}` ends the wait."
-        if each.keep_all:
-            meaning = f"To keep them all, run `{each.keep_all}`. {meaning}"
-        found.append(Problem(_severity_css_class(each), title, each.description, *button, meaning, each.kind))
+        if each.kind == Wait.RESTORED and each.go_on:  # The words that introduce its command say it all.
+            meaning = ""
+        commands = tuple(_iter_notice_commands(each))
+        found.append(Problem(_severity_css_class(each), title, each.description, *button, meaning, each.kind, commands))
     return sorted(found, key=_severity_sort_key)
+
+
+def _iter_notice_commands(notice: Any) -> Iterator[tuple[str, str]]:
+    """Yield the commands that a page shows with a notice, each after the words that introduce it."""
+    if notice.keep_all:
+        yield "To keep them all, run", notice.keep_all
+    if notice.kind == Wait.RESTORED and notice.go_on:
+        yield "Once nobody needs the waiting resources, end the wait with", _format_command(notice.go_on)
+    if notice.kind == Wait.SILENT and notice.go_on:
+        yield "The command for that is", _format_command(notice.go_on)
+
+
+def _format_command(field: str) -> str:
+    return format_words((PROGRAM, *decode_words(field)))
 
 
 def list_overdue_cleanups(status: Any, namespace: str = "") -> list[Overdue]:

@@ -1,8 +1,7 @@
 """The console's Jinja environment, and the filters that format names, numbers, times and links.
 
 Invariant: text from users is never interpreted as markup. Every value is HTML-escaped, and characters that could
-reorder or hide text are shown as escape sequences. Only the `sentence` filter rewrites the wording of a text, and it is
-never applied to a field that holds only a name, label, holder or target.
+reorder or hide text are shown as escape sequences. A message is never reworded, because it may contain a name.
 """
 
 import datetime as dt
@@ -108,21 +107,8 @@ def _escape_html(text: str) -> str:
 
 
 def _format_message_as_html(text: str) -> str:
-    """Convert a message from the API to HTML. Commands are wrapped in `<code>`, and `60000 ms` is shortened to `1m`."""
-    shown = ""
-    end = 0
-    for found in re.finditer(wording.CODE_OR_DURATION, text):
-        if found["code"]:
-            part = f"<code>{_escape_html(found['code'])}</code>"
-        elif found["ms"]:
-            part = _format_short_duration(int(found["ms"]))
-        elif found["setting"]:
-            part = f"{found['setting']}{found['bound']}={_format_short_duration(int(found['setting_ms']))}"
-        else:
-            continue
-        shown += _escape_html(text[end : found.start()]) + part
-        end = found.end()
-    return shown + _escape_html(text[end:])
+    """Convert a message to HTML in which all its spaces show, so that a command in it can be copied."""
+    return f'<span class="sentence">{_escape_html(text)}</span>' if "  " in text else _escape_html(text)
 
 
 def _highlight_match_as_html(text: str, searched: str) -> str:

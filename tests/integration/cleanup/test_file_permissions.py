@@ -90,6 +90,12 @@ CASES = {
     "folder with a long name": ({"a" * 150: 0o2755, "a" * 150 + "/b": 0o2755}, "a" * 150, SHARED_GROUP),
     "file with a long name": ({"a" * 230: 0o2755}, "a" * 230 + "/part", SHARED_GROUP),
     "name that a shell would run": ({"it's $(exit 1)": 0o2755}, "it's $(exit 1)", SHARED_GROUP),
+    "name with a command in backticks": (
+        {"$(exit 1) `cleanup retry`": 0o2755},
+        "$(exit 1) `cleanup retry`",
+        SHARED_GROUP,
+    ),
+    "name with a space of another script": ({"ü\u3000名": 0o2755}, "ü\u3000名/part", SHARED_GROUP),
 }
 
 

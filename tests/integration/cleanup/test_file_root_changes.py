@@ -66,7 +66,7 @@ async def test_i1_target_in_former_root_fails_with_advice(tmp_path, current, pat
     assert f"{tmp_path}/old/uploads" in result.error
     if not parameters["path"].startswith("/"):
         assert f"{tmp_path}/new/uploads" in result.error
-        assert "garbagetruck cleanup retry --retarget" in result.error
+        assert "`cleanup retry --retarget`" in result.error
     assert names_in(tmp_path / "old" / "uploads") == {"42"}
     assert names_in(tmp_path / "new" / "uploads") == {"42", "only-in-new"}
 
@@ -90,7 +90,7 @@ async def test_retargeted_cleanup_runs_in_new_root(tmp_path, current):
         executor.started_leading(1)
         ledger.advance(1)
         await eventually(lambda: log.resource("r").state is ResourceState.DEAD_LETTER)
-        assert "garbagetruck cleanup retry --retarget" in log.resource("r").last_error
+        assert "`cleanup retry --retarget`" in log.resource("r").last_error
         assert names_in(tmp_path / "new" / "uploads") == {"42"}
         ledger.apply(log.retargeting(registry.canonical_target("file", HERE)))
         ledger.advance(1)

@@ -80,7 +80,7 @@ async def test_batches_max_makes_a_dead_letter_that_a_retry_continues(database):
         await job.until(DEAD_LETTER)
         assert await parts_left(database) == 20
         assert job.progress.startswith("partly deleted: 30 rows in 3 batches so far; failed: steps[0] of job still")
-        assert "`garbagetruck cleanup retry`" in job.progress
+        assert "`cleanup retry`" in job.progress
         refused(job.driver.one(job.driver.acquiring()), Reason.RESOURCE_BEING_CLEANED)
         job.ledger.apply(job.driver.retrying())
         assert (await job.done()).endswith(": 50 rows in 5 batches")

@@ -153,7 +153,7 @@ async def test_status_warns_as_keep_budget_fills(api, monkeypatch):
     assert warnings[:3] == ["", "", ""]
     assert "is 76% full, and at this rate will cover only 5m" in warnings[3]
     assert "has forgotten 1 keep, and is complete only for the last 5m" in warnings[5]
-    assert warnings[5].endswith("`garbagetruck namespace limits --keeps-mib-max 2`")
+    assert warnings[5].endswith("`namespace limits --keeps-mib-max 2`")
     assert status.healthy
     assert (status.keeps.count, status.keeps.forgotten, status.bounds.keeps_mib_max) == (5, 1, 1)
 
@@ -178,7 +178,7 @@ async def test_upgraded_cluster_warns_until_keep_budget_set(api):
     upgrade(api)
     status = await status_of(api)
     assert (status.healthy, status.keeps.remembered) == (True, False)
-    assert status.warnings[0].endswith("`garbagetruck namespace limits --keeps-mib-max 64`")
+    assert status.warnings[0].endswith("`namespace limits --keeps-mib-max 64`")
     await api.cluster.SetLimits(cluster_pb2.SetLimitsRequest(keeps_mib_max=0))
     assert not (await status_of(api)).warnings
 

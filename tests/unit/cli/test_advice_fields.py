@@ -1,4 +1,4 @@
-"""The command line takes a current node's advice from fields, and an older node's from its sentences."""
+"""The command line takes a node's advice from fields, and shows every sentence as it is."""
 
 import pytest
 
@@ -12,24 +12,25 @@ from tests.unit.cli.running import output_of
 
 REFUSALS = {
     "lease acquire b --ttl 1m -n new": (
-        "--namespace: no namespace 'new'; create it with `garbagetruck namespace set AT new` [NAMESPACE_NOT_FOUND]"
+        "--namespace: no namespace 'new'; create it with `namespace set` "
+        "(in full: `garbagetruck namespace set AT new`) [NAMESPACE_NOT_FOUND]"
     ),
     "lease acquire b --ttl 1m -n full": (
-        "namespace 'full' has reached resources_max = 1; "
-        "raise it with `garbagetruck namespace set --resources-max 2 AT full` [QUOTA_EXCEEDED]"
+        "namespace 'full' has reached resources_max = 1; raise it with `namespace set` "
+        "(in full: `garbagetruck namespace set --resources-max 2 AT full`) [QUOTA_EXCEEDED]"
     ),
     "lease acquire a --ttl 1m -n full": (
-        "resource 'a' has reached leases_per_resource_max = 1; "
-        "raise it with `garbagetruck namespace limits --leases-per-resource-max 2 AT` [QUOTA_EXCEEDED]"
+        "resource 'a' has reached leases_per_resource_max = 1; raise it with `namespace limits` "
+        "(in full: `garbagetruck namespace limits --leases-per-resource-max 2 AT`) [QUOTA_EXCEEDED]"
     ),
     "cleanup now folder --reason x --yes": (
-        "RESOURCE: resource 'folder' is kept, or contains something kept; "
-        "erase it with `garbagetruck lease acquire --unkeep --ttl 1s --cleanup file:path=a AT folder` [NOT_IN_GRACE]"
+        "RESOURCE: resource 'folder' is kept, or contains something kept; erase it with `lease acquire --unkeep` "
+        "(in full: `garbagetruck lease acquire --unkeep --ttl 1s --cleanup file:path=a AT folder`) [NOT_IN_GRACE]"
     ),
     "cleanup history": (
         "the history is kept in a storage, and this node has none. To see recent deletions without a storage, "
-        "run `garbagetruck cleanup list --state done AT`. To set up a storage, use `up --storage folder`, "
-        "or [storage] in the configuration [STORAGE_ABSENT]"
+        "run `cleanup list --state done`. To set up a storage, use `up --storage folder`, or [storage] in the "
+        "configuration (in full: `garbagetruck cleanup list --state done AT`) [STORAGE_ABSENT]"
     ),
 }
 EXITS = {"NAMESPACE_NOT_FOUND": 4, "QUOTA_EXCEEDED": 1, "NOT_IN_GRACE": 5, "STORAGE_ABSENT": 5}
@@ -78,42 +79,42 @@ def change_errors(monkeypatch, change):
     monkeypatch.setattr(CallError, "status", changed)
 
 
-@pytest.fixture(params=["current", "older"])
-def _any_version(request, monkeypatch):
-    def drop_fields(error):
-        new = {"advice", "minimum", "maximum"} | ({"value"} if error.answer.reason == "INVALID_ARGUMENT" else set())
-        error.metadata = tuple((key, value) for key, value in error.metadata if key not in new)
-
-    if request.param == "older":
-        change_errors(monkeypatch, drop_fields)
+def drop_fields(error):
+    new = {"advice", "minimum", "maximum"} | ({"value"} if error.answer.reason == "INVALID_ARGUMENT" else set())
+    error.metadata = tuple((key, value) for key, value in error.metadata if key not in new)
 
 
-@pytest.mark.usefixtures("_obstacles", "_any_version")
-async def test_refusals_print_alike_with_and_without_fields(said):
+@pytest.mark.usefixtures("_obstacles")
+async def test_full_command_follows_the_refusal(said):
     for line, text in REFUSALS.items():
         assert (await said(line, exit_of(text))).endswith(f"Error: {text}")
+
+
+@pytest.mark.parametrize("change", [lambda _: None, drop_fields], ids=["current", "older"])
+async def test_bounds_print_alike_with_and_without_fields(said, monkeypatch, change):
+    change_errors(monkeypatch, change)
     for line, text in BOUNDS.items():
         assert await said(line, 1) == f"Error: {text} [INVALID_ARGUMENT]"
 
 
 @pytest.mark.parametrize(
-    ("reason", "message", "text"),
+    ("reason", "message"),
     [
-        ("RESOURCE_IN_USE", "resource 'a' has 1 lease(s)", "resource 'a' has 1 lease"),
-        ("RESOURCE_HAS_OTHER_HOLDERS", "resource 'a' has 2 other lease(s)", "resource 'a' has 2 other leases"),
-        ("LEASE_ENDED", "lease 'l' ended 1227966 ms ago", "lease 'l' ended 20m27s ago"),
+        ("NAMESPACE_NOT_FOUND", "no namespace 'new'; create it with `namespace set`"),
+        ("RESOURCE_IN_USE", "resource 'a `status` b' has 1 lease(s)"),
+        ("LEASE_ENDED", "lease 'l' on 'pause 1227966 ms' ended 5s ago"),
     ],
 )
-def test_oldest_refusals_are_reworded(reason, message, text):
+def test_refusal_without_fields_is_shown_as_it_is(reason, message):
     error = errors.BY_REASON[reason](message, reason=reason)
-    assert describe_error(error, Invocation(), "") == [f"Error: {text} [{reason}]"]
+    assert describe_error(error, Invocation(), "") == [f"Error: {message} [{reason}]"]
 
 
 @pytest.mark.usefixtures("_obstacles")
 async def test_reworded_refusal_keeps_its_advice(said, monkeypatch):
     change_errors(monkeypatch, lambda error: setattr(error, "message", "no"))
     for line, text in REFUSALS.items():
-        assert f"`{text.split('`')[1]}`" in await said(line, exit_of(text))
+        assert f"`{text.split('`')[-2]}`" in await said(line, exit_of(text))
 
 
 async def test_reworded_bounds_are_durations(said, monkeypatch):
@@ -134,4 +135,4 @@ async def test_reworded_warning_keeps_its_advice(said, monkeypatch):
     monkeypatch.setattr(
         notices, "warn_about_keep_retention", lambda *_: [("it is full", "namespace limits --keeps-mib-max 2")]
     )
-    assert "Warning: it is full; see `garbagetruck namespace limits --keeps-mib-max 2 AT`" in await said("status")
+    assert "it is full (in full: `garbagetruck namespace limits --keeps-mib-max 2 AT`)" in await said("status")

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.commands.resource import explanation_to_json, format_explanation_lines
 from garbagetruck.cli.output.events import format_event_detail
 from garbagetruck.cli.output.render import format_local_time
@@ -16,6 +17,7 @@ from tests.support.orphans import claim, trashed
 from tests.unit.cli.running import fields, output_of
 
 CLOCK_MS = 1_000_000
+OF_R = Invocation(resource="r")
 
 
 def lease(name: str, *, session: str = "", created_ms: int = 0, renewed_ms: int = 0, ended_ms: int = 0) -> LeaseSummary:
@@ -51,7 +53,7 @@ def test_text_shows_lease_renewal_and_end() -> None:
     kept = lease("l2", session="s1", created_ms=5_000, renewed_ms=CLOCK_MS - 10_000)
     ended = lease("l3", created_ms=400_000, ended_ms=CLOCK_MS - 45_000)
     older = lease("l4", ended_ms=CLOCK_MS - 45_000)
-    lines = format_explanation_lines("r", story((alone, kept), (ended, older)))
+    lines = format_explanation_lines(OF_R, story((alone, kept), (ended, older)))
     assert "  ann  l1  token 7  renewed 3s ago, ends in 26s unless it is renewed" in lines
     assert "  ann  l2  token 7  session s1 renewed 10s ago, ends in 20s unless it is renewed" in lines
     assert "  ann  l3  token 7  expired 45s ago, 9m15s after it was acquired" in lines
@@ -60,7 +62,7 @@ def test_text_shows_lease_renewal_and_end() -> None:
 
 def test_ticket_is_not_said_to_be_renewed() -> None:
     ticket = replace(lease("l1", renewed_ms=CLOCK_MS - 3_400), kind="ticket")
-    assert format_explanation_lines("r", story((ticket,)))[-1].endswith(
+    assert format_explanation_lines(OF_R, story((ticket,)))[-1].endswith(
         "  ends in 26s, or when a take_over block completes"
     )
 
@@ -68,9 +70,9 @@ def test_ticket_is_not_said_to_be_renewed() -> None:
 def test_cleaned_resource_shows_no_grace() -> None:
     reported = story(())
     assert reported.resource is not None
-    assert "  grace     0s" in format_explanation_lines("r", reported)
+    assert "  grace     0s" in format_explanation_lines(OF_R, reported)
     cleaned = replace(reported, resource=replace(reported.resource, state=ResourceState.CLEANED))
-    assert not any("grace" in line for line in format_explanation_lines("r", cleaned))
+    assert not any("grace" in line for line in format_explanation_lines(OF_R, cleaned))
 
 
 def test_fields_give_lease_times_in_cluster_time() -> None:
@@ -86,7 +88,7 @@ def test_fields_give_lease_times_in_cluster_time() -> None:
 def test_lease_times_are_written_as_the_other_spans() -> None:
     spans = (-5, 999, 119_999, 120_000, 7_199_999, 7_200_000, 172_799_999, 172_800_000)
     ended = tuple(lease("l", ended_ms=CLOCK_MS - span) for span in spans)
-    lines = format_explanation_lines("r", story((), ended))[-len(spans) :]
+    lines = format_explanation_lines(OF_R, story((), ended))[-len(spans) :]
     assert [line.split()[-2] for line in lines] == ["0s", "0s", "1m59s", "2m", "1h59m", "2h", "1d23h", "2d"]
 
 

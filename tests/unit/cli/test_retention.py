@@ -27,7 +27,7 @@ async def test_shared_flags_may_stand_before_the_command(api):
 
 async def test_namespace_limit_and_delete_rules(api):
     await output_of(api, "namespace limits --namespaces-max 1")
-    assert (await output_of(api, "namespace set media", 1)).count("namespace limits") == 1
+    assert (await output_of(api, "namespace set media", 1)).count("garbagetruck namespace limits") == 1
     assert await fields(api, "namespace limits --namespaces-max 2") == await fields(api, "namespace limits")
     await output_of(api, "namespace set media")
     await output_of(api, "lease acquire a -n media --ttl 1m")

@@ -101,17 +101,17 @@ async def test_a_namespace_shows_its_use_quotas_and_policy(site, monkeypatch):
     assert (await site.get("/namespaces/other")).status == 404
 
 
-async def test_pages_show_no_backticks_ms_or_raw_newlines(site):
+async def test_pages_show_an_error_as_it_is_and_no_raw_fields(site):
     await orphan(site.api, "a", "a")
-    error = "timed out after 60000 ms; correct `address`"
+    error = "cannot delete /a `b` 60000 ms"
     site.api.gateway.apply(ReportCleanup("default", "a", claim(site.api, "a").token, ReportResult.FAILED, error, 0))
-    site.api.gateway.apply(OpenBreaker("file", "9 of 9 attempts within 60000 ms failed", 5_000, 5_000))
+    site.api.gateway.apply(OpenBreaker("file", "9 of 9 attempts failed", 5_000, 5_000))
     site.api.gateway.apply(BoundStories(site.api.gateway.clock_ms, "", "", 86_400_000))
-    site.facts = {"not_ready": ("see `garbagetruck status`",)}
     paths = (*PAGES, "/r/default/a", "/do/close-breaker?handler=file", "/namespaces/x", "/resources?q=x")
     texts = {path: (await site.get(path)).text for path in paths}
-    assert "timed out after 1m; correct address" in texts["/r/default/a"]
-    assert {path: re.findall(r"`|[0-9] ms|_ms=|\\n", text) for path, text in texts.items()} == {
+    assert error in texts["/r/default/a"]
+    assert "history is kept for 1d" in texts["/events"]
+    assert {path: re.findall(r"[0-9] ms|_ms=|\\n", text.replace(error, "")) for path, text in texts.items()} == {
         each: [] for each in paths
     }
 
@@ -119,13 +119,10 @@ async def test_pages_show_no_backticks_ms_or_raw_newlines(site):
 @pytest.mark.parametrize(
     ("sentence", "shown"),
     [
-        ("run `a <b>`, not (`c`).", "run <code>a &lt;b&gt;</code>, not (<code>c</code>)."),
-        ("within 60000 ms failed; again in 1227966 ms", "within 1m failed; again in 20m27s"),
-        ("age_ms=604800000, grace_ms_min=1500", "age=7d, grace_min=1500ms"),
-        ("no resource 'a `b` 5000 ms'", "no resource &#x27;a `b` 5000 ms&#x27;"),
-        ("file:/a`b`c/5000 ms.wav", "file:/a`b`c/5000 ms.wav"),
-        ("a\n<i>\u202e `\x1b`", r"a\n&lt;i&gt;\u202e <code>\x1b</code>"),
+        ("cannot delete a `<b>` within 60000 ms", "cannot delete a `&lt;b&gt;` within 60000 ms"),
+        ("run `rm 'a  b'`", '<span class="sentence">run `rm &#x27;a  b&#x27;`</span>'),
+        ("a\n<i>\u202e `\x1b`", r"a\n&lt;i&gt;\u202e `\x1b`"),
     ],
 )
-def test_sentence_filter_rewords_but_keeps_names(sentence, shown):
+def test_sentence_filter_escapes_but_never_rewords(sentence, shown):
     assert get_template_environment().from_string("{{ text|sentence }}").render(text=sentence) == shown

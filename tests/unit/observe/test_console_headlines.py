@@ -84,7 +84,7 @@ async def test_full_disk_is_critical_and_comes_first(site, path):
 async def test_wait_after_a_restore_names_the_command_that_ends_it(site, monkeypatch):
     notice = cluster_pb2.CleanupNotice(kind="restored", description="waits", go_on="garbagetruck cleanup resume -n a")
     change_answers(monkeypatch, "ClusterService.GetStatus", lambda it: it.status.cleanup.held_back.append(notice))
-    assert f"<code>{notice.go_on}</code> ends the wait" in (await site.get("/")).body
+    assert f"end the wait with <code>{notice.go_on}</code>" in (await site.get("/")).body
 
 
 async def test_first_page_says_nothing_twice(site):
@@ -182,7 +182,7 @@ async def test_preview_command_includes_scope(site, monkeypatch, scope, flags):
     for name in "ab":
         await orphan(site.api, name, name)
     await site.confirm(await site.get(f"/do/pause{scope}"))
-    (command,) = re.findall("<code>(.*?)</code>", (await site.get(f"/do/resume{scope}")).body)
+    (command,) = re.findall("`(.*?)`", (await site.get(f"/do/resume{scope}")).text)
     assert shlex.split(command) == ["garbagetruck", "cleanup", "preview", *flags, "--within", "1h"]
 
 
