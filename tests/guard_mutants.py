@@ -46,6 +46,11 @@ MUTANTS = {
         lambda *_: True,
         "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
+    "a-scale-in-forgets-an-early-loss": (
+        "cluster.machine.model.Resource.lost_a_renewed_lease",
+        False,
+        "unit/machine/test_scale_ins.py::test_i1_lease_that_expired_long_before_the_brake_is_held[session]",
+    ),
     "the-kernel-is-not-asked": (
         "cluster.handlers.file.uses.is_locked",
         lambda *_: False,

@@ -3,11 +3,12 @@
 When most holders seem to die at the same time, the cause is probably the cluster or the network, and the holders may
 still be using their resources. `mass_losses` counts the missing holders. An engaged brake waits until they return, an
 operator releases it, or its time limit passes. If all of them are known to have exited (see `departures`), it waits
-only for their replacements, and may delay only the cleanups of their resources (see `scale_ins`).
+only for their replacements, and may let the cleanups of tickets and timers continue (see `scale_ins`).
 
 Each namespace has a brake. There is also a cluster-wide *fleet* brake. It detects a few losses in each of many
-namespaces, and missing holders whose leases have not expired yet because their TTLs are long. It pauses cleanups in the
-namespaces that lost holders. A *loss* is the expiry of a lease that its holder was expected to renew.
+namespaces, and missing holders whose leases have not expired yet because their TTLs are long. It pauses the cleanups
+that follow a loss, and in the namespaces with missing holders also those of tickets and timers. A *loss* is the expiry
+of a lease that its holder was expected to renew.
 
 Invariants:
 - A brake is evaluated in each sweep (pass over the due deadlines) that expires a lease. The fleet brake is also
@@ -96,8 +97,8 @@ def latest_brake_delay_end_ms(state: State, resource: Resource) -> int:
 def delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
     """Return True if the namespace's brake currently delays the cleanups of orphans on which a lease expired.
 
-    Pass `with_scale_ins=False` for orphans that no missing holder has leased. A brake does not delay such orphans if it
-    engaged because holders were shut down on purpose (a scale-in).
+    Pass `with_scale_ins=False` for orphans that no missing holder can be using. A brake does not delay such orphans if
+    it engaged because holders were shut down on purpose (a scale-in).
     """
     if namespace.cleanups_not_before_ms > state.clock_ms:
         return True
@@ -109,13 +110,14 @@ def delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool)
 def fleet_delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool) -> bool:
     """Return True if the cluster-wide brake currently delays cleanups in this namespace.
 
-    Pass `with_scale_ins=False` for orphans that no missing holder has leased, as for `brakes.delays_cleanups`.
+    Pass `with_scale_ins=False` for orphans that no missing holder can be using, as for `brakes.delays_cleanups`.
     """
     if not _is_fleet_brake_active(state) or not namespace.brake.enabled:
         return False
-    if state.features.departures and not departures.get_loss_record(state, namespace.name).is_held:
-        return False
     assert state.fleet is not None, "an active fleet brake must have a record in the state"
+    if state.features.departures and not departures.get_loss_record(state, namespace.name).is_held:
+        # A holder with a short TTL may have lost its lease here, and been forgotten, before the brake engaged.
+        return with_scale_ins and state.fleet.engaged and state.features.lasting_losses
     if state.fleet.cleanups_not_before_ms > state.clock_ms:
         return True
     return with_scale_ins or not scale_ins.is_scaled_in(state, FLEET, namespace.name)
@@ -495,6 +497,8 @@ def release(state: State, scope: str, reason: Sentence, *, waits: bool = True, r
     `returning` means that the first of the missing holders have just come back. The delay then lasts at least the
     brake's `window_ms`, so that the other holders can come back too. `RETURN_MS_MAX` limits both delays.
     """
+    if scope == FLEET and state.features.lasting_losses:
+        _wait_for_forgotten_holders(state)
     _forget_missing_holders(state, scope)
     state.brake_reviews.discard(scope)
     wait_ms = _wait_after_release_ms(state, scope, waits=waits, returning=returning)
@@ -567,6 +571,18 @@ def _choose_namespaces_to_pause(state: State) -> None:
         has_losses = each.name in with_missing_holders or losses.silent_ms > earliest_loss_ms
         is_still_held = losses.is_held and _is_fleet_brake_active(state)
         _set_held_by_fleet_brake(state, each.name, is_held=has_losses or is_still_held or each.brake_engaged)
+
+
+def _wait_for_forgotten_holders(state: State) -> None:
+    """Apply the delay after the cluster-wide brake's release to namespaces that lost a holder shortly before the brake.
+
+    Such a holder may have been cut off by the same failure, and may now be about to return.
+    """
+    engaged_ms = brake_scopes.engaged_since_ms(state, FLEET) or 0
+    earliest_loss_ms = max(0, engaged_ms - HEARTBEAT_TTL_MS_MAX)
+    for name in state.namespaces:
+        if departures.get_loss_record(state, name).gone_ms > earliest_loss_ms:
+            _set_held_by_fleet_brake(state, name, is_held=True)
 
 
 def _set_held_by_fleet_brake(state: State, name: str, *, is_held: bool) -> None:

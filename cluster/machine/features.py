@@ -52,7 +52,8 @@ NAMES: Mapping[int, str] = MappingProxyType(
         " whose keep a restore may have lost",
         12: "deleting rows in batches, recognizing planned shutdowns of holders, closing silent sessions, handling"
         " absent worker hosts, and detecting roots that an earlier cluster has used",
-        13: "brakes that hold whatever lost a renewed lease, also after a planned shutdown of other holders",
+        13: "brakes that hold whatever lost a renewed lease, comebacks after the close of a silent session, and"
+        " handlers' notes on every finished cleanup",
     }
 )
 """A human-readable summary of what each feature level added."""
@@ -383,6 +384,11 @@ class Features:
     """A handler's note on a finished cleanup is also told if the target was gone, or an operator gave a reason."""
     silent_comebacks = Since(13)
     """A holder whose session was closed because it was silent may come back, as after an expiry: see `comebacks`."""
+    lasting_losses = Since(13)
+    """A resource records whether a renewed lease on it has expired, and an engaged brake then delays its cleanup.
+
+    That is so even after a scale-in, and in every namespace that the cluster-wide brake covers: see `scale_ins`.
+    """
 
 
 @lru_cache(maxsize=16)

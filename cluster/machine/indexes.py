@@ -489,6 +489,8 @@ class Queue(NamedTuple):
     handler: str
     lost_a_lease: bool
     is_unrelated: bool
+    is_unrelated_by_older_rule: bool
+    """True if `Resource.is_unrelated` is set, but stops counting with `Features.lasting_losses`."""
     tried: bool
     drawn_in: int
     incarnation: int
@@ -515,6 +517,7 @@ def queue_of(resource: Resource) -> Queue:
         resource.cleanup.handler,
         resource.lost_a_lease,
         resource.is_unrelated,
+        resource.is_unrelated and resource.lost_a_renewed_lease,
         resource.attempts > 0,
         resource.drawn_in,
         resource.generation >> TOKEN_COUNTER_BITS,

@@ -483,7 +483,11 @@ class Losses(Record, frozen=True):
     newcomers_after_ms: int = 0
     """The time after which a newly arrived holder may be a replacement for one of the silent holders."""
     is_held: bool = False
-    """True if the cluster-wide brake applies to this namespace. It stays True for a short time after the release."""
+    """True if the cluster-wide brake also applies to this namespace's tickets and timers.
+
+    It stays True for a short time after the release. Before feature level 13 (a version of the cluster's data format),
+    that brake delays nothing in the other namespaces.
+    """
     checked_ms: int = 0
     """When the engaged brake last checked whether its missing holders have been replaced."""
     replaced_ms: int = 0
@@ -545,7 +549,7 @@ class BrakeReview(Record, frozen=True):
     scaled_in: tuple[str, ...] = ()
     """The namespaces whose missing holders were shut down on purpose.
 
-    There the brake delays only the cleanups of resources that those holders had leased.
+    There the brake delays only the cleanups of resources that a missing holder may be using.
     """
     checked_ms: int = 0
     renewed_ms: int = 0
@@ -675,6 +679,21 @@ class LeaseEnds(Record, frozen=True):
     """
     relied_until_ms: int = 0
     """The latest deadline of any lease that was released by somebody other than its holder, or 0 if none was."""
+
+
+class Lapse(IntEnum):
+    """What kind of lease has expired on a resource. The higher the value, the likelier that the resource is in use.
+
+    Added in feature level 13 (a version of the cluster's data format).
+    """
+
+    UNRECORDED = 0
+    TIMER = 1
+    """A ticket, or a timer that nobody was expected to renew."""
+    FIRST_RENEWAL = 2
+    """A short timer whose holder has renewed such timers before, and may have been cut off before it renewed this."""
+    RENEWED = 3
+    """A lease that was renewed, or that its holder promised to renew."""
 
 
 class Why(Record, frozen=True):
@@ -850,11 +869,15 @@ class Resource(Record, frozen=True):
     None if they are not recorded. Added in feature level 12 (a version of the cluster's data format).
     """
     is_unrelated: bool = False
-    """True if, when the grace ended, the brakes counted none of the holders in `lost_by` as missing.
+    """True if, when the grace ended, nothing suggested that a missing holder uses the resource.
 
-    `lost_by` lists the holders whose leases on this resource expired. If this field is True, a brake that engaged
-    because holders were shut down on purpose does not delay the cleanup: see `scale_ins`. Added in feature level 12 (a
-    version of the cluster's data format).
+    A brake that engaged because holders were shut down on purpose then does not delay the cleanup. Read the field
+    through `scale_ins`. Added in feature level 12 (a version of the cluster's data format).
+    """
+    lapse: Lapse = Lapse.UNRECORDED
+    """The highest `Lapse` of the leases that have expired on this resource.
+
+    Added in feature level 13 (a version of the cluster's data format).
     """
 
     @override
@@ -925,6 +948,11 @@ class Resource(Record, frozen=True):
     def lost_a_lease(self) -> bool:
         """True if any lease on this orphan expired, or if it was not recorded how its leases ended."""
         return self.ends is None or self.ends.expired
+
+    @property
+    def lost_a_renewed_lease(self) -> bool:
+        """True if a renewed lease has expired. If `lapse` was not recorded, any lease of a renewing holder counts."""
+        return self.lapse is Lapse.RENEWED if self.lapse else bool(self.lost_by)
 
     @property
     def last_holder(self) -> str:

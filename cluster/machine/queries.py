@@ -533,7 +533,7 @@ class Queries:
     def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:
         """Return the namespaces in which the holders that this brake waits for were shut down on purpose.
 
-        In those namespaces, the brake delays only the cleanups of those holders' resources. See `scale_ins`.
+        In those namespaces, the brake lets the cleanups of tickets and timers continue. See `scale_ins`.
         """
         review = self._state.brake_reviews.get(scope)
         return () if review is None else review.scaled_in

@@ -325,7 +325,7 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     if keep and resource.holds and state.features.lockouts:
         resource = lockouts.remove_keep_refused_hold(state, resource, lease.holder)
     if end.expired:
-        resource = scale_ins.copy_with_expired_holder_recorded(state, resource, lease)
+        resource = scale_ins.copy_with_expiry_recorded(state, resource, lease)
     is_last = resource.leases == (lease.id,)
     ends = _merge_lease_end(state, resource, end)
     if keep:

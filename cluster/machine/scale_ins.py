@@ -1,6 +1,6 @@
 """Distinguishes a scale-in (holders shut down on purpose) from an outage while a brake is engaged.
 
-After a scale-in, the brake blocks only the cleanups of the missing holders' resources, and other cleanups continue.
+After a scale-in, the brake lets the cleanups of tickets and timers continue. It never blocks those of released things.
 
 Killed pods look the same as pods behind a proxy that has stopped, because the streams of both are closed. But if the
 only proxy had stopped, no holder could renew any more, or use a ticket or a timer. A periodic *review* of the brake
@@ -15,7 +15,9 @@ therefore treats a namespace as *scaled in* while all of these conditions hold:
 Invariants:
 - This module never engages or releases a brake, and never changes how long a brake lasts.
 - Whenever a brake engages, it blocks all cleanups in its scope until a review has found a scale-in.
-- A resource on which a missing holder lost a lease is blocked even after a scale-in.
+- A resource on which a renewed lease has expired is blocked even after a scale-in. It does not matter when the lease
+  expired, or whether its holder counts as missing now: behind a stopped proxy, the holder with the shortest TTL loses
+  its lease long before the others engage the brake.
 """
 
 from collections.abc import Iterable, Iterator
@@ -24,10 +26,10 @@ from itertools import islice
 
 from msgspec.structs import replace
 
-from garbagetruck.base.kinds import HEARTBEAT
+from garbagetruck.base.kinds import HEARTBEAT, TIMER, kind_after_renewal
 from garbagetruck.cluster.machine import brake_scopes, cuts, departures, kinds
 from garbagetruck.cluster.machine.brake_scopes import FLEET
-from garbagetruck.cluster.machine.model import LIVE, ORPHANED, BrakeReview, HolderKey, Lease, Resource, Session
+from garbagetruck.cluster.machine.model import LIVE, ORPHANED, BrakeReview, HolderKey, Lapse, Lease, Resource, Session
 from garbagetruck.cluster.machine.state import State
 
 REVIEW_MS = 2_000
@@ -57,47 +59,83 @@ its missing holders turn out to have been shut down on purpose.
 def is_scaled_in(state: State, scope: str, name: str) -> bool:
     """Return True if the engaged brake has found that the missing holders in `name` were shut down on purpose.
 
-    `scope` identifies the brake, and `name` is a namespace. In that namespace, the brake then blocks only the cleanups
-    of those holders' resources.
+    `scope` identifies the brake, and `name` is a namespace. In that namespace, the brake then lets those cleanups
+    continue for which `is_unrelated_to_missing_holders` is True.
     """
     review = state.brake_reviews.get(scope)
     return review is not None and name in review.scaled_in
 
 
-def copy_with_expired_holder_recorded(state: State, resource: Resource, lease: Lease) -> Resource:
-    """Return a copy of the resource that lists the holder of this expired lease in `lost_by`. The caller stores it.
+def copy_with_expiry_recorded(state: State, resource: Resource, lease: Lease) -> Resource:
+    """Return a copy of the resource that records this expired lease in `lapse` and `lost_by`. The caller stores it.
 
-    A holder that never renews is not listed, because the brakes cannot count it as missing.
+    The holder is listed in `lost_by` only if it may have meant to renew the lease.
     """
+    if state.features.lasting_losses:
+        lapse_before = Lapse.RENEWED if resource.lost_a_renewed_lease else resource.lapse
+        resource = replace(resource, lapse=max(lapse_before, _lapse_of(state, lease)))
     has_lost_before = resource.ends is not None and resource.ends.expired
     lost_by = resource.lost_by if has_lost_before else ()
     if lost_by is None or not state.features.scale_ins:
         return resource
-    can_go_missing = lease.holder in state.renewers.get(lease.namespace, ()) or not kinds.is_unrenewed(state, lease)
-    if can_go_missing and lease.holder not in lost_by:
+    if _may_mean_to_renew(state, lease) and lease.holder not in lost_by:
         lost_by = (*lost_by, lease.holder)
     return replace(resource, lost_by=lost_by if len(lost_by) <= LOST_BY_MAX else None)
 
 
-def is_unrelated_to_missing_holders(state: State, resource: Resource) -> bool:
-    """Return True if no missing holder has a lease on the resource, or had one that expired.
+def _may_mean_to_renew(state: State, lease: Lease) -> bool:
+    """Return True if the lease's holder may mean to renew it. Older levels assume that of every holder that renews."""
+    if not kinds.is_unrenewed(state, lease):
+        return True
+    return not state.features.lasting_losses and lease.holder in state.renewers.get(lease.namespace, ())
 
-    For a resource that is already due, return the answer that was recorded when it became due. The answer must not
-    change afterwards, because it determines which queue the cleanup waits in, and a brake blocks or allows a whole
-    queue.
+
+def _lapse_of(state: State, lease: Lease) -> Lapse:
+    """Return what the expiry of this lease says about its resource."""
+    if kinds.is_unrenewed(state, lease):
+        return Lapse.TIMER
+    awaits_first_renewal = kinds.kind_of(state, lease) is TIMER and kind_after_renewal(lease.ttl_ms) is HEARTBEAT
+    return Lapse.FIRST_RENEWAL if awaits_first_renewal else Lapse.RENEWED
+
+
+def is_unrelated_to_missing_holders(state: State, resource: Resource) -> bool:
+    """Return True if the resource has lost no renewed lease, and no missing holder may mean to renew one on it.
+
+    For a resource that is already due, use the answer that was recorded when it became due. The answer must not change
+    afterwards, because it determines which queue the cleanup waits in, and a brake blocks or allows a whole queue.
     """
+    if state.features.lasting_losses and resource.lost_a_renewed_lease:
+        return False
     if resource.state is LIVE:
-        holders = [state.leases[each].holder for each in resource.leases]
-        return _are_all_holders_present(state, resource.namespace, [*holders, *(resource.lost_by or ())])
-    if resource.state is not ORPHANED:
-        return resource.is_unrelated
-    if resource.lost_by is None:
+        return _is_live_resource_unrelated(state, resource)
+    if resource.state is ORPHANED:
+        return _is_orphan_unrelated(state, resource)
+    return resource.is_unrelated
+
+
+def _is_live_resource_unrelated(state: State, resource: Resource) -> bool:
+    """Predict the answer for a resource that has leases. A heartbeat of a present holder is not expected to expire."""
+    leases = [state.leases[each] for each in resource.leases]
+    timers = (each for each in leases if kinds.kind_of(state, each) is TIMER)
+    if state.features.lasting_losses and any(_lapse_of(state, each) is Lapse.RENEWED for each in timers):
+        return False
+    holders = [each.holder for each in leases if _may_mean_to_renew(state, each)]
+    return _are_all_holders_present(state, resource.namespace, [*holders, *(resource.lost_by or ())])
+
+
+def _is_orphan_unrelated(state: State, orphan: Resource) -> bool:
+    if orphan.lost_by is None:
         return False
     # An orphan without a grace becomes due before the brakes have counted its holder as missing.
-    is_loss_uncounted = resource.orphaned_ms == state.clock_ms
-    if resource.lost_by and is_loss_uncounted:
+    is_loss_uncounted = orphan.orphaned_ms == state.clock_ms
+    if orphan.lost_by and is_loss_uncounted:
         return False
-    return _are_all_holders_present(state, resource.namespace, resource.lost_by)
+    # The brakes forget a missing holder after one window. So a holder that may have meant to renew must show that it
+    # is present, by having other leases to renew.
+    renewing = state.renewed_leases[orphan.namespace]
+    if orphan.lapse is Lapse.FIRST_RENEWAL and not all(each in renewing for each in orphan.lost_by):
+        return False
+    return _are_all_holders_present(state, orphan.namespace, orphan.lost_by)
 
 
 def _are_all_holders_present(state: State, name: str, holders: Iterable[str]) -> bool:

@@ -371,8 +371,7 @@ def set_grace_end(state: State, resource: Resource, due_ms: int) -> None:
 def mark_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:
     """Mark an orphan as due for cleanup.
 
-    `is_unrelated` is True if the orphan has nothing to do with the holders that the brakes count as having stopped
-    renewing: none of its former holders is among them.
+    `is_unrelated` is True if no missing holder can be using the orphan: see `scale_ins`.
     """
     _apply_transition(state, "mark_due", resource, replace(resource, is_unrelated=is_unrelated))
 

@@ -1,15 +1,20 @@
-"""A scale-in holds back only its own things, and needs no operator. Whatever may be an outage holds everything."""
+"""A scale-in holds back what lost a renewed lease, and needs no operator. What may be an outage holds everything."""
 
 import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.waits import RELEASE_BRAKE_RISK, Wait
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.model import TICKET_HOLDER
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.model import DUE, TICKET_HOLDER
+from garbagetruck.cluster.machine.outcomes import Refused
 from tests.support import integrity
 from tests.support.machine_driver import file
 from tests.support.restores import restore
-from tests.unit.machine.fleets import BEAT_MS, MINUTE_MS, TTL_MS, Hosts
+from tests.unit.machine.fleets import BEAT_MS, BRAKE, MINUTE_MS, TTL_MS, Hosts
+
+LONG_TTL_MS = 100_000
+LEVEL_OF_0_7 = 12
 
 
 def ticket_is_held(pods, namespace="default"):
@@ -63,15 +68,16 @@ def test_notices_say_what_a_release_deletes():
     assert [each.kind for each in found if RELEASE_BRAKE_RISK in each.description] == [Wait.FLEET_BRAKE, Wait.BRAKE]
 
 
-def test_i18_whatever_a_missing_holder_lost_is_held():
-    pods = Hosts(4)
+@pytest.mark.parametrize(("level", "going"), [(LEVEL_OF_0_7, {"unrelated"}), (LEVEL_NEWEST, {"unrelated", "timer"})])
+def test_i18_whatever_a_missing_holder_renewed_is_held(level, going):
+    pods = Hosts(4, level=level)
     log = pods.log
     log.lease("timer", "service-0", MINUTE_MS, cleanup=file("timer"))
     log.one(replace(log.acquiring("r1", TICKET_HOLDER, MINUTE_MS), is_ticket=True))
     log.lease("unrelated", "service-3", MINUTE_MS, cleanup=file("unrelated"))
     pods.kill(0, 1, 2)
     pods.run(2 * MINUTE_MS)
-    assert pods.ready() == {"unrelated"}
+    assert pods.ready() == going
 
 
 @pytest.mark.parametrize("newcomers", [(), (100,)])
@@ -166,3 +172,170 @@ def test_i18_long_lease_hides_no_stopped_proxy(holder):
     pods.run(3 * MINUTE_MS)
     assert ticket_is_held(pods)
     assert pods.severities() == {"warning"}
+
+
+# -- One of two proxies stops ------------------------------------------------------------------------------------------
+
+
+def behind_a_proxy(count=3, **more):
+    """Pod 0 is behind the proxy that stays. The others have a long TTL, so their brake engages late."""
+    pods = Hosts(1, **more)
+    pods.start(*range(1, count + 1), ttl_ms=LONG_TTL_MS)
+    pods.run(11 * MINUTE_MS)
+    pods.log.namespace = "default"
+    return pods
+
+
+def stop_proxy(pods):
+    pods.kill(*(pods.running - {0}))
+    pods.run(LONG_TTL_MS + 3 * BEAT_MS)
+    assert pods.is_braked()
+    assert not ticket_is_held(pods)
+
+
+def lease_early(pods, how="promised", holder="early", *, grace_ms=2 * MINUTE_MS):
+    """Take a lease on `early` that expires more than a window before the brake engages."""
+    log = pods.log
+    session = ""
+    if how == "session":
+        pods.start(50, has_lease=False, holder=holder)
+        _, session = pods.sessions[50]
+    if how == "before its first renewal":
+        log.renew(log.lease("other", holder, TTL_MS).id)
+    terms = {"session": session, "cleanup": file("early"), "grace_ms": grace_ms, "renewed": how == "promised"}
+    lease = log.lease("early", holder, 0 if session else TTL_MS, **terms)
+    if how == "renewed":
+        log.renew(lease.id)
+
+
+def is_held(pods, name="early", namespace="default"):
+    """Let the grace end. The leader's choice, a claim and the predictions must agree, also after a snapshot."""
+    pods.run(MINUTE_MS)
+    log = pods.log
+    log.namespace = namespace
+    integrity.check(log.machine)
+    resource = log.resource(name)
+    answers = {
+        name not in pods.ready(),
+        name not in {each.name for each in integrity.restored(log.machine).ready(1_000)},
+        log.machine.expected_end(resource).kind in (Wait.BRAKE, Wait.FLEET_BRAKE),
+        log.machine.first_lasting_obstacle(resource, log.at_ms + MINUTE_MS) is not None,
+        isinstance(log.one(log.claiming(name)), Refused),
+    }
+    assert resource.state is DUE
+    [answer] = answers
+    return answer
+
+
+@pytest.mark.parametrize("how", ["session", "promised", "renewed", "before its first renewal"])
+def test_i1_lease_that_expired_long_before_the_brake_is_held(how):
+    pods = behind_a_proxy()
+    lease_early(pods, how)
+    stop_proxy(pods)
+    assert is_held(pods)
+    assert pods.severities() == {"info"}
+
+
+def test_i1_predictions_know_it_during_the_grace():
+    pods = behind_a_proxy()
+    lease_early(pods, grace_ms=15 * MINUTE_MS)
+    stop_proxy(pods)
+    machine, orphan = pods.log.machine, pods.log.resource("early")
+    assert machine.expected_end(orphan).kind is Wait.BRAKE
+    assert machine.first_lasting_obstacle(orphan, orphan.due_ms).kind is Wait.BRAKE
+
+
+def test_i1_lost_lease_is_held_although_its_holder_is_back():
+    pods = behind_a_proxy()
+    lease_early(pods)
+    stop_proxy(pods)
+    pods.start(60, holder="early")
+    assert is_held(pods)
+
+
+@pytest.mark.parametrize("last", ["released", "ticket", "timer"])
+@pytest.mark.parametrize("losers", [1, 2])
+def test_i1_later_lease_does_not_hide_a_lost_one(last, losers):
+    pods = behind_a_proxy()
+    log = pods.log
+    for number in range(losers):
+        lease_early(pods, holder=f"early-{number}", grace_ms=0)
+    holder = TICKET_HOLDER if last == "ticket" else "service-0"
+    lease = log.one(replace(log.acquiring("early", holder, 2 * MINUTE_MS), is_ticket=last == "ticket")).lease
+    stop_proxy(pods)
+    assert log.machine.expected_end(log.resource("early")).kind is Wait.BRAKE
+    if last == "released":
+        log.release(lease.id)
+    assert is_held(pods)
+
+
+@pytest.mark.parametrize("grace_ms", [0, 2_000])
+def test_i1_lease_that_expires_during_a_scale_in_is_held(grace_ms):
+    pods = scaled_in(grace_ms=grace_ms)
+    lease_early(pods, holder="service-3", grace_ms=0)
+    assert is_held(pods)
+
+
+@pytest.mark.parametrize("grace_ms", [0, 2_000])
+@pytest.mark.parametrize("holders", [[0], [9], range(10)], ids=["missing", "present", "all"])
+def test_i4_timers_of_holders_that_renew_other_things_go(grace_ms, holders):
+    pods = Hosts(10, grace_ms=grace_ms)
+    pods.run(11 * MINUTE_MS)
+    for number in holders:
+        pods.log.lease("timer", f"service-{number}", MINUTE_MS, cleanup=file("timer"))
+    pods.kill(*range(8))
+    pods.run(3 * TTL_MS)
+    assert pods.log.machine.expected_end(pods.log.resource("timer")).kind is Wait.TIMER
+    assert not is_held(pods, "timer")
+
+
+def test_i1_long_timer_that_was_renewed_is_held():
+    pods = scaled_in()
+    log = pods.log
+    log.renew(log.lease("early", "ann", TTL_MS, cleanup=file("early")).id, ttl_ms=61 * MINUTE_MS)
+    assert log.machine.expected_end(log.resource("early")).kind is Wait.BRAKE
+    pods.run(61 * MINUTE_MS)
+    assert is_held(pods)
+
+
+def test_i4_timer_of_a_holder_that_has_renewed_timers_goes_while_it_renews():
+    pods = scaled_in()
+    lease_early(pods, "before its first renewal", "service-3", grace_ms=TTL_MS)
+    assert not is_held(pods)
+
+
+@pytest.mark.parametrize("was_due", [False, True])
+def test_i1_loss_from_before_the_upgrade_is_held(was_due):
+    pods = behind_a_proxy(level=LEVEL_OF_0_7)
+    lease_early(pods)
+    stop_proxy(pods)
+    if was_due:
+        pods.run(MINUTE_MS)
+        assert "early" in pods.ready()
+    assert not ticket_is_held(pods)
+    tickets = pods.ready() - {"early"}
+    pods.log.upgrade()
+    assert not ticket_is_held(pods)
+    assert is_held(pods)
+    assert tickets < pods.ready()
+
+
+@pytest.mark.parametrize("namespace", ["default", "alone"])
+def test_i1_fleet_brake_holds_an_early_loss_until_its_holder_could_return(namespace):
+    """In the namespace `alone`, no holder is missing any more when the brake engages, and none renews."""
+    pods = behind_a_proxy(5, namespaces=5)
+    pods.places = [namespace]
+    pods.log.settings(namespace, brake=BRAKE)
+    lease_early(pods, "session")
+    stop_proxy(pods)
+    assert not pods.log.machine.summary().braked
+    assert not ticket_is_held(pods, namespace)
+    assert is_held(pods, namespace=namespace)
+
+    pods.places = ["default", *(f"team-{number}" for number in range(1, 5))]
+    pods.start(*range(1, 6))
+    pods.run(BEAT_MS)
+    assert not pods.seen().engaged
+    assert "early" not in pods.ready()
+    pods.run(BEAT_MS)
+    assert not is_held(pods, namespace=namespace)
