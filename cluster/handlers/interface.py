@@ -209,7 +209,7 @@ class CleanupResult:
 
     verdict: Verdict
     error: str = ""
-    """A human-readable description of the failure, the remaining work, or why the target bypassed the trash.
+    """A human-readable description of the failure, the remaining work, or a note on a success for the history.
 
     It has up to `ERROR_CHARACTERS_MAX` characters.
     """

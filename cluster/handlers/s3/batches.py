@@ -28,7 +28,7 @@ from dataclasses import dataclass, field, replace
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.options import Place
 from garbagetruck.cluster.handlers.s3.probes import Probes
-from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store, UnlistedError
+from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, Deletion, ObjectVersion, Store, UnlistedError
 
 OBJECTS_MAX = 125
 """The maximum number of objects in one `DeleteObjects` request.
@@ -67,7 +67,7 @@ class _Part:
     objects: Sequence[ObjectVersion]
     may_proceed: Callable[[], bool]
     timeout_s: float
-    outcomes: dict[ObjectVersion, bool | StoreError] = field(default_factory=dict)
+    outcomes: dict[ObjectVersion, Deletion | StoreError] = field(default_factory=dict)
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     def fail(self, error: StoreError) -> None:
@@ -119,12 +119,11 @@ class Batches:
 
     async def delete(
         self, place: Place, objects: Sequence[ObjectVersion], may_proceed: Callable[[], bool], timeout_s: float
-    ) -> dict[ObjectVersion, bool | StoreError]:
+    ) -> dict[ObjectVersion, Deletion | StoreError]:
         """Delete up to `OBJECTS_MAX` objects in one batch. Each object must pass `can_delete_in_batch`.
 
-        Return the outcome for each object: True if it was deleted, False if it was already gone, or an error. Return an
-        empty dict if the objects were not sent, for example because the batch has only one object or batching is
-        disabled for the bucket.
+        Return the outcome for each object, which may be an error. Return an empty dict if the objects were not sent,
+        for example because the batch has only one object or batching is disabled for the bucket.
         """
         bucket = self._buckets[place.bucket]
         part = _Part(objects, may_proceed, timeout_s)

@@ -47,6 +47,7 @@ from garbagetruck.cluster.handlers.s3.options import (
     parse_location,
 )
 from garbagetruck.cluster.handlers.s3.probes import Probes
+from garbagetruck.cluster.handlers.s3.remains import Remains
 from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal
 from garbagetruck.cluster.handlers.s3.store import REPLACEMENT_CHARACTER, SHARED_WAIT_S, ObjectVersion, Store, Upload
 
@@ -86,6 +87,7 @@ class S3Handler(BatchHandler):
         self._batches = Batches(self._store, self._probes)
         self._locks = Locks(self._store)
         self._looks = Looks(self._store, options)
+        self._remains = Remains(self._store, options.fence)
         self._buckets_enforcing_if_match: set[str] = set()
         """The buckets that are known to reject a deletion whose `If-Match` condition fails."""
         self._partial_attempts: deque[tuple[str, str]] = deque(maxlen=PARTIAL_ATTEMPTS_REMEMBERED_MAX)
@@ -253,6 +255,12 @@ class S3Handler(BatchHandler):
                 problem = "the store confirmed the previous attempt's deletions, but still lists the same objects"
                 return CleanupResult.failed(problem, of_target=True)
             self._partial_attempts.append(progress_key)
+        if result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
+            was_absent = result.verdict is Verdict.ALREADY_GONE
+            note = await self._remains.describe(
+                listing.place, call, was_absent=was_absent, has_hidden=removal.has_hidden
+            )
+            result = replace(result, error=note)
         return replace(result, removed_bytes=removal.removed_bytes)
 
     async def _verify_prefix_deleted(self, removed: Contents) -> CleanupResult | None:

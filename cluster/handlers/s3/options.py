@@ -82,6 +82,7 @@ class S3Options(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     """The condition that is sent with a delete request, so that a delayed request cannot remove a newer object.
 
     It is the object's version id, its generation number in Google Cloud Storage, its ETag, or no condition at all.
+    A deletion by version id erases every version of the key, and cannot be undone.
     """
     credentials: CredentialOptions | None = None
     """The access keys that sign requests. Required unless `ambient_credentials` is set."""

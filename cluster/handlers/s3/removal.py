@@ -24,7 +24,7 @@ from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, can_d
 from garbagetruck.cluster.handlers.s3.errors import Lock, StoreError
 from garbagetruck.cluster.handlers.s3.locks import LockedContents, Locks
 from garbagetruck.cluster.handlers.s3.options import Place
-from garbagetruck.cluster.handlers.s3.store import NULL_VERSION, ObjectVersion, Store, Upload
+from garbagetruck.cluster.handlers.s3.store import NULL_VERSION, Deletion, ObjectVersion, Store, Upload
 from garbagetruck.cluster.handlers.services import RETRY_DELAY_S_MIN
 from garbagetruck.cluster.handlers.settings import UNFENCED
 
@@ -89,6 +89,8 @@ class Removal:
         """The objects whose deletion failed and that are known to be under a retention or hold."""
         self._in_doubt: set[ObjectVersion | Upload] = set()
         """The objects and uploads whose deletion is unconfirmed, but may have taken effect or may still do so."""
+        self.has_hidden = False
+        """True if a deleted object is known to stay as an old version."""
 
     async def run(self, listing: Contents, *, by_version: bool) -> CleanupResult:
         """Abort the listed uploads and delete the listed objects, older versions first. Return the result."""
@@ -114,7 +116,7 @@ class Removal:
             timeout_s = self._call.remaining_s() * BATCH_SHARE
             outcomes = await self._batches.delete(self._place, batch, self._may_proceed, timeout_s)
             for found, outcome in outcomes.items():
-                if isinstance(outcome, bool) or outcome.put_off or outcome.lock:
+                if isinstance(outcome, Deletion) or outcome.put_off or outcome.lock:
                     self._record_outcome(found, outcome)
                     settled.add(found)
                 elif outcome.retryable and not outcome.is_definite_rejection:
@@ -132,11 +134,12 @@ class Removal:
         if not self._may_proceed():
             return
         try:
-            removed = await self._store.delete(self._place.bucket, found)
+            deletion = await self._store.delete(self._place.bucket, found)
         except StoreError as error:
             self._record_outcome(found, error)
         else:
-            self._record_outcome(found, removed or found in self._in_doubt)
+            went_with_batch = deletion is Deletion.MISSING and found in self._in_doubt
+            self._record_outcome(found, Deletion.REMOVED if went_with_batch else deletion)
 
     async def _abort_upload(self, upload: Upload) -> None:
         try:
@@ -168,8 +171,8 @@ class Removal:
         self._stopped = self._stopped or self._call.remaining_s() < self._reserve_s or not self._call.may_proceed()
         return not self._stopped
 
-    def _record_outcome(self, item: ObjectVersion | Upload, outcome: bool | StoreError) -> None:
-        """Record the outcome of one deletion or abort: True if removed, False if already gone, or the error."""
+    def _record_outcome(self, item: ObjectVersion | Upload, outcome: Deletion | StoreError) -> None:
+        """Record the outcome of one deletion or abort."""
         if isinstance(outcome, StoreError):
             self._errors.append((item, outcome))
             if outcome.lock and isinstance(item, ObjectVersion):
@@ -178,10 +181,11 @@ class Removal:
                 self._stopped = True
             if outcome.may_have_acted:
                 self._in_doubt.add(item)
-        elif outcome:
-            self._removed.add(item)
-        else:
+        elif outcome is Deletion.MISSING:
             self._missing += 1
+        else:
+            self._removed.add(item)
+            self.has_hidden |= outcome is Deletion.HIDDEN
 
     @property
     def removed_bytes(self) -> int | None:

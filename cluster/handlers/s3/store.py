@@ -12,6 +12,7 @@ objects may be removed. Its code runs on one event loop.
 """
 
 import asyncio
+import enum
 import math
 import re
 import time
@@ -101,6 +102,16 @@ class Upload:
     upload_id: str
 
 
+class Deletion(enum.Enum):
+    """What the store has answered to a successful request to delete one object or version, or to abort an upload."""
+
+    MISSING = enum.auto()
+    """It was already gone."""
+    REMOVED = enum.auto()
+    HIDDEN = enum.auto()
+    """The object is no longer current, but stays as an old version behind a new delete marker."""
+
+
 class UnlistedError(StoreError):
     """The response to a batch deletion has no entry for this object."""
 
@@ -122,7 +133,7 @@ class Store:
         self.yield_to_event_loop = connection.yield_to_event_loop
         self._lists_by_prefix: set[str] = set()
         """The buckets that are known to support listing unfinished uploads by key prefix."""
-        self._is_seaweedfs = self.is_minio = self._is_google = self._is_amazon = False
+        self._is_seaweedfs = self.is_minio = self.is_google = self._is_amazon = False
         """Which product the store is, as detected from the headers of the latest listing."""
         self._clock_ahead_s = math.nan
         """The offset to add to `time.monotonic()` to estimate the store's clock, or NaN while it is unknown.
@@ -159,7 +170,7 @@ class Store:
 
     async def _may_have_delete_markers(self, bucket: str) -> bool:
         try:
-            return bool(await self._get_versioning_status(bucket))
+            return bool(await self.get_versioning_status(bucket))
         except StoreError as error:
             if error.denied:  # the account needs this permission only for `fence = "version"`
                 return False
@@ -432,9 +443,9 @@ class Store:
 
     async def is_versioning_enabled(self, bucket: str) -> bool:
         """Return True if versioning is enabled for the bucket, so that every new write gets a unique version id."""
-        return await self._get_versioning_status(bucket) == "Enabled"
+        return await self.get_versioning_status(bucket) == "Enabled"
 
-    async def _get_versioning_status(self, bucket: str) -> str:
+    async def get_versioning_status(self, bucket: str) -> str:
         """Return the bucket's versioning status, which is empty if versioning was never enabled.
 
         Concurrent callers share one request. That makes them resume in the same iteration of the event loop, which lets
@@ -505,7 +516,7 @@ class Store:
         self._clock_ahead_s = _parse_whole_seconds(headers.get("date", "")) - time.monotonic()
         server = headers.get("server", "")
         self._is_seaweedfs = server.startswith("SeaweedFS")
-        self._is_google = server == "UploadServer"
+        self.is_google = server == "UploadServer"
         self._is_amazon = server == "AmazonS3"
         self.is_minio = server.startswith("MinIO") or bool(_MINIO_HOST_ID.fullmatch(headers.get("x-amz-id-2", "")))
 
@@ -550,7 +561,7 @@ class Store:
 
         Return False if a deletion only hides the data behind a delete marker.
         """
-        if self._fence == "gcs" or self._is_google:  # Google's responses do not reveal a soft delete
+        if self._fence == "gcs" or self.is_google:  # Google's responses do not reveal a soft delete
             return None
         return True if self._fence == "version" else self._frees_space.get(bucket)
 
@@ -563,10 +574,10 @@ class Store:
         else:
             self._frees_space.setdefault(bucket, True)
 
-    async def delete(self, bucket: str, found: ObjectVersion) -> bool:
+    async def delete(self, bucket: str, found: ObjectVersion) -> Deletion:
         """Delete one object or version, with the condition that the configured `fence` option selects.
 
-        Return False if the store reports that it was already gone. Raise `StoreError` if the request fails.
+        Raise `StoreError` if the request fails.
         """
         assert found.version_id or self._fence in ("etag", "none"), (
             "this fence must have the object's version or generation"
@@ -578,17 +589,17 @@ class Store:
             "none": {},
         }[self._fence]
         answer = await self.send_delete_request("delete_object", bucket, found.key, condition)
-        if answer is not None:
-            self._record_whether_space_was_freed(
-                bucket, is_marker=answer.is_delete_marker, version_id=answer.headers.get("x-amz-version-id")
-            )
-        return answer is not None
+        if answer is None:
+            return Deletion.MISSING
+        version_id = answer.headers.get("x-amz-version-id")
+        self._record_whether_space_was_freed(bucket, is_marker=answer.is_delete_marker, version_id=version_id)
+        return _classify_deletion(found, is_marker=answer.is_delete_marker, marker_id=version_id)
 
-    async def abort_upload(self, bucket: str, upload: Upload) -> bool:
-        """Abort a multipart upload, which frees its parts. Return False if it was already completed or aborted."""
-        return bool(
-            await self.send_delete_request("abort_multipart_upload", bucket, upload.key, {"uploadId": upload.upload_id})
-        )
+    async def abort_upload(self, bucket: str, upload: Upload) -> Deletion:
+        """Abort a multipart upload, which frees its parts. It is missing if it was already completed or aborted."""
+        condition = {"uploadId": upload.upload_id}
+        answer = await self.send_delete_request("abort_multipart_upload", bucket, upload.key, condition)
+        return Deletion.MISSING if answer is None else Deletion.REMOVED
 
     async def send_delete_request(self, operation: str, bucket: str, key: str, condition: Fields) -> Answer | None:
         """Delete one object or abort one upload. Return the response, or None if it did not exist."""
@@ -600,8 +611,10 @@ class Store:
             raise StoreError(f"{operation}: {answer.status} is not the expected status, so the object may still exist")
         return answer
 
-    async def delete_batch(self, bucket: str, batch: Sequence[ObjectVersion]) -> dict[ObjectVersion, bool | StoreError]:
-        """Delete several objects in one request. Map each to True (deleted), False (already gone) or an error.
+    async def delete_batch(
+        self, bucket: str, batch: Sequence[ObjectVersion]
+    ) -> dict[ObjectVersion, Deletion | StoreError]:
+        """Delete several objects in one request. Map each to the store's answer for it, which may be an error.
 
         Call this only after a test has shown that the store enforces deletion conditions (such as an ETag) in batch
         requests. Raise `StoreError` if the whole request fails.
@@ -634,7 +647,7 @@ class Store:
 
 def _parse_batch_outcomes(
     batch: Sequence[ObjectVersion], answer: Answer, *, by_version: bool
-) -> dict[ObjectVersion, bool | StoreError]:
+) -> dict[ObjectVersion, Deletion | StoreError]:
     """Match the entries of a `DeleteObjects` response, which come in any order, to the objects of the batch.
 
     If an object has both an error entry and a deleted entry, the error takes precedence.
@@ -645,20 +658,30 @@ def _parse_batch_outcomes(
         version_id = entry.get("VersionId") or entry.get("DeleteMarkerVersionId", "")
         return entry.get("Key", ""), version_id if by_version else ""
 
-    deleted = {key_and_version(each) for each in answer.entries["Deleted"]}
+    deleted = {key_and_version(each): each for each in answer.entries["Deleted"]}
     errors = {key_and_version(each): parse_error_response("delete_objects", each) for each in answer.entries["Error"]}
 
-    def find_outcome(found: ObjectVersion) -> bool | StoreError:
+    def find_outcome(found: ObjectVersion) -> Deletion | StoreError:
         if (error := errors.get((found.key, found.version_id))) is not None:
-            return False if isinstance(error, GoneError) else error
+            return Deletion.MISSING if isinstance(error, GoneError) else error
         # An error without a version id may be about another version of the key, so any lock that it reports is ignored.
         if (error := errors.get((found.key, ""))) is not None:
             return replace(error, lock=None)
-        if (found.key, found.version_id) in deleted:
-            return True
+        if (entry := deleted.get((found.key, found.version_id))) is not None:
+            is_marker = entry.get("DeleteMarker") == "true"
+            return _classify_deletion(found, is_marker=is_marker, marker_id=entry.get("DeleteMarkerVersionId"))
         return UnlistedError("delete_objects: the response omits the object")
 
     return {each: find_outcome(each) for each in batch}
+
+
+def _classify_deletion(found: ObjectVersion, *, is_marker: bool, marker_id: str | None) -> Deletion:
+    """Tell from the response to a confirmed deletion whether it has only hidden the object.
+
+    A deletion by version id adds no marker. A marker with the id `null` may have replaced the object.
+    """
+    is_hidden = is_marker and not found.version_id and marker_id not in (None, "", NULL_VERSION)
+    return Deletion.HIDDEN if is_hidden else Deletion.REMOVED
 
 
 def _require_bucket_name_in_listing(operation: str, answer: Answer) -> None:

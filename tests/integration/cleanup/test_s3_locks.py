@@ -195,7 +195,7 @@ async def test_deletion_that_succeeds_reads_no_lock(minio, fence, lock, versions
     await write(minio, KEY, lock)
     async with minio.handler(fence) as handler:
         sent = count_requests(handler)
-        assert await attempt(handler) == CleanupResult.done()
+        assert (await attempt(handler)).verdict is Verdict.DONE
     assert not sent.keys() & {"GetObjectRetention", "GetObjectLegalHold"}
     assert len(await minio.versions()) == versions_left
 
