@@ -14,7 +14,7 @@ Invariants:
 - The targets in a store keep their first spelling, even if the store is moved or renamed. So a move never loses a
   keep, and never lets two resources own the same thing.
 
-This module does not deal with specific kinds of handlers, or with how nodes query each other.
+This module does not deal with how nodes query each other. Its rules are the same for all kinds of handlers.
 """
 
 from collections import Counter
@@ -114,6 +114,7 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
     recorded = {each.name: each for each in (row.stores if row else ())}
     stores = []
     problems = []
+    edited_statements = []
     new = []
     is_used_but_unrecorded = row is not None and not row.stores
     for configured in sights[handler]:
@@ -126,7 +127,9 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
             twin = None  # both handlers were in use before either store was recorded; see `find_duplicate_handlers`
         seen = replace(configured, spelling=_choose_stored_prefix(configured, known, twin))
         stores.append(seen)
-        if known is not None and (problem := describe_store_change(known, seen)):
+        if known is not None and _is_edited_statement(known, seen):
+            edited_statements.append(describe_store_change(known, seen))
+        elif known is not None and (problem := describe_store_change(known, seen)):
             problems.append(problem)
         elif is_second_name and twin is not None:
             problems.append(
@@ -142,7 +145,9 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
     vanished_schemes = {_get_target_scheme(each) for each in vanished}
     unidentified = tuple(each for each in new if not each.id and _get_target_scheme(each) in vanished_schemes)
     is_refused = bool(problems) and row is None
-    return Comparison(tuple(stores), "; ".join(problems[:1]), tuple(new), is_refused, unidentified)
+    # Every edited statement is named, because accepting the first problem would accept them too.
+    all_problems = "; ".join([*problems[:1], *edited_statements])
+    return Comparison(tuple(stores), all_problems, tuple(new), is_refused, unidentified)
 
 
 def get_accepted_stores(comparison: Comparison, row: HandlerStores | None) -> Stores:
@@ -177,11 +182,41 @@ def describe_store_change(known: StoreRecord, seen: StoreRecord) -> str:
         return f"its store has changed from {known.place} to {seen.place}"
     if known.id and seen.id != known.id:
         return f"{seen.place} is not the same store as before: its id is {seen.id or 'missing'}, and was {known.id}"
+    if _is_edited_statement(known, seen):
+        return f"{seen.place} has changed, so a cleanup could delete something else"
     if seen.options != known.options:
         return f"its options for {seen.place} have changed, so a cleanup could delete something else"
     if seen.prefix != known.prefix:
         return f"the prefix of its targets in {seen.place} has changed from {known.prefix} to {seen.prefix}"
     return ""
+
+
+def name_edit(recorded: Stores, stores: Stores) -> str:
+    """Return "statement" or "options" if that is all that has changed in a handler's recorded stores.
+
+    Return "" if nothing has changed, or if a store may have moved.
+    """
+    by_name = {each.name: each for each in recorded}
+    has_new_place = any(each.prefix and each.name not in by_name for each in stores)
+    pairs = [(by_name[each.name], each) for each in stores if each.name in by_name]
+    changed = [(known, seen) for known, seen in pairs if describe_store_change(known, seen)]
+    if has_new_place or not changed or not all(_differs_only_in_options(*each) for each in changed):
+        return ""
+    return "statement" if all(_is_edited_statement(*each) for each in changed) else "options"
+
+
+def _differs_only_in_options(known: StoreRecord, seen: StoreRecord) -> bool:
+    return seen.options != known.options and not describe_store_change(known, replace(seen, options=known.options))
+
+
+def _is_edited_statement(known: StoreRecord, seen: StoreRecord) -> bool:
+    """Return True if both records describe one statement of an `sql` handler, with different SQL or bounds.
+
+    Such a statement is recorded like a store, with a name and a place whose form never changes.
+    """
+    statement = known.name.removeprefix("statements.")
+    is_statement = statement != known.name and known.place == seen.place == f"the statement {statement}"
+    return is_statement and seen.options != known.options
 
 
 def _was_symlink_repointed(known: StoreRecord, seen: StoreRecord) -> bool:

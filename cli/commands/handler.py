@@ -1,6 +1,7 @@
 """`garbagetruck handler`: show the leader's handlers and their workers, and accept stores that have moved."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -12,7 +13,7 @@ from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, Fields, print_data, print_list, print_note, print_rows
 from garbagetruck.cli.output.shapes import to_json
-from garbagetruck.client import Handler, Truck
+from garbagetruck.client import GarbageTruckError, Handler, Truck
 from garbagetruck.cluster.access.grants import ALL, READ
 
 app = typer.Typer(
@@ -92,13 +93,14 @@ def accept_moved_stores(
     invocation: Invocation,
     handlers: Annotated[list[str], typer.Argument(metavar="HANDLER...", help="Names of the handlers.")],
 ) -> None:
-    """Confirm that a handler's folders, buckets or database have moved.
+    """Confirm that a handler's folders, buckets or database have moved, or that its statements have changed.
 
-    The cluster records the locations that the nodes see now. Existing resources are cleaned at the new locations, and
-    kept things stay protected there. All voters that are up must see the same locations.
+    The cluster records the locations and statements that the nodes have now. Existing resources are cleaned with them,
+    and kept things stay protected at a new location. All voters that are up must see the same.
     """
+    run_with_client(invocation, lambda truck: _print_changes(truck, handlers))
     invocation.confirm(
-        f"The cleanups of {', '.join(handlers)} will delete at the new location, even for existing resources."
+        f"The cleanups of {', '.join(handlers)} will delete as they are configured now, even for existing resources."
     )
     accepted = run_with_client(invocation, lambda truck: truck.cleanups.accept_stores(*handlers))
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
@@ -107,6 +109,14 @@ def accept_moved_stores(
             f"Warning: the cluster no longer knows what was kept in {place}. If you moved kept things from there to"
             " the new location, they are no longer protected; lease and keep them again."
         )
+
+
+async def _print_changes(truck: Truck, names: Sequence[str]) -> None:
+    """Print why each of these handlers is disabled, which tells what `handler accept` is about to accept."""
+    with suppress(GarbageTruckError):  # only notes depend on this read
+        for each in await truck.handlers():
+            if each.name in names and each.disabled_because:
+                print_note(f"{each.name}: {each.disabled_because}")
 
 
 async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:

@@ -52,7 +52,7 @@ def cluster_status(
         warnings.append(f"{header.node_id} {EMPTY_NODE}")
     warnings.extend(status_warnings(members, statuses, header.leader_id))
     report = StoreReport(members, statuses, header.leader_id)
-    disabled = dict(report.warnings())
+    disabled = dict(report.warnings(view.machine.stores()))
     warnings.extend(disabled)
     warnings.extend(access_warnings(statuses.values()))
     warnings.extend(feature_level_warnings(members, view.machine.feature_level))

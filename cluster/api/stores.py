@@ -17,6 +17,7 @@ from garbagetruck.cluster.store_comparison import (
     build_updated_record,
     find_duplicate_handlers,
     get_unanimous_stores,
+    name_edit,
 )
 from garbagetruck.v1 import cleanup_pb2
 
@@ -31,7 +32,7 @@ class StoreReport:
         self._voters = {each: dict(statuses[each].stores) for each in voters if each in statuses}
         self._has_majority = 2 * len(self._voters) > len(voters)
 
-    def warnings(self) -> Iterator[tuple[WarningDetail, str]]:
+    def warnings(self, records: Records) -> Iterator[tuple[WarningDetail, str]]:
         """Yield (warning, advised command) for each handler that is disabled on a node. The command may be ""."""
         for node in self._statuses.values():
             for handler, why in node.disabled_handlers:
@@ -39,10 +40,7 @@ class StoreReport:
                 advice = self.advice(handler) if node is self._leader or self._has_store_moved(handler) else ""
                 if self._has_store_moved(handler):
                     reason = WarningReason.STORE_CHANGED
-                    then = (
-                        "if the handler's location was changed by mistake, put that back; if the data has moved to the"
-                        f" new location, run {format_inline(*decode_words(advice))}"
-                    )
+                    then = f"{self._describe_choice(handler, records)}, run {format_inline(*decode_words(advice))}"
                 elif advice:
                     then = f"meanwhile let another node run the cleanups, with `{advice}`"
                 else:
@@ -112,6 +110,18 @@ class StoreReport:
             changed=changed,
             places=_store_locations(stores),
             keeps_lost=[each.place for each in before if changed and each.prefix and each.spelling not in spellings],
+        )
+
+    def _describe_choice(self, handler: str, records: Records) -> str:
+        """Say when to undo the change of a handler's stores, and when to accept it. The command must follow."""
+        recorded = records[handler].stores if handler in records else ()
+        if edit := name_edit(recorded, self._agreed_stores(handler)):
+            return (
+                "if that was a mistake, put the earlier configuration back; if existing resources should be cleaned"
+                f" with the changed {edit}"
+            )
+        return (
+            "if the handler's location was changed by mistake, put that back; if the data has moved to the new location"
         )
 
     def _agreed_stores(self, handler: str) -> Stores:

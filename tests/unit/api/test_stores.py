@@ -82,3 +82,26 @@ async def test_unknown_handler_is_not_accepted(api):
 async def test_accepting_needs_the_feature_level():
     async with stand(level=8) as api:
         assert (await refusal(accepting(api))).reason == "FEATURE_NOT_ENABLED"
+
+
+JOB = StoreRecord("statements.job", "the statement job", "", "before", "", "")
+EDITED_JOB = StoreRecord("statements.job", "the statement job", "", "after", "", "")
+OTHER_OPTIONS = (StoreRecord("old", "/old", "file:/old", "other", "one", "file:/old"),)
+
+
+@pytest.mark.parametrize(
+    ("stores", "told"),
+    [
+        ((*OLD, EDITED_JOB), "if existing resources should be cleaned with the changed statement"),
+        ((*OTHER_OPTIONS, JOB), "if existing resources should be cleaned with the changed options"),
+        ((*OTHER_OPTIONS, EDITED_JOB), "if existing resources should be cleaned with the changed options"),
+        ((*MOVED, EDITED_JOB), "if the data has moved"),
+    ],
+)
+async def test_i13_edit_is_not_called_a_move(api, stores, told):
+    seeing(api, *[(*OLD, JOB)] * 3)
+    await accepting(api)
+    seeing(api, *[stores] * 3, disabled="123")
+    status = (await api.cluster.GetStatus(cluster_pb2.GetStatusRequest())).status
+    details = [(each.reason, told in each.warning) for each in status.warning_details]
+    assert (details, {*status.warning_advice.values()}) == ([("store_changed", True)] * 3, {"handler accept file"})

@@ -207,3 +207,16 @@ def test_search_takes_the_usual_spellings_of_a_path(tmp_path, typed, searched):
         {"h": compare_with_record("h", {"h": (root("/b"),)}, recorded(h=[root("/a")]))}, (), recorded={"h"}
     )
     assert registry.normalize_search_target(typed) == searched
+
+
+def statement(name, text):
+    return StoreRecord(f"statements.{name}", f"the statement {name}", "", text, "", "")
+
+
+@pytest.mark.parametrize(("path", "move"), [("/a", ""), ("/b", "its store has changed from /a to /b; ")])
+def test_i13_every_changed_statement_is_named(path, move):
+    before = [root("/a"), *(statement(name, "old") for name in "xyz")]
+    seen = (root(path), statement("x", "new"), statement("y", "old"), statement("z", "new"))
+    risk = "has changed, so a cleanup could delete something else"
+    found = compare_with_record("h", {"h": seen}, recorded(h=before))
+    assert found.problem == f"{move}the statement x {risk}; the statement z {risk}"
