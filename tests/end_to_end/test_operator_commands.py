@@ -278,7 +278,7 @@ def keeps(operator):
         operator.app.release(operator.app.acquire(name, ttl="1h", cleanup=f"file:path={name}"), keep_resource=True)
     erased, given_up = operator.abandon("erased"), operator.abandon("given-up")
     preview = operator.follow(operator.until_told("2 orphans whose target contains"), "cleanup preview")
-    assert preview.count("--unkeep") == 2
+    assert preview.count("garbagetruck lease acquire --unkeep") == 2
     operator.follow(explained(operator, "given-up", "contains_kept"), "resource forget")
     operator.follow(explained(operator, "erased", "contains_kept"), "--unkeep")
     operator.follow(explained(operator, "alone", "To erase"), "--unkeep", HANDLER__VALUE="file:path=alone")
