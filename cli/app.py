@@ -27,6 +27,7 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
 from garbagetruck.cli.arguments.conversion import bypass_pydantic
 from garbagetruck.cli.arguments.flags import COMMON, ENV_PREFIX, format_examples
+from garbagetruck.cli.arguments.variables import tidy_variable_of
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, print_data, print_note
 from garbagetruck.cli.root_help import ROOT_HELP
@@ -146,8 +147,10 @@ def _build_command(declared: CommandInfo) -> Any:
     if command.callback:
         command.callback = _convert_to_typer_errors()(command.callback)
     command.short_help = first_sentence(command.help or "")  # typer would truncate the summary to one line
+    annotations = getattr(declared.callback, "__annotations__", {})
     for parameter in command.params:
         if isinstance(parameter, TyperOption):
+            tidy_variable_of(parameter, annotations[parameter.name])
             parameter.show_envvar = False  # the top-level help explains how the variables are named
             if not (parameter.metavar or parameter.is_flag or isinstance(parameter.default, Enum)):
                 # Show the flag's last word as the placeholder for its value, instead of typer's `<str>`.

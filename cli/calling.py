@@ -19,6 +19,7 @@ from typing_extensions import override
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import format_inline_command
@@ -202,7 +203,7 @@ def _token_source(invocation: Invocation) -> Path | str:
 
     Raise `ValueError` if the token is unusable, unless the call must be sent anyway (see `allow_unusable_token`).
     """
-    token = Path(invocation.token_file) if invocation.token_file else os.environ.get(TOKEN_VARIABLE, "")
+    token = Path(invocation.token_file) if invocation.token_file else read_variable(TOKEN_VARIABLE)
     try:
         problem = Credentials(token=token, tls=False).token_problem
     except ValueError as error:

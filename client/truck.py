@@ -12,6 +12,7 @@ from typing import Self
 
 from typing_extensions import override
 
+from garbagetruck.base.variables import read_variable
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.calls.snapshots import Snapshots
@@ -536,12 +537,12 @@ def connect(
             await truck.release(lease)
     """
     if endpoints is None:
-        endpoints = os.environ.get("GARBAGETRUCK_ENDPOINTS") or ENDPOINTS_DEFAULT
+        endpoints = read_variable("GARBAGETRUCK_ENDPOINTS") or ENDPOINTS_DEFAULT
         if redirects := [each.redirect for each in OBSERVERS.copy() if each.redirect]:
             endpoints = redirects[0]()
             token = ""
             tls = False
-        namespace = namespace or os.environ.get("GARBAGETRUCK_NAMESPACE", "")
+        namespace = namespace or read_variable("GARBAGETRUCK_NAMESPACE")
     credentials = Credentials(token=token, tls=tls)
     addresses = parse_endpoints(endpoints)
     timeout_s = to_seconds(timeout, "timeout")

@@ -11,7 +11,6 @@ import dataclasses
 import datetime as dt
 import functools
 import inspect
-import os
 import sys
 from collections.abc import Callable, Sequence
 from enum import StrEnum
@@ -22,6 +21,7 @@ import typer
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.moments import Moment, MomentError, parse_moment
 from garbagetruck.base.printing import printable
+from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.exits import Exit
 
@@ -251,7 +251,7 @@ class Invocation:
     @property
     def has_credentials(self) -> bool:
         """True if the user has supplied a token or a client certificate."""
-        return bool(self.token_file or self.tls_certificate or os.environ.get(TOKEN_VARIABLE))
+        return bool(self.token_file or self.tls_certificate or read_variable(TOKEN_VARIABLE))
 
     @property
     def labels(self) -> dict[str, str]:

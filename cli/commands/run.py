@@ -1,11 +1,11 @@
 """`garbagetruck run`: runs a command whose TMPDIR is a leased folder."""
 
-import os
 from typing import Annotated
 
 import typer
 
 from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.arguments.flags import Invocation, command, duration_option, read_labels
 from garbagetruck.cli.commands.lease import Grace, Labels
@@ -46,7 +46,7 @@ def run(  # typer reads flags from parameters
 
     parent = dir
     if parent is None:
-        parent = os.environ.get("GARBAGETRUCK_DIR") or None
+        parent = read_variable("GARBAGETRUCK_DIR") or None
     if parent and not parent.startswith(BUCKET_SCHEME) and lists.is_list_of_folders(parent):
         lists.warn_about_list(parent, "--dir", "folder", "choose one of them")
     grace_s = None if grace is None else grace / 1_000

@@ -17,6 +17,7 @@ from typing import AnyStr
 
 from garbagetruck.base.forking import grpc
 from garbagetruck.base.reading import FileError, provide_utf8_pem_file, read_first_line, read_pem
+from garbagetruck.base.variables import read_variable, unquote
 from garbagetruck.client.logs import get_client_logger
 
 TOKEN_PREFIX = "gtk_"  # noqa: S105  # The prefix is not secret: every token starts with it.
@@ -58,10 +59,10 @@ class Credentials:
 
     def __init__(self, *, token: Token | None, tls: Tls | bool | None) -> None:
         if token is None:
-            file = os.environ.get("GARBAGETRUCK_TOKEN_FILE")
-            token = Path(file) if file else os.environ.get("GARBAGETRUCK_TOKEN", "")
+            file = read_variable("GARBAGETRUCK_TOKEN_FILE")
+            token = Path(file) if file else read_variable("GARBAGETRUCK_TOKEN")
         if tls is None:
-            files = [os.environ.get(f"GARBAGETRUCK_TLS_{name}") for name in ("AUTHORITY", "CERTIFICATE", "KEY")]
+            files = [read_variable(f"GARBAGETRUCK_TLS_{name}") or None for name in ("AUTHORITY", "CERTIFICATE", "KEY")]
             tls = Tls(*files) if any(files) else False
         if not isinstance(tls, Tls | bool):
             raise TypeError('tls: write True, or garbagetruck.Tls(authority="authority.pem")')
@@ -142,6 +143,7 @@ class Credentials:
             token = self._token.strip().partition("\n")[0].strip()
         else:
             token = _read_file("token file", read_first_line, self._token)
+        token = unquote(token)
         if not re.fullmatch(r"[!-~]{1,4096}", token):
             may_be_secret = isinstance(self._token, str) or TOKEN_PREFIX in str(self._token)
             file = "" if may_be_secret else f" in {self._token}"

@@ -13,13 +13,13 @@ Any thread may read the state. Only the client's thread changes it.
 
 import asyncio
 import math
-import os
 from collections.abc import Coroutine, Hashable
 from contextlib import ExitStack, suppress
 from functools import lru_cache
 from itertools import count
 from typing import Any, TypeVar
 
+from garbagetruck.base.variables import read_variable
 from garbagetruck.client.connection.failures import is_outage, is_outage_or_overload
 from garbagetruck.client.connection.portal import Portal
 from garbagetruck.client.connection.probe import Probe
@@ -74,7 +74,7 @@ def resolve_fail_fast_setting(given: object) -> bool:
         return given
     if given is not None:
         raise ValueError(f"fail_fast: is {given!r}; write True or False")
-    text = os.environ.get(FAIL_FAST_VARIABLE, "")
+    text = read_variable(FAIL_FAST_VARIABLE)
     match text.strip().lower():
         case "1" | "true" | "yes" | "on":
             return True

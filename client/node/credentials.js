@@ -10,6 +10,7 @@ const { createSecureContext } = require("node:tls");
 const { isDeepStrictEqual } = require("node:util");
 const { invalid } = require("./error");
 const { readText } = require("./files");
+const { unquote } = require("./settings");
 
 const RELOAD_MS = 1000; // the files are read again before a call, at most this often
 const TOKEN_FILE_BYTES_MAX = 64 * 1024;
@@ -65,7 +66,7 @@ class Credentials {
     try {
       const given = this.#read("tokenFile", tokenFile, TOKEN_FILE_BYTES_MAX, "give the path of a token file") ?? token;
       if (!given) return;
-      const line = given.trim().split("\n")[0].trim();
+      const line = unquote(given.trim().split("\n")[0]);
       if (!/^[!-~]{1,4096}$/.test(line)) throw invalid("token", `is empty or malformed; ${TOKEN_REMEDY}`);
       [this.token, this.tokenProblem] = [line, undefined];
     } catch (error) {

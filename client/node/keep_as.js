@@ -19,6 +19,7 @@ const { invalid } = require("./error");
 const { isOnSameMount, isWithin } = require("./mounts");
 const places = require("./places");
 const scratch = require("./scratch");
+const { readVariable } = require("./settings");
 
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
 const PERMISSIONS = 0o777; // what a result takes over: the replaced file's owner may be another, so setuid is not
@@ -91,7 +92,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   // The disk may take long, so the cluster is asked again right before the rename.
   if (isAlone && (await block.isAlone(timeoutMs))) await rename(block, source, place, destination);
   else if (isFolder) throw sharedFolder(source);
-  else await copy(block, place, process.env.GARBAGETRUCK_DIR, { mode, timeoutMs });
+  else await copy(block, place, readVariable("GARBAGETRUCK_DIR"), { mode, timeoutMs });
 }
 
 async function checkDestination(destination, isFolder) {

@@ -1,6 +1,7 @@
 // The settings of a connection, from the arguments of `connect` and the command line's variables.
 "use strict";
 
+const fs = require("node:fs");
 const path = require("node:path");
 const { CALL, FLAG, TEXT, checkOptions, isRecord } = require("./arguments");
 const { invalid } = require("./error");
@@ -15,7 +16,7 @@ const TLS = ["true, false, or an object of paths", (value) => FLAG[1](value) || 
 
 function settingsOf(given, options) {
   const rules = { ...CALL, namespace: TEXT, token: TEXT, tokenFile: TEXT, tls: TLS, failFast: FLAG };
-  const variable = (name) => process.env[`GARBAGETRUCK_${name.toUpperCase()}`] || undefined;
+  const variable = (name) => readVariable(`GARBAGETRUCK_${name.toUpperCase()}`);
   const files = (find) => ({ authority: find("authority"), certificate: find("certificate"), key: find("key") });
   const absolute = (file) => file && path.resolve(file);
   let { namespace, timeoutMs = TIMEOUT_MS_DEFAULT, token, tokenFile, tls } = checkOptions(options, rules);
@@ -38,10 +39,23 @@ function settingsOf(given, options) {
 }
 
 function readFlag(variable) {
-  const text = process.env[variable] ?? "";
+  const text = readVariable(variable) ?? "";
   if (/^(1|true|yes|on)$/i.test(text.trim())) return true;
   if (/^(|0|false|no|off)$/i.test(text.trim())) return false;
   throw invalid(variable, `is ${JSON.stringify(text)}; write 1 or 0`);
 }
 
-module.exports = { VARIABLES, settingsOf };
+/** A variable's value without the quotes and whitespace that an env file leaves. An existing path stays as it is. */
+function readVariable(name) {
+  const text = process.env[name] ?? "";
+  const plain = unquote(text);
+  const isExactPath = plain !== text && fs.existsSync(text);
+  return (isExactPath ? text : plain) || undefined;
+}
+
+/** Removes the whitespace around the text, and then one pair of quotes. */
+function unquote(text) {
+  return text.trim().replace(/^(["'])(.*)\1$/s, "$2");
+}
+
+module.exports = { VARIABLES, readVariable, settingsOf, unquote };

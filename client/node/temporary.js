@@ -17,6 +17,7 @@ const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd 
 const { labelsOrProgram } = require("./host");
 const { BUCKET_SCHEME, isInBucket, isMissing, isNameGone, isThere, locationOf } = require("./places");
 const scratch = require("./scratch");
+const { readVariable } = require("./settings");
 const { emitWarning } = require("./text");
 
 const SECRET_BYTES = 16;
@@ -417,7 +418,7 @@ function temporaryCalls(borrow) {
     const lacksDir = given.length < 2 || (given.length === 2 && isRecord(textOf(given[0])));
     const [named, ...others] = lacksDir ? [undefined, ...given] : given;
     const asked = optionsAndBody(others, NEW);
-    const dir = named === undefined ? process.env.GARBAGETRUCK_DIR : check("dir", textOf(named), LOCATION);
+    const dir = named === undefined ? readVariable("GARBAGETRUCK_DIR") : check("dir", textOf(named), LOCATION);
     const how = { ...asked.options, isFolder };
     return run(called, asked, async (leasing, block) => {
       if (how.fallback) return leasing.makeScratch(block, dir, how);

@@ -32,6 +32,7 @@ from typing_extensions import override
 
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.roots import BUCKET_SCHEME, TICKET_PREFIX
+from garbagetruck.base.variables import read_variable
 from garbagetruck.client.connection.caller import build_message, to_seconds
 from garbagetruck.client.connection.outage import BriefWait, NoAnswerInTime
 from garbagetruck.client.connection.portal import CANNOT_WAIT
@@ -1107,7 +1108,7 @@ class New(Temporary):
         _require_bool_argument("fallback", fallback)
         self._fallback = fallback
         if folder is None:
-            folder = os.environ.get("GARBAGETRUCK_DIR") or None
+            folder = read_variable("GARBAGETRUCK_DIR") or None
         self._folder = folder
         self._affixes = (_validate_prefix_or_suffix("prefix", prefix), _validate_prefix_or_suffix("suffix", suffix))
         self._mode = mode

@@ -11,7 +11,6 @@ If the program is killed at any point, the destination has either its old or its
 has a lease, so nothing is left behind.
 """
 
-import os
 import stat
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
@@ -20,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.base.variables import read_variable
 from garbagetruck.client.errors import InvalidArgument, PermissionDenied, TargetOverlaps, Unavailable, invalid
 from garbagetruck.client.temporary import places, results
 from garbagetruck.v1.temporary_pb2 import KeepResponse, Place
@@ -118,7 +118,7 @@ class KeepAs:
         in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
         other_folders = [str(each) for each in in_roots if each]
         for folder in dict.fromkeys((far_root, *other_folders)):
-            known = folder or os.environ.get("GARBAGETRUCK_DIR")
+            known = folder or read_variable("GARBAGETRUCK_DIR")
             if known and not _is_on_mount_of(known, destination):
                 continue
             async with AsyncExitStack() as stack:

@@ -25,6 +25,7 @@ from typing import Any, get_args, get_type_hints
 from typing_extensions import override
 
 from garbagetruck.base.reading import FileError, read_secret, read_toml
+from garbagetruck.base.variables import describe_literal_extras, read_variable
 from garbagetruck.cluster.config.checks import Problem, SettingsError, find_conflicts, find_settings_warnings
 from garbagetruck.cluster.config.settings import NodeSettings, setting_key
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
@@ -132,7 +133,7 @@ def load_settings(
             raw[key] = (value, Origin("file", str(file)))
     for leaf in known.values():
         if leaf.variable in environment:
-            raw[leaf.key] = (environment[leaf.variable], Origin("environment", leaf.variable))
+            raw[leaf.key] = (read_variable(leaf.variable, environment), Origin("environment", leaf.variable))
     for key, text in (flags or {}).items():
         raw[key] = (text, Origin("flag", known[key].flag if key in known else key))
 
@@ -163,7 +164,11 @@ def load_settings(
         raise SettingsError(tuple(problems), settings.handlers)
     origins = {key: raw[key][1] if key in raw else DEFAULT for key in known}
     has_s3 = any(each.kind == "s3" for each in handlers.values())
-    warnings = (*_find_variable_warnings(environment, known, has_s3=has_s3), *find_settings_warnings(settings))
+    warnings = (
+        *_find_variable_warnings(environment, known, has_s3=has_s3),
+        *_find_secret_warnings([table for table, _ in tables.values()], environment),
+        *find_settings_warnings(settings),
+    )
     files = tuple(each for each in (file, further) if each is not None)
     has_pipe = any(each.exists() and not each.is_file() for each in files)
     followed = () if has_pipe else files
@@ -381,3 +386,21 @@ def _find_variable_warnings(
         suggestions = difflib.get_close_matches(variable, variables, n=1, cutoff=0.85)
         if suggestions:
             yield f"the variable {variable} is not a setting; did you mean {suggestions[0]}?"
+
+
+def _find_secret_warnings(value: object, environment: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each `{ env = "…" }` in `value` whose secret has quotes or whitespace around it.
+
+    Such a secret is used as it is, because a password may have any characters.
+    """
+    match value:
+        case {"env": str(variable)}:
+            if warning := describe_literal_extras(variable, environment.get(variable, "")):
+                yield warning
+        case Mapping():
+            yield from _find_secret_warnings(list(value.values()), environment)
+        case list():
+            for each in value:
+                yield from _find_secret_warnings(each, environment)
+        case _:
+            pass

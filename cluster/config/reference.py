@@ -37,6 +37,8 @@ overrides the file.
 
 - Durations have a unit: `1500ms`, `30s`, `5m`, `2h`, `7d`, `2w`.
 - In a variable or a flag, write lists and tables as JSON.
+- [Quotes and spaces](python.md#connecting) around a variable's value are dropped. Those around a handler's secret stay,
+  with a warning.
 - A relative path starts at the folder of the configuration file. In a handler's options, paths must be absolute.
 - Give a handler's secret as `{ file = "/run/secrets/NAME" }` or `{ env = "NAME" }`. It never appears in output or logs.
 - A running node reloads handlers, grants and certificates when their files change. If you change any other setting, the
@@ -55,7 +57,7 @@ Unix or Windows line ends.
 | configuration, handlers, grants | {reading.TOML_BYTES_MAX >> 20} MiB, and {reading.KEY_PARTS_MAX} parts in a dotted key |
 | certificates, keys, a kubeconfig | {reading.PEM_BYTES_MAX >> 20} MiB |
 | tokens, passwords, other secrets | {reading.SECRET_BYTES_MAX >> 10} KiB |
-| any TOML file or kubeconfig | {reading.VALUES_MAX:,} keys and values, nested up to {reading.DEPTH_MAX} deep |
+| any TOML file, kubeconfig or Helm values | {reading.VALUES_MAX:,} keys and values, nested up to {reading.DEPTH_MAX} deep |
 | the input of `resource import` | 1,000,000 entries of up to 1 MiB each, and 2 GiB in all |
 
 If there is no writable temporary folder, an import takes up to 256 MiB of input.
