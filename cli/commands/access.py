@@ -1,7 +1,7 @@
 """`garbagetruck access`: make a token, check a grants file, and show your own grant."""
 
 import datetime as dt
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import Annotated
 
@@ -85,7 +85,8 @@ def check_grants(
         raise typer.BadParameter(str(error), param_hint="FILE") from error
     except grants.GrantsError as error:
         fail(f"{file}: {error}")
-    warnings = list(islice(grants.find_holder_overlaps(parsed), WARNINGS_MAX))
+    found = chain(grants.find_misread_entries(parsed), grants.find_holder_overlaps(parsed))
+    warnings = list(islice(found, WARNINGS_MAX))
     for warning in warnings:
         print_note(f"Warning: {warning}")
     fields: shapes.Fields = {"grants": list(parsed.by_name), "digest": parsed.digest, "warnings": warnings}

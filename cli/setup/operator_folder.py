@@ -52,7 +52,7 @@ def read_record(path: Path) -> dict[str, Any] | None:
         raise SetupError(f"{problem}; name a new folder")
     try:
         return {**json.loads(reading.read_text(path / RECORD, FILE_BYTES_MAX))}
-    except (ValueError, TypeError) as error:
+    except (ValueError, TypeError, RecursionError) as error:
         raise _damaged_record_error(path) from error
 
 
@@ -159,9 +159,10 @@ class OperatorFolder(ABC):
     def _check_grants(self, token_names: Iterable[str]) -> None:
         """Raise `SetupError` if grants.toml is invalid, and warn about each of these tokens that has no grant."""
         try:
-            grants.parse_grants(self._read_bytes(GRANTS))
+            parsed = grants.parse_grants(self._read_bytes(GRANTS))
         except grants.GrantsError as error:
             raise SetupError(f"{self.path / GRANTS}: {error}") from error
+        self.warnings += [f"{self.path / GRANTS}: {each}" for each in grants.find_misread_entries(parsed)]
         for name in token_names:
             file = f"{name}.token"
             if self._has_file(file) and self._hash_token_file(name) not in self._read_text(GRANTS).lower():

@@ -58,6 +58,10 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}")
 _CASELESS_PROOF = re.compile(r"sha256:[0-9a-f]{64}|dns:[a-z0-9._-]+")
 _URI = re.compile(r"(?:[a-z][a-z0-9+.-]*://|urn:)[^\s*]+")
 _TOKEN = re.compile(r"gtk_[A-Za-z0-9_-]{32}")
+_JOINED_WORDS = re.compile(r"[,;|\s]")
+_JOINED_PATHS = re.compile(r"[,;]|/[|\s]|[|\s](?:/|[a-z0-9]+:/)")
+"""Matches signs of several paths in one entry. A space alone is none, because many names of files have one."""
+_SPLIT_ENTRY = 'if you mean several, give each its own quotes, as in ["a", "b"]'
 
 
 class Mode(StrEnum):
@@ -267,6 +271,39 @@ def find_holder_overlaps(grants: Grants) -> Iterator[str]:
                     break
 
 
+def find_misread_entries(grants: Grants) -> Iterator[str]:
+    """Yield a warning for each entry that is valid, but probably matches nothing that its author meant.
+
+    Such an entry is still taken literally, so that a guess never widens a grant.
+    """
+    for grant in grants.by_name.values():
+        lists = {
+            "holders": grant.holders,
+            "handlers": grant.handlers,
+            "resources": grant.resources,
+            "cleanups": grant.cleanups,
+        }
+        for key, entries in lists.items():
+            for entry in entries:
+                if _looks_joined(key, entry):
+                    yield f'{grant.name}.{key}: "{entry}" is taken as one entry; {_SPLIT_ENTRY}'
+                elif key == "resources" and ALL in entry:
+                    yield f'{grant.name}.{key}: "*" is no wildcard in "{entry}"; write a prefix that ends in "/"'
+    for proof, proven in grants.by_proof.items():
+        if _looks_joined("proofs", proof):
+            yield f"{proven.grant.name}.proofs: a URI with a comma or the like is taken as one entry; {_SPLIT_ENTRY}"
+
+
+def _looks_joined(key: str, entry: object) -> bool:
+    """Return True if an entry in the list `key` looks like several entries within one pair of quotes."""
+    signs = _JOINED_PATHS if key in {"resources", "cleanups"} else _JOINED_WORDS
+    return isinstance(entry, str) and bool(signs.search(entry.strip()))
+
+
+def _hint_if_joined(key: str, entry: object) -> str:
+    return f"; {_SPLIT_ENTRY}" if _looks_joined(key, entry) else ""
+
+
 def _parse_tables(content: bytes) -> dict[str, Any]:
     """Parse the grants file as TOML. Raise `GrantsError` if it is malformed, or contains a plaintext token."""
     try:
@@ -318,7 +355,8 @@ def _parse_list(name: str, key: str, entries: object) -> tuple[str, ...]:
         raise GrantsError(f'{name}.{key}: must be a list, ["…"], with at least one entry: {description}')
     for position, entry in enumerate(entries):
         if not (isinstance(entry, str) and entry == entry.strip() and re.fullmatch(form, entry)):
-            raise GrantsError(f"{name}.{key}[{position}]: must be {description} (in quotes, without outer spaces)")
+            problem = f"must be {description} (in quotes, without outer spaces)"
+            raise GrantsError(f"{name}.{key}[{position}]: {problem}{_hint_if_joined(key, entry)}")
     return tuple(entries)
 
 
@@ -340,7 +378,8 @@ def _parse_proof(place: str, entry: object) -> tuple[str, int]:
         return entry.lower(), expires_ms
     if isinstance(entry, str) and _URI.fullmatch(entry):
         return entry, expires_ms
-    raise GrantsError(f'{place}: must be "sha256:" with 64 hexadecimal digits, a certificate\'s URI, or "dns:NAME"')
+    problem = 'must be "sha256:" with 64 hexadecimal digits, a certificate\'s URI, or "dns:NAME"'
+    raise GrantsError(f"{place}: {problem}{_hint_if_joined('proofs', entry)}")
 
 
 def certificate_proofs(uris: list[str], dns_names: list[str]) -> tuple[str, ...]:

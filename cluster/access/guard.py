@@ -13,7 +13,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -40,7 +40,15 @@ from garbagetruck.cluster.access.expiry import (
     most_urgent_expiry,
     most_urgent_expiry_in_chain,
 )
-from garbagetruck.cluster.access.grants import Grant, Grants, GrantsError, Mode, parse_grants, read_grants_file
+from garbagetruck.cluster.access.grants import (
+    Grant,
+    Grants,
+    GrantsError,
+    Mode,
+    find_misread_entries,
+    parse_grants,
+    read_grants_file,
+)
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.access.spellings import Spellings
 from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING
@@ -327,9 +335,10 @@ class Access:
         return list(islice(self._spellings.with_resolved_symlinks(grants).warnings(grants), WARNINGS_MAX))
 
     def _log_grant_warnings(self) -> None:
-        """Log each entry in a grant's `cleanups` list that allows nothing, unless the previous check reported it."""
+        """Log each entry in a grant's lists that allows nothing, unless the previous check reported it."""
         grants = self.grants
-        warnings = list(islice(self._spellings.warnings(grants), WARNINGS_MAX))
+        found = chain(find_misread_entries(grants), self._spellings.warnings(grants))
+        warnings = list(islice(found, WARNINGS_MAX))
         for each in (each for each in warnings if each not in self._warned[1]):
             _log.warning("grant_allows_nothing", reason=each)
         self._warned = (grants, warnings)

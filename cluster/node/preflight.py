@@ -18,7 +18,7 @@ from pathlib import Path
 from garbagetruck.base.reading import FileError, read_pem
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.access.certificates import load_certificates
-from garbagetruck.cluster.access.grants import GrantsError, parse_grants, read_grants_file
+from garbagetruck.cluster.access.grants import GrantsError, find_misread_entries, parse_grants, read_grants_file
 from garbagetruck.cluster.access.spellings import UNMATCHED, Spellings
 from garbagetruck.cluster.backup.storage_setup import (
     StorageNotInstalled,
@@ -132,6 +132,7 @@ def _grant_warnings(settings: NodeSettings) -> Iterator[str]:
     if settings.access.grants is None:
         return
     grants = parse_grants(read_grants_file(settings.access.grants))
+    yield from find_misread_entries(grants)
     for warning in Spellings(list_configured_stores(settings.handlers)).with_resolved_symlinks(grants).warnings(grants):
         moved = (
             " (if a store has moved, its targets are still recorded under its old location, so this entry may be"
