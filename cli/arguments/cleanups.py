@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from garbagetruck.base.commands import shell_quote
+from garbagetruck.base.reading import TextError, check_parsed_value_limits, convert_recursion_error
 from garbagetruck.base.waits import Wait
 from garbagetruck.cli.arguments import lists
 from garbagetruck.cli.arguments.flags import Invocation
@@ -48,8 +49,13 @@ def read_cleanups(given: object) -> list[Cleanup]:
     match given:
         case str() if given.lstrip().startswith(("{", "[")):
             try:
-                return read_cleanups(STRICT_JSON.decode(given))
-            except (ValueError, RecursionError) as error:
+                with convert_recursion_error():
+                    decoded = STRICT_JSON.decode(given)
+                check_parsed_value_limits(decoded)
+                return read_cleanups(decoded)
+            except TextError as error:
+                raise UsageError(f"--cleanup {error.problem}; write it as in '{CLEANUP_JSON}'") from error
+            except ValueError as error:
                 raise UsageError(f"--cleanup is not JSON: {error}; write it as in '{CLEANUP_JSON}'") from error
         case str():
             return [_cleanup_from_text(given)]

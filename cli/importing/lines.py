@@ -13,10 +13,12 @@ from operator import index
 from typing import IO, NamedTuple, Self
 
 from garbagetruck.base.durations import DURATION_MS_MAX, DurationError, parse_duration_ms
-from garbagetruck.base.reading import DEPTH_MAX, TextError, check_parsed_value_limits
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.reading import DEPTH_MAX, TextError, check_parsed_value_limits, convert_recursion_error
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON, read_cleanups
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
+from garbagetruck.cli.listings.rows import looks_like_comment
 from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, SURROGATE
@@ -94,7 +96,7 @@ class Templates:
         """
         words = NAME_WORDS & {word for each in [self.name, *self.cleanups] if each for word in each.placeholders}
         last = 0
-        for row in read_rows(file, format=self.format, column=self.column):
+        for row in _warn_of_comments(read_rows(file, format=self.format, column=self.column)):
             _check_columns(row, words)
             is_column_guessed = not self.column and row.column and len(row.fields) > 1
             if not last and is_column_guessed:
@@ -106,6 +108,23 @@ class Templates:
             line = json.dumps({"resource": resource, "cleanup": cleanups})
             yield b"\n" * (row.line - last - 1) + f"{line}\n".encode()
             last = row.line
+
+
+def _warn_of_comments(rows: Iterator[Row]) -> Iterator[Row]:
+    """Pass all rows through, and then warn of those that look like comments. A name may begin with `#`."""
+    count = 0
+    example = ""
+    for row in rows:
+        first_cell = next(iter(row.fields.values()), "")
+        if comment := next(filter(looks_like_comment, (row.name, first_cell)), ""):
+            count += 1
+            example = example or f"{comment[:80]!r} in line {row.line}"
+        yield row
+    if count:
+        print_note(
+            f"Warning: a listing has no comments, so the import includes {counted(count, 'line')} like {example};"
+            " remove the lines that you do not mean to import"
+        )
 
 
 def _check_columns(row: Row, name_words: frozenset[str]) -> None:
@@ -163,12 +182,13 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
     if len(raw) > LINE_BYTES_MAX:
         raise InvalidLine(f"is longer than {LINE_BYTES_MAX} bytes; write one object a line")
     try:
-        fields = STRICT_JSON.decode(raw.removeprefix(codecs.BOM_UTF8).decode())
+        with convert_recursion_error():
+            fields = STRICT_JSON.decode(raw.removeprefix(codecs.BOM_UTF8).decode())
         if raw.count(b"[") + raw.count(b"{") > DEPTH_MAX:
             check_parsed_value_limits(fields)
     except TextError as error:
         raise InvalidLine(f"{error.problem}; write it as in {EXAMPLE}") from error
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         why = f"{error.msg} at {error.doc[error.pos :][:20]!r}" if isinstance(error, json.JSONDecodeError) else error
         raise InvalidLine(f"is not JSON ({why}); write one object a line, as in {EXAMPLE}") from error
     if not isinstance(fields, dict):

@@ -9,7 +9,7 @@ from typing import IO, assert_never
 
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import documents, s3, tables
-from garbagetruck.cli.listings.rows import Row
+from garbagetruck.cli.listings.rows import Row, looks_like_comment
 from garbagetruck.cli.listings.text import Text, split_chunks
 
 
@@ -154,6 +154,8 @@ def _reject_mangled_names(rows: Iterator[Row], found: Format) -> Iterator[Row]:
     for row in rows:
         if not _PLAIN.fullmatch(row.name) and _ANY_MANGLED_NAME.fullmatch(row.name):
             _, problem, remedy = next(each for each in _MANGLED_NAMES if re.fullmatch(each[0], row.name, re.DOTALL))
+            if looks_like_comment(row.name):
+                problem, remedy = "looks like a comment", "remove the comments, because a listing has none"
             raise TextError(
                 f"has {row.name[:80]!r} in line {row.line}, which {problem}",
                 f"{remedy}; or add --format {found} if that is the exact name",

@@ -1,8 +1,16 @@
 """Defines `Row`, the common result of the readers for all listing formats."""
 
+import re
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple
+
+_COMMENT = re.compile(r"\s*(#|//\s|--\s)|.*\s#\s")
+
+
+def looks_like_comment(text: str) -> bool:
+    """Return True if the text begins like a comment, or has one at its end. No listing has comments."""
+    return bool(_COMMENT.match(text))
 
 
 class Row(NamedTuple):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.columns import Columns, format_titles, is_name_column
-from garbagetruck.cli.listings.rows import Row
+from garbagetruck.cli.listings.rows import Row, looks_like_comment
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, Text
 from garbagetruck.cli.output.render import print_note
 
@@ -241,6 +241,8 @@ def _yield_checked_data_records(
             continue
         if len(cells) != width and (len(cells) < width or any(cells[width:])):
             problem = f"has {counted(len(cells), 'column')} in line {line}, not {width}"
+            if any(map(looks_like_comment, cells)):
+                raise TextError(problem, "if that line has a comment, remove it, because a listing has none")
             raise TextError(problem, "put values that contain the delimiter in double quotes, or complete the line")
         if has_header and width > 1 and cells[0] in titles and sorted(cells) == titles:
             raise TextError(

@@ -23,7 +23,7 @@ from typing_extensions import override
 from garbagetruck.base.addresses import is_loopback, join_address, split_address
 from garbagetruck.base.durations import DurationError, format_duration, parse_duration_ms
 from garbagetruck.base.problems import ProblemError
-from garbagetruck.base.reading import TextError, check_parsed_value_limits
+from garbagetruck.base.reading import TextError, check_parsed_value_limits, convert_recursion_error
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage.postgres.settings import PostgresSettings
 
@@ -276,11 +276,12 @@ def _parse_hosts(raw: object) -> tuple[str, ...]:
 def decode_json(raw: object, remedy: str) -> object:
     """Decode `raw` as JSON if it is a string, as in a variable or a flag. Check the size and depth of the result."""
     try:
-        value = json.loads(raw) if isinstance(raw, str) else raw
+        with convert_recursion_error():
+            value = json.loads(raw) if isinstance(raw, str) else raw
         check_parsed_value_limits(value)
     except TextError as error:
         raise InvalidValueError(f"the text {error.problem}", remedy) from error
-    except (ValueError, RecursionError) as error:
+    except ValueError as error:
         remedy = f"in a file, {remedy}; in a variable or a flag, write the same as JSON"
         raise InvalidValueError("the text is not JSON", remedy) from error
     return value

@@ -209,6 +209,15 @@ def parse_toml(text: str) -> dict[str, Any]:
     return table
 
 
+@contextmanager
+def convert_recursion_error() -> Iterator[None]:
+    """Raise `TextError` if a parser in the `with` block runs out of stack on a deeply nested document."""
+    try:
+        yield
+    except RecursionError:
+        raise _build_nesting_error() from None
+
+
 def check_parsed_value_limits(value: object, depth: int = 0) -> None:
     """Raise `TextError` if parsed TOML or JSON is nested too deeply, or contains too large an integer."""
     if isinstance(value, dict | list):

@@ -6,6 +6,7 @@ The operator also edits the file, so an edit here replaces single values, and pr
 import json
 import textwrap
 from collections.abc import Mapping
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -13,7 +14,7 @@ import tomlkit
 import yaml
 
 from garbagetruck import __version__
-from garbagetruck.base.reading import TextError
+from garbagetruck.base.reading import TextError, check_document_limits, convert_recursion_error
 from garbagetruck.cli.setup.kubernetes.options import IMAGE_USER, Image, User
 
 SECRETS_FOLDER = "/etc/secrets"
@@ -158,7 +159,8 @@ class Values(msgspec.Struct, rename="camel"):
 
 def parse(text: str) -> Values:
     try:
-        loaded = yaml.safe_load(text)
+        _check_limits(text)
+        loaded = _load(text)
     except yaml.YAMLError as error:
         raise TextError(
             f"is not valid YAML: {_describe_yaml_error(error)}", "correct it, and indent with spaces"
@@ -170,6 +172,27 @@ def parse(text: str) -> Values:
         return msgspec.convert(loaded, Values)
     except msgspec.ValidationError as error:
         raise TextError(f"has a wrong value: {error}", "correct it; text such as 1.10 needs quotes") from error
+
+
+def _check_limits(text: str) -> None:
+    """Raise `TextError` if the YAML is too deep or too large. An alias counts as a copy of what it refers to."""
+    with convert_recursion_error():
+        waiting = [(yaml.compose(text, yaml.SafeLoader), 1)]
+    values = 0
+    while waiting:
+        node, depth = waiting.pop()
+        if isinstance(node, yaml.CollectionNode):
+            children = list(chain(*node.value)) if isinstance(node, yaml.MappingNode) else node.value
+            values += len(children)
+            check_document_limits(depth=depth, values=values)
+            waiting += [(each, depth + 1) for each in children]
+
+
+def _load(text: str) -> object:
+    try:
+        return yaml.safe_load(text)
+    except (ValueError, KeyError, AttributeError) as error:  # PyYAML raises these for a value such as 2026-13-01
+        raise TextError("has a value that is no valid date, number or switch", "put that value in quotes") from error
 
 
 def check_against_chart(text: str, chart_defaults: str) -> None:

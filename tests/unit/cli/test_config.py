@@ -120,7 +120,7 @@ def test_all_handler_errors_are_reported_at_once(config: Path) -> None:
         (["--raft-heartbeat", "9" * 5_000 + "ms"], "raft.heartbeat: '999999999999...99999999999ms' is not a duration"),
         (["--handlers", f'{{"file":{{"slots":{10**20}}}}}'], f"handlers.file.slots: {10**20} is out of bounds"),
         (["--handlers", f'{{"file":{{"slots":{"9" * 5_000}}}}}'], "handlers: the text is not JSON"),
-        (["--handlers", "[" * 100_000], "handlers: the text is not JSON"),
+        (["--handlers", "[" * 100_000], "handlers: the text is nested more than 32 levels"),
     ],
 )
 def test_huge_number_gets_one_line_error(config: Path, flag: list[str], reported: str) -> None:

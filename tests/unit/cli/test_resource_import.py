@@ -64,7 +64,7 @@ def test_flags_supply_line_defaults() -> None:
     [
         (b"{", "is not JSON"),
         (b"\xff", "is not JSON"),
-        (b"[" * 50_000, "is not JSON"),
+        (b"[" * 50_000, "nested more than 32 levels"),
         (b"# uploads", "at '# uploads"),
         (b'{"resource": "a", "cleanup": "file:path=a", "cleanup": "file:path=b"}', "'cleanup' is given twice"),
         (b'{"labels": ' + b"[" * 40 + b"]" * 40 + b"}", "nested more than 32 levels"),
