@@ -109,9 +109,9 @@ class ClusterSection:
     id: Annotated[str, NAME]
     """The cluster's name, which never changes. A node refuses data folders and peers that have another name."""
     incarnation: Annotated[int, whole_number(1, INCARNATION_MAX)] = 1
-    """The incarnation of the cluster that a node with an empty folder joins. It is 1, or the number that the last
-    restore reported (docs/operations/disaster-recovery.md). After joining, the node uses the number in its data folder,
-    and refuses a folder whose number is lower than this one.
+    """The incarnation of the cluster that a node with an empty folder founds or joins. It is 1, or the number that the
+    last restore reported (docs/operations/disaster-recovery.md). Afterwards, the node uses the number in its data
+    folder, and refuses a folder whose number is lower than this one.
     """
     initial_grace_ms_min: Annotated[int, duration(_GRACE_MS, GRACE_MS_MAX)] = _GRACE_MS
     """The `--grace-min` of the namespace `default` in a new cluster. It applies only when the cluster is created. After

@@ -606,6 +606,11 @@ class Queries:
         return self._state.breakers.get(handler)
 
     @property
+    def was_ever_restored(self) -> bool:
+        """True if the cluster has been restored from a backup. A founding can have any incarnation, too."""
+        return self._state.quarantine is not None
+
+    @property
     def quarantine_left_ms(self) -> int | None:
         """The remaining time of the cluster-wide wait after a restore, or None if the cluster is not waiting."""
         return quarantine.wait_left_ms(self._state)

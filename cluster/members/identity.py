@@ -65,7 +65,7 @@ class NodeIdentity:
     disk_id: str
     """The random id of this data folder. Once it is on record, the cluster refuses this node with any other disk id."""
     incarnation: int
-    """The cluster's incarnation number, which starts at 1 and increases with each restore from a backup."""
+    """The cluster's incarnation number, which increases with each restore from a backup."""
     has_journal: bool
     """True once a Raft journal has been created in this folder. A missing journal then means that data was lost."""
     joined: bool = False
@@ -108,8 +108,9 @@ class DataFolder:
         """Lock the folder, and return this node's identity.
 
         If `bootstrap_disk_id` is given, create a new identity; the folder must not have one yet. If `join_disk_id` is
-        given and the folder is empty, create an identity for `join_incarnation` (the cluster's number that each restore
-        raises). Raise `IdentityError`, and release the lock, if the folder cannot be used.
+        given and the folder is empty, create one, too. `join_incarnation` is the cluster's number that each restore
+        raises: a new identity of either kind gets it, and an existing one must not be below it. Raise `IdentityError`,
+        and release the lock, if the folder cannot be used.
         """
         vacant = bootstrap_disk_id is None and self._is_folder_unused()
         if vacant and join_disk_id is None:
@@ -123,7 +124,7 @@ class DataFolder:
         self._lock_exclusive()
         try:
             if bootstrap_disk_id is not None:
-                return self._bootstrap(cluster_id, node_id, bootstrap_disk_id)
+                return self._bootstrap(cluster_id, node_id, bootstrap_disk_id, join_incarnation)
             if vacant and join_disk_id is not None:
                 return self._create_identity(
                     cluster_id, node_id, join_disk_id, joined=True, incarnation=join_incarnation
@@ -266,7 +267,7 @@ class DataFolder:
         _flock(fd, fcntl.LOCK_SH, self.path)
         self._lock_fd = fd
 
-    def _bootstrap(self, cluster_id: str, node_id: str, disk_id: str) -> NodeIdentity:
+    def _bootstrap(self, cluster_id: str, node_id: str, disk_id: str, incarnation: int) -> NodeIdentity:
         if self.has_identity:
             found = self._read_identity()
             raise IdentityError(
@@ -275,7 +276,7 @@ class DataFolder:
             )
         if not self._is_folder_unused():
             raise IdentityError(f"{self.path} is not empty; --bootstrap needs an empty folder")
-        return self._create_identity(cluster_id, node_id, disk_id, joined=False, incarnation=FIRST_INCARNATION)
+        return self._create_identity(cluster_id, node_id, disk_id, joined=False, incarnation=incarnation)
 
     def _create_identity(
         self, cluster_id: str, node_id: str, disk_id: str, *, joined: bool, incarnation: int
@@ -315,10 +316,7 @@ class DataFolder:
                 " and an empty folder"
             )
         if found.incarnation < join_incarnation:
-            raise IdentityError(
-                f"{self.path} has incarnation {found.incarnation}, below cluster.incarnation, so it dates from"
-                " before the cluster's last restore; start the node with --join and an empty folder"
-            )
+            raise self._build_earlier_incarnation_error(found)
         # Raft would silently start a new journal. Votes are stored only in the journal, so the node could vote twice.
         if self.has_lost_journal(found):
             raise IdentityError(
@@ -326,6 +324,19 @@ class DataFolder:
                 " log entries; restore the journal, or take this node out of the cluster and add a new one"
             )
         return found
+
+    def _build_earlier_incarnation_error(self, found: NodeIdentity) -> IdentityError:
+        """Return the refusal of a folder whose incarnation is below the configured one."""
+        message = (
+            f"{self.path} has incarnation {found.incarnation}, below cluster.incarnation. If the folder dates from"
+            " before the cluster's last restore, move it aside, and start the node with --join and an empty folder"
+        )
+        if found.incarnation == FIRST_INCARNATION:  # Up to version 0.7, every founding had this number.
+            message += (
+                ". If the cluster was founded again after that restore, the folder has its current data: keep it, and"
+                f" set cluster.incarnation to {FIRST_INCARNATION} on every node"
+            )
+        return IdentityError(message)
 
     def _read_identity(self) -> NodeIdentity:
         path = self.path / _IDENTITY

@@ -35,6 +35,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.members.identity import DataFolder, IdentityError, NodeIdentity, NodeRemovedError
 from garbagetruck.cluster.node.compose import build_handler_reloader
 from garbagetruck.cluster.node.founding_check import warn_of_reused_roots
+from garbagetruck.cluster.node.incarnations import find_incarnation_to_start_with
 from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.cluster.node.memory import cap_raft_log_size_settings
 from garbagetruck.cluster.node.preflight import check_authorities_are_separate
@@ -141,7 +142,7 @@ def serve(
                 node_id=settings.node.id,
                 bootstrap_disk_id=disk_id if creates_cluster else None,
                 join_disk_id=disk_id if join else None,
-                join_incarnation=settings.cluster.incarnation,
+                join_incarnation=find_incarnation_to_start_with(loaded),
             )
             if init_only:
                 if creates_cluster:

@@ -34,6 +34,7 @@ from garbagetruck.cluster.config.loading import SET_THE_VARIABLE, LoadedSettings
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 from garbagetruck.cluster.node.compose import LAST_AUTHORITY, NodeParts
+from garbagetruck.cluster.node.incarnations import find_required_incarnation
 from garbagetruck.cluster.node.preflight import (
     check_api_certificate,
     check_authorities_are_separate,
@@ -162,8 +163,9 @@ class RestartCheck:
 
     def _find_data_folder_problems(self, settings: NodeSettings) -> Iterator[str]:
         folder = DataFolder(settings.node.data_dir)
+        incarnation = find_required_incarnation(self._latest, self._node.core.machine.founded_unix_ms)
         try:
-            folder.read_and_check_identity(settings.cluster.id, settings.node.id, settings.cluster.incarnation)
+            folder.read_and_check_identity(settings.cluster.id, settings.node.id, incarnation)
             folder.check_api_still_exposed(
                 loopback_only=all(each.is_loopback for each in settings.client_listeners.values())
             )

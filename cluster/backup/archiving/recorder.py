@@ -297,8 +297,7 @@ class Recorder(ApplyListener):
         first_clock_ms = self._backlog.first.clock_ms
         from_ms = self._to_wall_ms(first_clock_ms)
         to_ms = self._to_wall_ms(first_clock_ms + 1)
-        was_restored = self.machine.incarnation > 1
-        if was_restored and to_ms > from_ms + 1:
+        if self.machine.was_ever_restored and to_ms > from_ms + 1:
             return Gap(from_ms, to_ms, RESTORED)
         return None
 

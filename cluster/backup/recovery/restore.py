@@ -482,7 +482,10 @@ async def _run_storage_restore(
         if not wanted.old_cluster_is_dead:
             watch_ms = max(WATCH_MS_MIN, WATCH_INTERVALS * section.archive_interval_ms)
             base = await find_snapshot_and_watch_for_writes(storage, found, level, watch_ms)
-        number = choose_incarnation(wanted.incarnation, reserved[-1].incarnation.number)
+        highest = reserved[-1].incarnation.number
+        # The configured number must rise, too, or the data folders from before this restore could still start.
+        next_number = max(highest, settings.cluster.incarnation) + 1
+        number = choose_incarnation(wanted.incarnation or next_number, highest)
         incarnation = Incarnation(number, random.randbytes(ID_BYTES).hex())
         await storage.incarnations.reserve(incarnation, by=f"a restore by {settings.node.id}")
         # The `reserve` call has blocked the old cluster's writes. Plan again, to include what it wrote until then.

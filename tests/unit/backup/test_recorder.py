@@ -328,6 +328,21 @@ async def test_history_that_begins_after_a_restore_has_its_gap(cluster):
     assert [(each.from_ms, each.to_ms) for each in cluster.extent.gaps] == [(stopped_ms, stopped_ms + DAY_MS + 1)]
 
 
+async def test_history_of_a_cluster_founded_with_a_later_incarnation_has_no_gap(cluster):
+    state = State()
+    machine = Machine(state)
+    for payload in cluster.log.payloads:
+        machine.apply(payload)
+    for each in state, cluster.state:
+        each.incarnation = 2
+    await cluster.storage.incarnations.reserve(Incarnation(2, FIRST.id), by="n1")
+    founder_node = Node(cluster, leads=True, state=state)
+    cluster.log.wall_ms += DAY_MS
+    cluster.log.enter_epoch()
+    await cluster.run(1, founder_node)
+    assert cluster.reasons == []
+
+
 async def test_disk_rollback_leaves_gap(cluster):
     await cluster.run(10, await recording(cluster))
     stopped_ms = cluster.log.wall_ms

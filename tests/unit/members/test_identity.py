@@ -249,6 +249,13 @@ def test_a_node_joins_the_configured_incarnation(tmp_path: Path) -> None:
     assert made.incarnation == serve(tmp_path).incarnation == 2
 
 
+def test_a_cluster_is_founded_with_the_configured_incarnation(tmp_path: Path) -> None:
+    for disk_id in "disk-1", None:
+        with DataFolder(tmp_path) as folder:
+            found = folder.open(cluster_id="tests", node_id="n1", bootstrap_disk_id=disk_id, join_incarnation=2)
+        assert (found.incarnation, found.joined) == (2, False)
+
+
 def test_join_refuses_folder_of_earlier_incarnation(tmp_path: Path) -> None:
     """A node that joined without the number and sets it later would be refused for ever, with no explanation."""
     join(tmp_path)
