@@ -60,6 +60,7 @@ from garbagetruck.cli.commands.host_names import (
     sort_prefix_matches_first,
 )
 from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.locating import hints_if_empty, print_hints_for_no_match
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import TO_ERASE, add_full_commands, format_erasing_advice, format_inline_command
 from garbagetruck.cli.output.events import format_local_or_cluster_time
@@ -240,13 +241,14 @@ def list_(
         return invocation.list_cleanups(truck, states, size, all_namespaces=invocation.all_namespaces, **filters)
 
     if ResourceState.CLEANED in states:
-        _print_finished_cleanups(invocation, list_matching_cleanups)
-    else:
+        _print_finished_cleanups(invocation, list_matching_cleanups, target)
+        return
+    with hints_if_empty(invocation, shapes.to_json, names=(invocation.prefix,), target=target) as shape:
         print_listing(
             invocation,
             "cleanups",
             list_matching_cleanups,
-            shapes.to_json,
+            shape,
             _with_full_commands(invocation, COLUMNS),
             "resource",
         )
@@ -290,10 +292,15 @@ def _parse_states(texts: list[str], *, implies_done: bool) -> list[ResourceState
     return [ResourceState.CLEANED]
 
 
-def _print_finished_cleanups(invocation: Invocation, listing: Callable[[Truck, int], Listing[PendingCleanup]]) -> None:
+def _print_finished_cleanups(
+    invocation: Filtered, listing: Callable[[Truck, int], Listing[PendingCleanup]], target: str
+) -> None:
     """Print the finished cleanups, and how far back the cluster's record of them reaches."""
     done = partial(shapes.to_json, shape=shapes.DONE)
-    reach = print_listing(invocation, "cleanups", listing, done, RECORD_COLUMNS, "resource", closing=shapes.to_json)
+    with hints_if_empty(invocation, done, names=(invocation.prefix,), target=target) as shape:
+        reach = print_listing(
+            invocation, "cleanups", listing, shape, RECORD_COLUMNS, "resource", closing=shapes.to_json
+        )
     if invocation.output.is_structured:
         return
     since = format_local_or_cluster_time(reach["record_since_at"], reach["record_since_ms"])
@@ -708,7 +715,7 @@ async def _print_warnings_and_fetch_resource(truck: Truck, invocation: Invocatio
             print_note(
                 f"Warning: {resource}: {shapes.describe_trash_status(shapes.to_json(story.resource))}. {TO_PURGE}"
             )
-        if story.kept:
+        if story.kept and not story.is_by_target:
             erase = format_erasing_advice(with_resource_context(invocation, resource, cleanups_blocked_by_keep(story)))
             print_note(f"Warning: something named {resource} was kept, so it stays. {erase}")
         if story.resource and story.resource.in_doubt:
@@ -994,6 +1001,7 @@ def _apply_verdict_to_matching_cleanups(
 def _explain_no_matches(invocation: Bulk, verdict: Verdict) -> None:
     which = "resources without a lease" if verdict is Verdict.NOW else "dead letters"
     print_note(f"Nothing matches. This command looks only at {which} in namespace {invocation.namespace}.")
+    print_hints_for_no_match(invocation, names=(invocation.prefix,))
     print_note(
         f"{format_inline_command(invocation, 'cleanup list -A')} shows the other cleanups, and their last errors."
     )

@@ -27,6 +27,7 @@ from garbagetruck.cli.arguments.flags import (
     validate_choices,
 )
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_with_client, with_namespace_column
+from garbagetruck.cli.locating import print_hints_for_no_match
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, ListPrinter, format_local_time, print_note
@@ -119,6 +120,8 @@ def search_history(
         **parse_time_range(since, until),
     )
     printer.finish(found.next_page_token, **shapes.to_json(found), **asdict(sums))
+    if not printer.printed:
+        print_hints_for_no_match(invocation, names=(prefix,), target=target)
     if not invocation.output.is_structured:
         hints = _suggest_wider_searches(invocation, target, cause, has_rows=bool(printer.printed))
         print_note(*sums.format_summary(), *_describe_history_coverage(invocation, found), *hints)

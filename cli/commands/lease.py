@@ -35,6 +35,7 @@ from garbagetruck.cli.arguments.flags import (
 from garbagetruck.cli.arguments.host_root import Hosting
 from garbagetruck.cli.calling import allow_unusable_token, list_across_namespaces, print_listing, run_with_client
 from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.locating import hints_if_empty, warn_if_name_is_target
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import format_erasing_advice, format_inline_command
 from garbagetruck.cli.output.errors import describe_error, exit_code
@@ -170,6 +171,8 @@ def acquire(
 
     async def acquire_lease(truck: Truck) -> shapes.Fields:
         lease, _ = await _acquire_lease_and_print_warnings(truck, invocation, resource, **lease_options)
+        if not lease_options["cleanup"]:
+            await warn_if_name_is_target(invocation, truck)
         return shapes.lease_to_json(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
     fields = run_with_client(allow_unusable_token(invocation), acquire_lease)
@@ -407,14 +410,9 @@ def list_(
         )
 
     invocation = allow_unusable_token(invocation)  # a script may pipe this list into `lease renew`
-    print_listing(
-        invocation,
-        "leases",
-        list_across_namespaces(invocation, list_matching_leases),
-        shapes.lease_to_json,
-        (*COLUMNS, KIND),
-        "id",
-    )
+    listing = list_across_namespaces(invocation, list_matching_leases)
+    with hints_if_empty(invocation, shapes.lease_to_json) as shape:
+        print_listing(invocation, "leases", listing, shape, (*COLUMNS, KIND), "id")
 
 
 def _print_lease_results(

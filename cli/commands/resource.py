@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
@@ -41,6 +42,7 @@ from garbagetruck.cli.calling import (
 )
 from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.locating import hints_if_empty, locate_after_error, print_hints_for_no_match
 from garbagetruck.cli.output import events, shapes
 from garbagetruck.cli.output.advice import (
     add_full_commands,
@@ -105,6 +107,7 @@ COLUMNS = (
 )
 Prefix = Annotated[str, filter_option(help="Only resources whose names have this prefix.")]
 Name = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource.")]
+NameOrPath = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the resource, or a path or URL.")]
 
 
 @command(
@@ -147,9 +150,9 @@ def list_(
             found = _filter_listing(found, lambda each: each.in_doubt or each.state in chosen)
         return _filter_by_hold(found, hold)
 
-    print_listing(
-        invocation, "resources", list_across_namespaces(invocation, list_resources), shapes.to_json, COLUMNS, "resource"
-    )
+    listing = list_across_namespaces(invocation, list_resources)
+    with hints_if_empty(invocation, shapes.to_json, names=(prefix, search)) as shape:
+        print_listing(invocation, "resources", listing, shape, COLUMNS, "resource")
 
 
 @command(app, "get", examples=["garbagetruck resource get uploads/42 -o yaml"])
@@ -269,6 +272,7 @@ def _remove_holds_by_prefix(invocation: Invocation, hold_id: str, prefix: str) -
     held = run_with_client(invocation, find_held_resources)
     names = [each.name for each in held]
     if not names:
+        print_hints_for_no_match(invocation, names=(prefix,))
         fail(f"no matching resource in namespace {invocation.namespace} has the hold {hold_id}", Exit.NOT_FOUND)
     chosen = counted(len(names), "resource")
     left = iter(names)
@@ -325,12 +329,12 @@ def _filter_listing(listing: Listing[Resource], matches: Callable[[Resource], bo
     "explain",
     examples=["garbagetruck resource explain uploads/42", "garbagetruck resource explain uploads/42 -o json"],
 )
-def explain(invocation: Invocation, context: typer.Context, resource: Name) -> None:
+def explain(invocation: Invocation, context: typer.Context, resource: NameOrPath) -> None:
     """Explain why a resource was or was not cleaned.
 
     It shows the resource's leases, cleanup attempts and keeps, what blocks its cleanup, and what operators did. This
-    also works for some time after the cleanup. Unless you name a namespace, a path or an s3:// URL is also looked up in
-    the other namespaces that you may see.
+    also works for some time after the cleanup. Given a path or a URL, it finds the resource, whatever its name is.
+    Unless you name a namespace, it then also looks in the other namespaces that you may see.
     """
     has_explicit_namespace = getattr(context.get_parameter_source("namespace"), "name", "") != "DEFAULT"
     is_text = invocation.output in {Output.TABLE, Output.WIDE}
@@ -338,8 +342,9 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
     async def fetch_resource_explanation(truck: Truck) -> tuple[Invocation, Story]:
         try:
             story = await truck.resources.explain(resource)
-        except (NotFound, PermissionDenied):
-            if has_explicit_namespace or (found := await locate_resource(invocation, truck)) is None:
+        except (NotFound, PermissionDenied) as error:
+            found = await locate_after_error(invocation, truck, error)
+            if found is None or (has_explicit_namespace and found[0].namespace != invocation.namespace):
                 raise
             print_note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
             return found
@@ -358,7 +363,7 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
         path = Path(resource)
         exists_locally = not path.is_absolute() and os.path.lexists(path.parent if path.parent.parts else path)
         if ended.exit_code == Exit.NOT_FOUND and exists_locally:
-            print_note(f"A temporary file's resource is named after its absolute path: {os.path.realpath(path)}")
+            print_note(f"It was also looked up by its absolute path: {os.path.realpath(path)}")
         raise
     resource = invocation.resource
     if is_text:
@@ -366,7 +371,7 @@ def explain(invocation: Invocation, context: typer.Context, resource: Name) -> N
         for line in format_explanation_lines(invocation, story):
             print_data(printable(line))
     else:
-        print_record(invocation.output, explanation_to_json(resource, story), (), "name")
+        print_record(invocation.output, explanation_to_json(_get_explained_name(resource, story), story), (), "name")
 
 
 @command(
@@ -424,6 +429,11 @@ TRASH_MAY_DIFFER = (
 )
 
 
+def _get_explained_name(asked: str, story: Story) -> str:
+    """Return the name of the resource that the story is about. If `asked` is a path, that may be another name."""
+    return story.owner if story.is_by_target and story.owner else asked
+
+
 def explanation_to_json(name: str, story: Story) -> shapes.Fields:
     """Return the JSON output of `resource explain`."""
     fields: shapes.Fields = {"name": name} | shapes.to_json(story)
@@ -461,11 +471,13 @@ def format_explanation_lines(invocation: Invocation, story: Story) -> list[str]:
         here = shapes.describe_trash_status({"trash_until_at": shapes.format_utc_or_none(until_ms)})
         summary = summary.replace(f"in the trash until {format_moment(until_ms)}", here)
     lines = [f"{invocation.resource}: {summary}"]
+    invocation = replace(invocation, resource=_get_explained_name(invocation.resource, story))
     if trash_times:
         lines.append(TRASH_MAY_DIFFER)
     if story.kept:
         when = f" on {shapes.format_unix_ms_as_local_time(story.kept_wall_ms)}" if story.kept_wall_ms else ""
-        lines += ["", f"A thing of this name was kept{when}, and is not cleaned. {format_erasing_advice(invocation)}"]
+        what = "It" if story.is_by_target and story.resource is None else "A thing of this name"
+        lines += ["", f"{what} was kept{when}, and is not cleaned. {format_erasing_advice(invocation)}"]
     resource = story.resource
     if resource is not None:
         lines += ["", *_resource_detail_lines(resource)]

@@ -20,6 +20,7 @@ from garbagetruck.base.waits import Wait, format_keep_all_pipeline
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, filter_option
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
+from garbagetruck.cli.locating import print_owner_of_path
 from garbagetruck.cli.output import events, shapes
 from garbagetruck.cli.output.advice import add_full_commands, complete_words, iter_connection_flags
 from garbagetruck.cli.output.render import (
@@ -368,6 +369,7 @@ def watch(
     async def print_events(truck: Truck) -> None:
         # Fail within --timeout if no node answers. After that, wait through failovers.
         await truck.status()
+        await print_owner_of_path(invocation, truck)
         stream = truck.watch(
             from_index=from_, all_namespaces=all_namespaces, resource=resource, types=tuple(type or ())
         )

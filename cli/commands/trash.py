@@ -221,6 +221,12 @@ def _open_trash(root: str) -> Iterator[RootTrash]:
 def _find_selected_entries(trash: RootTrash, selection: Selection) -> Selected:
     """Find the selected entries, and print a note about each entry whose original path is unknown."""
     found = select_entries(trash, selection)
+    for entry in trash.entries() if found.missing else ():
+        if entry.note is not None and entry.note.resource in found.missing and entry.note.resource != entry.path:
+            print_note(
+                f"{printable(entry.note.resource)} was taken as a path, but is the name of a resource."
+                f" Its path in the root is {printable(entry.path)}"
+            )
     for entry in found.pathless:
         print_note(
             f"The path of an entry is unknown, so choose it by a time or with --all: {trash.path_in_trash(entry)}"

@@ -115,7 +115,7 @@ SHAPES: Mapping[type, Shape] = {
     client.ExpectedEnd: Shape(null_if_empty="at_ms", only_if_set="asks_first", moment=_format_with_milliseconds),
     client.CleanupStep: Shape(inlined="cleanup", only_if_set="trash_until_at"),
     client.Page: Shape(null_if_empty="record_since_ms", left_out="items next_page_token"),
-    client.Story: Shape(null_if_empty="embargo_until_ms"),
+    client.Story: Shape(null_if_empty="embargo_until_ms", only_if_set="owner is_by_target"),
     client.Obstacle: Shape(null_if_empty="until_ms"),
     client.Event: Shape(only_if_set=EVERY_KEY),
     client.History: Shape(left_out="rows next_page_token", moment=_format_with_milliseconds),

@@ -329,7 +329,8 @@ class Resources(Service):
             The id of the hold, which `unhold` takes.
 
         Raises:
-            ResourceNotFound: There is no such resource.
+            ResourceNotFound: There is no such resource. If it was kept, it needs no hold, and the error's `metadata`
+                has the key "kept".
             ResourceBeingCleaned: The resource's cleanup has already started.
             HoldConflict: The resource has a hold with this id and a different reason.
             QuotaExceeded: The resource has too many holds.
@@ -412,7 +413,8 @@ class Resources(Service):
         """Explain why a resource was cleaned, will be cleaned, or is not being cleaned.
 
         Args:
-            resource: The name of the resource.
+            resource: The name of the resource. If no resource has that name, it may also be the absolute path or the
+                URL of a thing that is tracked, was cleaned or is kept. `Story.owner` then names its resource.
             stale: Let the node answer from its own state, which needs no leader but may be out of date.
             timeout: The timeout in seconds, retries included. None uses the client's default.
 

@@ -300,7 +300,10 @@ export interface Truck extends TemporaryCalls, AsyncDisposable {
   getLease(lease: string | Lease, options?: ReadOptions): Promise<LeaseRecord>;
   /** Read a resource with its leases and holds. Rejects with RESOURCE_NOT_FOUND, also once it is kept and unleased. */
   getResource(resource: string, options?: ReadOptions): Promise<ResourceRecord>;
-  /** Why a resource was, was not, or will be cleaned. Rejects with RESOURCE_NOT_FOUND if nothing is known of it. */
+  /**
+   * Why a resource was, was not, or will be cleaned. It also takes an absolute path or a URL in place of the name.
+   * Rejects with RESOURCE_NOT_FOUND if nothing is known of it.
+   */
   explain(resource: string, options?: ReadOptions): Promise<Story>;
   /** The active leases. */
   listLeases(

@@ -141,6 +141,10 @@ export interface Story {
   resource: ResourceRecord | null;
   /** One sentence for people. */
   summary: string;
+  /** The name of another resource whose target is, was or contains the requested path or URL. Empty: none is known. */
+  owner: string;
+  /** True if no resource has the requested name, so that this story is about the thing at that path or URL. */
+  isByTarget: boolean;
   /** What keeps it from being cleaned now. `kind` is such as "lease", "grace" or "hold". */
   obstacles: { kind: string; description: string; untilMs: ClusterTime | null; advice: string[] }[];
   /** The oldest first. */

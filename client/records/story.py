@@ -50,3 +50,7 @@ class Story:
     """True if the cluster remembers that a resource of this name was kept."""
     kept_wall_ms: int = 0
     """The time at which the resource was kept, in milliseconds since 1970, or 0 if unknown."""
+    owner: str = ""
+    """The name of another resource whose target is, was or contains the requested path or URL, or "" if unknown."""
+    is_by_target: bool = False
+    """True if no resource has the requested name, so that this story is about the thing at that path or URL."""

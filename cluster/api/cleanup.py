@@ -10,7 +10,7 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.targets import matches_search, normalize_for_search
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
-from garbagetruck.cluster.api import errors, pages, translate
+from garbagetruck.cluster.api import errors, owners, pages, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
@@ -35,7 +35,7 @@ from garbagetruck.cluster.machine.operations import (
     SetFleetBrake,
     SettleCleanup,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Outcome, Reason, Refused, ResourceChanged
+from garbagetruck.cluster.machine.outcomes import Acknowledged, Outcome, Reason, Refused
 from garbagetruck.cluster.machine.queries import Page, Queries, ResourceFilter
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
@@ -92,8 +92,10 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
     missing = await find_missing_handlers(call)
     view = await call.read(request.consistency)
     resource = view.machine.resource(call.namespace, request.resource)
+    if resource is None:
+        raise errors.from_refusal(owners.build_not_found_refusal(call, view.machine, request.resource))
     if not isinstance(resource, Resource):
-        gone = "" if resource is None else f": its cleanup is over ({translate.describe_cleanup_outcome(resource)})"
+        gone = f": its cleanup is over ({translate.describe_cleanup_outcome(resource)})"
         raise errors.from_reason(
             "RESOURCE_NOT_FOUND",
             f"no resource {request.resource!r} in namespace {call.namespace!r}{gone}",
@@ -121,7 +123,7 @@ async def retry(call: Call, request: cleanup_pb2.RetryRequest) -> cleanup_pb2.Re
         OperatorVerdict.RETRY,
         "",
     )
-    outcome = await call.submit(call.node.machine.to_compatible_verdict(verdict), ResourceChanged)
+    outcome = await owners.submit_for_resource(call, call.node.machine.to_compatible_verdict(verdict))
     return cleanup_pb2.RetryResponse(revision=outcome.revision)
 
 
@@ -134,7 +136,7 @@ async def discard(call: Call, request: cleanup_pb2.DiscardRequest) -> cleanup_pb
         request.resource,
     )
     verdict = SettleCleanup(*common, OperatorVerdict.DISCARD, request.reason)
-    await call.submit(call.node.machine.to_compatible_verdict(verdict), ResourceChanged)
+    await owners.submit_for_resource(call, call.node.machine.to_compatible_verdict(verdict))
     return cleanup_pb2.DiscardResponse()
 
 
@@ -151,7 +153,7 @@ async def settle(call: Call, request: cleanup_pb2.SettleRequest) -> cleanup_pb2.
         request.generation,
         request.revision,
     )
-    outcome = await call.submit(operation, ResourceChanged)
+    outcome = await owners.submit_for_resource(call, operation)
     return cleanup_pb2.SettleResponse(revision=outcome.revision, waits=outcome.state is ResourceState.CLAIMED)
 
 
@@ -198,11 +200,22 @@ async def batch_settle(call: Call, request: cleanup_pb2.BatchSettleRequest) -> c
             refusals[position] = Refused(Reason.PERMISSION_DENIED, error.message)
     sent = {position: each for position, each in enumerate(operations) if position not in refusals}
     if sent:
-        outcomes = await call.commit_items(list(sent.values()))
-        refusals |= {at: each for at, each in zip(sent, outcomes, strict=True) if isinstance(each, Refused)}
+        refusals |= await _commit_verdicts(call, sent)
     return cleanup_pb2.BatchSettleResponse(
         settled=len(operations) - len(refusals), errors=await call.build_item_errors(sorted(refusals.items()))
     )
+
+
+async def _commit_verdicts(call: Call, verdicts: Mapping[int, SettleCleanup]) -> dict[int, Refused]:
+    """Commit the verdicts, which are given by their position in the request, and return the refusals by position."""
+    outcomes = await call.commit_items(list(verdicts.values()))
+    refusals: dict[int, Refused] = {}
+    for position, outcome in zip(verdicts, outcomes, strict=True):
+        if isinstance(outcome, Refused):
+            refusals[position] = owners.reword_not_found(call, call.node.machine, verdicts[position].resource, outcome)
+            if len(refusals) % ITEMS_PER_SLICE == 0:
+                await call.node.budget.wait()
+    return refusals
 
 
 async def pause(call: Call, request: cleanup_pb2.PauseRequest) -> cleanup_pb2.PauseResponse:
@@ -499,7 +512,7 @@ def _build_common_filter(
     name = request.resource
     prefix = request.name_prefix
     handler = request.handler
-    target = normalize_for_search(call.node.cleanups.normalize_search_target(request.target))
+    target = normalize_for_search(owners.normalize_search_text(call, request.target))
     outcomes = frozenset(request.outcomes)
 
     def matches_filters(each: Resource | Tombstone) -> bool:

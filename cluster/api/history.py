@@ -11,7 +11,7 @@ if the search ran out of time.
 import asyncio
 import re
 
-from garbagetruck.cluster.api import errors, pages
+from garbagetruck.cluster.api import errors, owners, pages
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.errors import StorageAbsent, StorageAway
 from garbagetruck.cluster.gateway import HistoryCursor, HistorySource
@@ -41,7 +41,7 @@ async def list_history(call: Call, request: history_pb2.ListHistoryRequest) -> h
     size = pages.page_size(request.page_size)
     until_ms, after = _parse_page_token(request)
     wanted = _validate_and_normalize_filters(request)
-    wanted.target = call.node.cleanups.normalize_search_target(wanted.target)
+    wanted.target = owners.normalize_search_text(call, wanted.target)
     if (history := call.node.history) is None:
         raise StorageAbsent(NO_STORAGE, advice="cleanup list --state done")
     await _require_namespace(call)

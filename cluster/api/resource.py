@@ -5,8 +5,9 @@ import dataclasses
 import xxhash
 from msgspec.structs import replace
 
-from garbagetruck.cluster.access.grants import OPERATE
-from garbagetruck.cluster.api import errors, pages, translate
+from garbagetruck.base.targets import is_location
+from garbagetruck.cluster.access.grants import OPERATE, READ
+from garbagetruck.cluster.api import errors, owners, pages, translate
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.questions import find_question
@@ -15,8 +16,8 @@ from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState, Tombstone
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import BoundStories, Caller, ForgetResource, PlaceHold, RemoveHold
-from garbagetruck.cluster.machine.outcomes import Acknowledged, ResourceChanged
-from garbagetruck.cluster.machine.queries import Page, ResourceFilter
+from garbagetruck.cluster.machine.outcomes import Acknowledged
+from garbagetruck.cluster.machine.queries import Page, ResourceFilter, Story
 from garbagetruck.v1 import lease_pb2, resource_pb2
 
 LISTED_STATES = frozenset(ResourceState) - {ResourceState.CLEANED}
@@ -34,9 +35,7 @@ async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> 
     view = await call.read(request.consistency)
     resource = view.machine.resource(call.namespace, request.resource)
     if resource is None:
-        raise errors.from_reason(
-            "RESOURCE_NOT_FOUND", f"no resource {request.resource!r} in namespace {call.namespace!r}", field="resource"
-        )
+        raise errors.from_refusal(owners.build_not_found_refusal(call, view.machine, request.resource))
     leases = _lease_messages(resource, view) if isinstance(resource, Resource) else []
     question = find_question(call.node.cleanups, resource)
     message = translate.resource_message(resource, view, leases, _missing_handler_obstacle(resource, missing), question)
@@ -98,7 +97,7 @@ async def hold(call: Call, request: resource_pb2.HoldRequest) -> resource_pb2.Ho
     if not call.rights.effective_grant.can(OPERATE) and call.node.machine.features.callers:
         # A resource can have only so many holds. Recording the caller stops one caller from using all of them.
         operation = replace(operation, caller=Caller(call.resolve_actor_name()))
-    outcome = await call.submit(operation, ResourceChanged)
+    outcome = await owners.submit_for_resource(call, operation)
     return resource_pb2.HoldResponse(hold_id=hold_id, revision=outcome.revision, timed=bool(request.duration_ms))
 
 
@@ -119,7 +118,7 @@ async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb
                 call.rights.deny(f'remove the hold "{each.id}"', ("its own holds",))
         if call.rights.enforced:  # The hold may be replaced meanwhile, so the state machine checks its owner again.
             operation = replace(operation, caller=Caller(call.resolve_actor_name()))
-    outcome = await call.submit(operation, ResourceChanged)
+    outcome = await owners.submit_for_resource(call, operation)
     return resource_pb2.UnholdResponse(revision=outcome.revision)
 
 
@@ -137,7 +136,7 @@ async def forget(call: Call, request: resource_pb2.ForgetRequest) -> resource_pb
         request.reason,
         request.force,
     )
-    await call.submit(operation, ResourceChanged)
+    await owners.submit_for_resource(call, operation)
     return resource_pb2.ForgetResponse()
 
 
@@ -147,14 +146,73 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     await call.require_namespace()
     missing_handlers = await find_missing_handlers(call)
     view = await call.read_for_expensive_query(request.consistency)
-    story = view.machine.build_story(call.namespace, request.resource, view.clock_ms)
+    name = request.resource
+    may_see_name = call.rights.may_see(call.namespace, name)
+    story = view.machine.build_story(call.namespace, name, view.clock_ms) if may_see_name else None
+    found = owners.find_owner_or_keep(call, view.machine, name)
+    is_owned = found is not None and found.owner is not None
+    if story is None and not is_owned:
+        found = owners.find_deletion(call, view.machine, name) or found
+    # A relative path is only a guess, and a request is never answered for another namespace.
+    meant = found if found is not None and found.namespace == call.namespace and is_location(name) else None
+    if story is None and meant is not None:
+        return _explain_target(call, request, view, missing_handlers, meant)
+    call.rights.require_access(READ, call.namespace, name)
     if story is None:
-        what = f"nothing is known of a resource {request.resource!r} in namespace {call.namespace!r}"
-        advice = "" if call.node.history is None else "cleanup history"
-        why = "it was never tracked, or is long gone"
-        if advice:
-            why += f"; `{advice}` reaches further back"
-        raise errors.from_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)
+        raise _nothing_known_error(call, name, found)
+    response = _explain_story(call, request, view, missing_handlers, story)
+    if meant is not None and meant.owner is not None and meant.owner.name != name:
+        response.owner = meant.owner.name
+        response.summary += f"; but taken as a path or URL, {meant.describe_owner()}"
+    return response
+
+
+def _nothing_known_error(call: Call, name: str, found: owners.Finding | None) -> errors.CallError:
+    """Return the error of `Explain` for an unknown name. `found` is what the name stands for as a path or URL."""
+    if found is not None:
+        return errors.from_refusal(owners.refuse_with_finding(call, name, found))
+    what = f"nothing is known of a resource {name!r} in namespace {call.namespace!r}"
+    advice = "" if call.node.history is None else "cleanup history"
+    why = "it was never tracked, or is long gone"
+    if is_location(name):
+        why = "no resource that you may see there has it as its name or its target, or it is long gone"
+    if advice:
+        why += f"; `{advice}` reaches further back"
+    return errors.from_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)
+
+
+def _explain_target(
+    call: Call, request: resource_pb2.ExplainRequest, view: ReadView, missing: MissingHandlers, found: owners.Finding
+) -> resource_pb2.ExplainResponse:
+    """Explain the thing at the path or URL that the request gave in place of a resource's name."""
+    machine = view.machine
+    owner = found.owner
+    name = machine.find_name_of_keep(found.namespace, found.target) if owner is None else owner.name
+    name = name if name and call.rights.may_see(found.namespace, name) else ""
+    story = machine.build_story(found.namespace, name, view.clock_ms) if name else None
+    # The name may belong to a later resource by now, whose story says nothing about this target.
+    generation = story.record.generation if story and story.record else 0
+    if story is not None and generation == (owner.generation if owner else 0):
+        response = _explain_story(call, request, view, missing, story)
+    elif isinstance(owner, Tombstone):
+        response = resource_pb2.ExplainResponse(summary=translate.summarize_finished_cleanup(owner, view))
+    else:
+        response = resource_pb2.ExplainResponse(summary="nothing cleans it, and a hold does not apply", kept=True)
+    if owner is not None:
+        lead = found.describe_owner()
+    elif name:
+        lead = f"it is permanent, because it was kept as resource {name!r}"
+    else:
+        lead = "it is permanent, because it or a folder above it was kept"
+    response.summary = f"{lead}; {response.summary}"
+    response.owner = name
+    response.is_by_target = True
+    return response
+
+
+def _explain_story(
+    call: Call, request: resource_pb2.ExplainRequest, view: ReadView, missing_handlers: MissingHandlers, story: Story
+) -> resource_pb2.ExplainResponse:
     if story.record is not None and request.generation not in (0, story.record.generation):
         current = story.record.generation
         raise errors.from_reason(

@@ -10,6 +10,7 @@ from enum import Enum, auto
 from functools import cache
 from typing import Any, NamedTuple
 
+from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.access.grants import ADMIN, ALL, LEASE, ROLES, Grant, Mode
 from garbagetruck.cluster.access.guard import Access, Caller, Credentials
 from garbagetruck.cluster.api import errors
@@ -73,6 +74,8 @@ class Right(NamedTuple):
 
     A call is then audited only if it acts on behalf of another holder, or on all leases of a holder.
     """
+    takes_locations: bool = False
+    """True if the request's `resource` may also be a path or URL. The method then checks access to the resource."""
 
 
 class Rights:
@@ -175,6 +178,8 @@ class Rights:
         verb = _choose_verb_to_check(right.verbs, grant.role)
         if resource and (getattr(request, "ticket", "") or (hasattr(request, "place") and request.HasField("place"))):
             resource = ""  # Given a ticket or a file's location, the method itself checks access to the resource.
+        if right.takes_locations and is_location(resource):
+            resource = ""
         everywhere = right.scope is Scope.CLUSTER or (
             _has_all_namespaces_field(request.__class__) and request.all_namespaces
         )

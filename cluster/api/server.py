@@ -104,7 +104,7 @@ METHODS: Mapping[str, Row] = {
     "ResourceService.Hold": (resource.hold, HOLDS),
     "ResourceService.Unhold": (resource.unhold, HOLDS),
     "ResourceService.Forget": (resource.forget, OPERATES),
-    "ResourceService.Explain": (resource.explain, READS),
+    "ResourceService.Explain": (resource.explain, Right((READ,), Scope.PART, takes_locations=True)),
     "ResourceService.BoundStories": (resource.bound_stories, ADMINISTERS_CLUSTER),
     "ResourceService.InspectTargets": (targets.inspect_targets, Right((READ,), Scope.ANYWHERE)),
     "CleanupService.ListCleanups": (cleanup.list_cleanups, READS),

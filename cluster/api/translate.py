@@ -587,6 +587,11 @@ def _summarize_cleaned_resource(cleaned: Tombstone, story: Story, view: ReadView
     return f"cleaned {when}"
 
 
+def summarize_finished_cleanup(cleaned: Tombstone, view: ReadView) -> str:
+    """Summarize one finished cleanup, of whose resource nothing else is remembered."""
+    return f"its cleanup ended {_format_age(cleaned.cleaned_ms, view)} ago: {describe_cleanup_outcome(cleaned)}"
+
+
 def _summarize_kept_resource(story: Story, last: Event | None, view: ReadView) -> str:
     """Summarize what happened to a resource that is no longer tracked because its target was made permanent."""
     ended = ""

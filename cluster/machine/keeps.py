@@ -199,6 +199,20 @@ def oldest_keep_of_name_ms(state: State, namespace: str, name: str) -> int | Non
     return next((each.kept_s * 1_000 for each in found if each.name == fingerprint), None)
 
 
+def find_name_of_keep(state: State, namespace: str, target: str) -> str:
+    """Return the resource name under which the namespace kept this target, or "" if that is no longer known.
+
+    A keep stores only a hash of its name. So this scans the events and ended leases for those of the same second.
+    """
+    keep = next(state.keeps.find_within(namespace, _target_fingerprints(state, target).itself, NOTHING), None)
+    if keep is None:
+        return ""
+    of_events = (each.resource for each in state.events if each.at_ms // 1_000 == keep.kept_s)
+    of_leases = (each.resource for each in state.ended_leases.values() if each.ended_ms // 1_000 == keep.kept_s)
+    names = chain(of_events, of_leases)
+    return next((each for each in names if _name_fingerprint(state, namespace, each) == keep.name), "")
+
+
 def is_name_kept(state: State, namespace: str, name: str) -> bool:
     """Return True if a resource with this name was made permanent.
 

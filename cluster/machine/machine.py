@@ -24,6 +24,7 @@ from garbagetruck.cluster.machine import (
     departures,
     features,
     forms,
+    keeps,
     leases,
     lockouts,
     membership,
@@ -40,11 +41,13 @@ from garbagetruck.cluster.machine import (
     validation,
 )
 from garbagetruck.cluster.machine.endings import Ending
+from garbagetruck.cluster.machine.indexes import parent_paths
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
     EventType,
     Namespace,
     Resource,
+    Tombstone,
 )
 from garbagetruck.cluster.machine.operations import (
     Batch,
@@ -133,6 +136,24 @@ class Machine(Queries):
         other = self._state.resources.find_similar_name(namespace, name)
         own = self._state.resources.get((namespace, name)) if other else None
         return other if own is None or own.generation == token else ""
+
+    def is_name_kept(self, namespace: str, name: str) -> bool:
+        """Return True if the cluster remembers that a resource of this name was kept."""
+        return keeps.is_name_kept(self._state, namespace, name)
+
+    def find_name_of_keep(self, namespace: str, target: str) -> str:
+        """Return the name under which this target was kept, or "" if it is unknown. This scans the recent events."""
+        return keeps.find_name_of_keep(self._state, namespace, target)
+
+    def deletions_of_target(self, namespace: str, target: str) -> list[Tombstone]:
+        """Return the namespace's finished cleanups of this target or of a folder above it, the latest first.
+
+        This scans the whole record of deletions.
+        """
+        targets = {target, *parent_paths(target)}
+        record = self._state.deletions.values()
+        found = [each for each in record if each.namespace == namespace and each.cleanup.target in targets]
+        return sorted(found, key=lambda each: each.number, reverse=True)
 
     def is_comeback_attempt(self, namespace: str, name: str, generation: int, holder: str, session_id: str) -> bool:
         """Return True if an acquire tries to get this generation of a resource back after its lease expired.

@@ -3,6 +3,7 @@
 The search functions serve both the recent deletions in the cluster's state and the long-term history in the storage.
 """
 
+import re
 import unicodedata
 from collections.abc import Sequence
 from urllib.parse import unquote
@@ -11,6 +12,11 @@ TARGET_BYTES_MAX = 4_096
 """The maximum length of a target. The replicated state machine enforces it, so it must not change."""
 TARGET_SEGMENTS_MAX = 128
 """The maximum number of path segments in a target. The replicated state machine enforces it, so it must not change."""
+
+
+def is_location(text: str) -> bool:
+    """Return True if the text has the form of an absolute path, a URL or a target."""
+    return re.match(r"([a-z][a-z0-9+.-]*:)?/", text) is not None
 
 
 def normalize_for_search(target: str) -> str:

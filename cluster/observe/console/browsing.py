@@ -10,6 +10,7 @@ from typing import Any
 
 from aiohttp import web
 
+from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
 from garbagetruck.cluster.observe.console.pages import STATES, list_cleanup_problems, list_overdue_cleanups
@@ -49,6 +50,7 @@ async def resources(visit: Visit) -> Context:
     exact, kept = await _look_up_exact_name(visit, namespaces, text) if is_new_search else ([], [])
     exact_matches = exact + kept
     query = text.strip() or text
+    owners = await _look_up_path(visit, namespaces, query) if is_new_search and is_location(query) else []
     counts = {each: _count_resources_by_namespace(namespaces, each) for each in ("", *STATES)}
     found = await visit.fetch_rows(
         "ResourceService.ListResources",
@@ -66,19 +68,20 @@ async def resources(visit: Visit) -> Context:
     if is_new_search:
         deleted = await fetch_finished_cleanups(visit, visit.get("ns"), GLANCE_ROWS_MAX, target=query)
     is_search_complete = not found.more and len(namespaces.rows) <= EXACT_LOOKUP_NAMESPACES_MAX
-    if deleted and len(exact_matches) == 1 and is_search_complete:
+    if deleted and len(exact_matches) == 1 and is_search_complete and not owners:
         exact_namespace, _ = exact_matches[0]
         all_matches = {(each.namespace, each.resource) for each in deleted.rows} | rows.keys()
         if all_matches <= {(exact_namespace, text)}:
             raise web.HTTPSeeOther(build_resource_url(exact_namespace, text))
     # If a resource has exactly this name, the list of keeps can be omitted, because its own page shows its keep.
-    shows_keeps = is_new_search and (kept or not exact)
+    shows_keeps = is_new_search and (kept or not (exact or owners))
     return {
         "deleted": deleted,
         "namespaces": namespaces,
         "totals": {each: sum(numbers.values()) for each, numbers in counts.items()},
         "found": found,
         "kept": kept if shows_keeps else None,
+        "owners": owners,
         "asked_max": EXACT_LOOKUP_NAMESPACES_MAX,
     }
 
@@ -109,9 +112,23 @@ async def _look_up_exact_name(
             exact.append((name, known.resource))
         elif each.usage.keeps:
             story = await visit.call_or_none("ResourceService.Explain", namespace=name, resource=text)
-            if story and story.kept:
+            if story and story.kept and not story.is_by_target:
                 kept.append((name, story))
     return exact, kept
+
+
+async def _look_up_path(visit: Visit, namespaces: ListPart, path: str) -> list[tuple[str, Any]]:
+    """Return (namespace, `Explain` response) for each namespace that knows this path or URL under another name.
+
+    Only the first `EXACT_LOOKUP_NAMESPACES_MAX` namespaces are searched.
+    """
+    found = []
+    for name, _ in namespaces.rows[:EXACT_LOOKUP_NAMESPACES_MAX]:
+        if visit.is_allowed("read", name, path):
+            story = await visit.call_or_none("ResourceService.Explain", namespace=name, resource=path)
+            if story and (story.is_by_target or story.owner):
+                found.append((name, story))
+    return found
 
 
 async def namespaces(visit: Visit) -> Context:

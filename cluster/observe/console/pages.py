@@ -423,6 +423,8 @@ def _describe_handler_status(handler: Any) -> tuple[str, str]:
 async def resource(visit: Visit) -> Context:
     """Fetch the page of one resource: its state, its events, the available actions, and the outcome of its cleanup."""
     story = await _fetch_explanation(visit)
+    if story.is_by_target:  # The search says whose path this is. The actions of this page need a name.
+        raise web.HTTPSeeOther(build_url("/resources", ns=visit.get("ns"), q=visit.get("name")))
     record = story.resource
     contains_kept = any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
     state = format_enum_constant(resource_pb2.ResourceState.Name(record.state)) if record.state else ""

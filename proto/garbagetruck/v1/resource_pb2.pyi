@@ -824,7 +824,9 @@ class ExplainRequest(_message.Message):
     consistency: _header_pb2.ReadConsistency.ValueType
     """How fresh the answer has to be."""
     resource: _builtins.str
-    """The resource's name, 1 to 1,024 bytes."""
+    """The resource's name, 1 to 1,024 bytes. If nothing is known of that name, it may also be the absolute path, the
+    file:// or s3:// URL, or the target of a thing that the namespace tracks, has cleaned or keeps. Since version 0.8.
+    """
     generation: _builtins.int
     """Which generation: only the latest is remembered. 0: whichever that is."""
     def __init__(
@@ -858,6 +860,8 @@ class ExplainResponse(_message.Message):
     EMBARGO_UNTIL_MS_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     KEPT_WALL_MS_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    IS_BY_TARGET_FIELD_NUMBER: _builtins.int
     summary: _builtins.str
     """One sentence for people."""
     embargo_until_ms: _builtins.int
@@ -868,6 +872,12 @@ class ExplainResponse(_message.Message):
     """The cluster remembers that a resource of this name was kept."""
     kept_wall_ms: _builtins.int
     """When it was kept, to the second, in milliseconds since 1970. For people only. 0: not known."""
+    owner: _builtins.str
+    """The name of another resource that has, or had, the requested path or URL as its target, or a folder above it. Empty:
+    there is none, or its name is not remembered. Since version 0.8.
+    """
+    is_by_target: _builtins.bool
+    """No resource has the requested name, so this answer is about the thing at that path or URL, and about its `owner`."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """Where the answer comes from."""
@@ -902,10 +912,12 @@ class ExplainResponse(_message.Message):
         embargo_until_ms: _builtins.int = ...,
         kept: _builtins.bool = ...,
         kept_wall_ms: _builtins.int = ...,
+        owner: _builtins.str = ...,
+        is_by_target: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "resource", b"resource"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["embargo_until_ms", b"embargo_until_ms", "ended_leases", b"ended_leases", "header", b"header", "history", b"history", "kept", b"kept", "kept_wall_ms", b"kept_wall_ms", "obstacles", b"obstacles", "resource", b"resource", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["embargo_until_ms", b"embargo_until_ms", "ended_leases", b"ended_leases", "header", b"header", "history", b"history", "is_by_target", b"is_by_target", "kept", b"kept", "kept_wall_ms", b"kept_wall_ms", "obstacles", b"obstacles", "owner", b"owner", "resource", b"resource", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

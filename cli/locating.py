@@ -1,0 +1,107 @@
+"""Tells users when they gave a path where a command takes a resource's name, or a name where it takes a path.
+
+Only `resource explain` goes on with the resource that is found. Every other command only names it.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from garbagetruck.base.printing import printable
+from garbagetruck.base.targets import is_location
+from garbagetruck.cli.arguments.flags import Invocation
+from garbagetruck.cli.calling import locate_resource, run_with_client
+from garbagetruck.cli.output.advice import format_inline_command
+from garbagetruck.cli.output.render import Fields, print_note
+from garbagetruck.client import Story, Truck
+from garbagetruck.client.errors import GarbageTruckError
+
+
+async def locate_after_error(
+    invocation: Invocation, truck: Truck, error: GarbageTruckError
+) -> tuple[Invocation, Story] | None:
+    """Search for the thing that `explain` has not found under the typed name.
+
+    A relative path starts at the current folder. If nothing is known there, it starts at the root in which the node has
+    found something, and whose target `error` names.
+    """
+    found = await locate_resource(invocation, truck)
+    if found is None and "target" in error.metadata:
+        there = replace(invocation, namespace=error.metadata["owner_namespace"], resource=error.metadata["target"])
+        with suppress(GarbageTruckError):
+            found = there, await truck.in_namespace(there.namespace).resources.explain(there.resource)
+    return found
+
+
+async def warn_if_name_is_target(invocation: Invocation, truck: Truck) -> None:
+    """Warn if the name that was just leased is a path or URL which another resource's cleanup deletes."""
+    if not is_location(invocation.resource):
+        return
+    with suppress(GarbageTruckError):  # only a warning depends on this read
+        if owner := (await truck.resources.explain(invocation.resource)).owner:
+            print_note(
+                f"Warning: a lease protects a name, not a path. {printable(invocation.resource)} belongs to the resource"
+                f" {printable(owner)}, so lease that one to protect it."
+            )
+
+
+@contextmanager
+def hints_if_empty(
+    invocation: Invocation, shape: Callable[[Any], Fields], *, names: Sequence[str] = (), target: str = ""
+) -> Iterator[Callable[[Any], Fields]]:
+    """Yield a `shape` for `print_listing`. If it is given no row, call `print_hints_for_no_match` after the block."""
+    has_rows = False
+
+    def shape_and_note_row(record: Any) -> Fields:
+        nonlocal has_rows
+        has_rows = True
+        return shape(record)
+
+    yield shape_and_note_row
+    if not has_rows:
+        print_hints_for_no_match(invocation, names=names, target=target)
+
+
+def print_hints_for_no_match(invocation: Invocation, *, names: Sequence[str] = (), target: str = "") -> None:
+    """After a search has found nothing, say so if it may have taken a path for a name, or a name for a path.
+
+    `invocation.resource` is the whole name that was searched for, and `names` are the other texts that were compared
+    with names. `target` is the text that was compared with targets.
+    """
+    is_known = bool(invocation.resource) and run_with_client(invocation, partial(print_owner_of_path, invocation))
+    if not is_known:
+        for text in filter(is_location, filter(None, (invocation.resource, *names))):
+            print_note(
+                f"{printable(text)} was compared with the names of resources, not with their paths."
+                " `cleanup list` and `cleanup history` search paths with --target, and `resource explain` takes one."
+            )
+    if target and not is_location(target):
+        print_note("--target was compared with paths and other targets, not with the names of resources.")
+
+
+async def print_owner_of_path(invocation: Invocation, truck: Truck) -> bool:
+    """If the command's resource is really the path or URL of another resource, say so.
+
+    Return True if the cluster knows the resource or the path.
+    """
+    if (found := await _find_story(invocation, truck)) is None:
+        return False
+    there, story = found
+    name = story.owner or there.resource
+    is_as_typed = (there.namespace, name) == (invocation.namespace, invocation.resource)
+    if story.is_by_target or not is_as_typed:
+        owner = "something that was kept" if story.is_by_target and not story.owner else printable(name)
+        print_note(
+            f"{printable(invocation.resource)} was taken as a resource's name. As a path or URL, it belongs to {owner}"
+            f" in namespace {there.namespace}; see {format_inline_command(there, 'resource explain', name)}."
+        )
+    return True
+
+
+async def _find_story(invocation: Invocation, truck: Truck) -> tuple[Invocation, Story] | None:
+    if is_location(invocation.resource):
+        with suppress(GarbageTruckError):
+            return invocation, await truck.resources.explain(invocation.resource)
+    return await locate_resource(invocation, truck)
