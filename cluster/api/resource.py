@@ -176,6 +176,8 @@ def _nothing_known_error(call: Call, name: str, found: owners.Finding | None) ->
     why = "it was never tracked, or is long gone"
     if is_location(name):
         why = "no resource that you may see there has it as its name or its target, or it is long gone"
+    elif name.startswith(("./", "../")):
+        why = "no resource there has this name, and a node does not know your current folder"
     if advice:
         why += f"; `{advice}` reaches further back"
     return errors.from_reason("RESOURCE_NOT_FOUND", f"{what}: {why}", field="resource", advice=advice)

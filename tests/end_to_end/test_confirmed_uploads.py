@@ -231,3 +231,22 @@ async def test_i4_release_of_a_finished_job_does_not_undo_an_erasure(world):
     truck = SimpleNamespace(acquire=world.truck.acquire, renew=world.truck.renew, release=erase_and_release)
     await documented("upload")(truck, world.database, lambda _: asyncio.sleep(0), 1, grace="1s")
     assert await world.settled() == ({}, set())
+
+
+async def test_a_confirmed_upload_is_never_said_to_go(world):
+    truck, url = world.truck, "s3://uploads/incoming/ü 1"
+    cleanups = [garbagetruck.Cleanup("app", id="1"), garbagetruck.Cleanup("blobs", key="incoming/ü 1")]
+    lease = await truck.acquire("uploads/1", ttl="1m", grace="8m", cleanup=cleanups)
+    await world.database.execute("INSERT INTO uploads VALUES (1, $1, 'kept')", lease.fencing_token)
+    await truck.release(lease)
+    story = await truck.resources.explain(url)
+    assert (story.owner, story.resource.expected_end.asks_first) == ("uploads/1", "the database")
+    assert [each.resource async for each in truck.cleanups.list(states=[story.resource.state], target=url)] == [
+        "uploads/1"
+    ]
+    await truck.cleanups.now("uploads/1", reason="test")
+    assert (await world.settled())[0] == {1: "kept"}
+    assert (await truck.resources.explain(url)).kept
+    for each in "uploads/1", url:
+        with pytest.raises(garbagetruck.ResourceNotFound, match="is permanent"):
+            await truck.resources.hold(each, reason="test")

@@ -231,3 +231,10 @@ async def test_day_is_listed_whole_but_purged_only_with_its_time(root, at):
     assert paths(trash_command(root, "list", "--since", day, "--until", day)) == ["a"]
     assert "with the time 23:59:59" in trash_command(root, "purge", "--until", day, "--yes")[1]
     assert paths(trash_command(root, "purge", "--until", f"{day} 23:59:59", "--yes")) == ["a"]
+
+
+async def test_a_name_in_place_of_a_path_is_only_pointed_out(root):
+    await throw_away(root, "a/42")
+    name = trash_command(root, "list")[0]["entries"][0]["resource"]
+    assert "Its path in the root is a/42" in trash_command(root, "purge", name, "--yes", exits=4)[1]
+    assert in_trash(root) == ["a/42"]
