@@ -317,14 +317,17 @@ async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> 
     if lease.state is LeaseState.ACTIVE:
         raise _gone_error(thing.place, "is no longer tracked")
     ended = "had expired" if lease.state is LeaseState.EXPIRED else "had ended"
-    raise _gone_error(thing.place, f"is gone: its ticket {ended}")
+    if isinstance(record, Tombstone):
+        raise _gone_error(thing.place, f"is gone: its ticket {ended}")
+    raise _gone_error(thing.place, f"may still exist, but no longer belongs to its ticket, which {ended}")
 
 
 async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallError:
     """Return the error for a ticket that the cluster does not know.
 
     The usual reason is GONE, which makes the receiving program drop the message that carried the ticket. If a restore
-    may have lost the ticket, the reason is TICKET_LOST instead, so that the message is kept.
+    may have lost the ticket, the reason is TICKET_LOST instead, so that the message is kept. Neither error says
+    that the file is gone, because an unknown ticket is no evidence of that (I17).
     """
     location = places.full_path_or_url(place)
     thing = _look_up_file_at_place(call, place)
@@ -333,9 +336,12 @@ async def _unknown_ticket_error(call: Call, place: temporary_pb2.Place) -> CallE
         problem = f"is for {location}, which is in a root of another cluster, or in no root any more"
         return errors.invalid("ticket", f"{problem}; use the sender's cluster and namespace")
     if not was_restored or not await _may_have_lost_ticket(call, thing):
-        return errors.from_reason(
-            "GONE", "the cluster does not know this ticket: it has ended, or its resource is gone"
+        message = (
+            f"the ticket is lost, and {location} may still exist: the cluster does not know this ticket, because it"
+            " ended long ago, or the cluster was founded again or restored; if the file is there and is still needed,"
+            " have the ticket's sender `use` it and hand it over again"
         )
+        return errors.from_reason("GONE", message)
     message = (
         f"the cluster was restored, and may have lost the ticket for {location}; keep the message that carried the"
         " ticket, and have its sender `use` that location and hand it over again"

@@ -104,6 +104,8 @@ def generation_allowed_by_ticket(call: Call, request: lease_pb2.AcquireRequest |
     if not machine.is_comeback_attempt(
         namespace, request.resource, request.generation, request.holder, request.session_id
     ):
-        why = "the cluster does not know the ticket" if lease is None else "the ticket's resource is gone"
+        why = "the ticket's resource is gone"
+        if lease is None:
+            why = "the cluster does not know the ticket, so it is lost, although its file may still exist"
         call.rights.refuse(why, "GONE", field="ticket")
     return request.generation

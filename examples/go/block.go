@@ -19,8 +19,8 @@ import (
 
 const lookUpsMax = 3
 
-// ErrGone means that the file of a ticket no longer exists, so its message can be dropped.
-var ErrGone = errors.New("the ticket's file is gone")
+// ErrGone means that a ticket no longer leads to a file, so its message can be dropped.
+var ErrGone = errors.New("the ticket's file is gone, or the ticket is lost and its file may still exist")
 
 // Block protects one file until End is called.
 type Block struct {
@@ -68,7 +68,7 @@ func (s *Session) TempFile(ctx context.Context) (*Block, error) {
 	return block, nil
 }
 
-// Use protects the file of a ticket. It returns ErrGone if that file has been deleted.
+// Use protects the file of a ticket. It returns ErrGone if that file has been deleted, or the ticket is lost.
 func (s *Session) Use(ctx context.Context, ticket string) (*Block, error) {
 	var block *Block
 	var err error

@@ -297,6 +297,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_GONE: _ErrorReason.ValueType  # 92
     """The thing that a path or a ticket names is gone or is being cleaned, or the cluster no longer knows the ticket.
+    In the second case the thing may still exist, and the message says so.
     Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
     """
     ERROR_REASON_OWNER_UNKNOWN: _ErrorReason.ValueType  # 93
@@ -587,6 +588,7 @@ Remedy: Leave the thing to its other keepers, or end all keeps with `unkeep_all`
 """
 ERROR_REASON_GONE: ErrorReason.ValueType  # 92
 """The thing that a path or a ticket names is gone or is being cleaned, or the cluster no longer knows the ticket.
+In the second case the thing may still exist, and the message says so.
 Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
 """
 ERROR_REASON_OWNER_UNKNOWN: ErrorReason.ValueType  # 93

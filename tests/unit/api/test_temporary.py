@@ -383,6 +383,30 @@ async def test_i17_lost_ticket_is_gone_only_if_its_thing_is_gone_or_kept(api, is
     assert (await outcome(api.tenant.take_over(ticket))).startswith("GONE")
 
 
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_i17_unknown_ticket_is_called_lost_and_its_thing_is_not_called_gone(api, is_restored):
+    """A cluster that was founded again has the same id, and knows no ticket. A restore counts only for 30 days."""
+    call = SimpleNamespace(node=SimpleNamespace(machine=api.gateway.machine), namespace="default")
+    ticket = tickets.encode_ticket(call, bytes(16), Place(root="s3://media", path=f"ours/{DRAWN}", handler="media"))
+    api.bucket.objects.add(f"ours/{DRAWN}")
+    if is_restored:
+        restore(api, backup_of(api))
+        api.gateway.apply(at_ms=api.gateway.clock_ms + 31 * 86_400_000)
+    answer = await outcome(api.admin.use(ticket))
+    assert answer.startswith(f"GONE: the ticket is lost, and s3://media/ours/{DRAWN} may still exist")
+    assert "gone" not in answer
+
+
+async def test_i17_thing_that_was_forgotten_is_not_called_gone(api):
+    name = "s3://media/ours/named"
+    api.bucket.objects.add("ours/named")
+    await api.admin.acquire(name, ttl=600, cleanup=garbagetruck.Cleanup("media", key="ours/named"))
+    async with api.admin.use(name) as thing:
+        ticket = await thing.hand_over("7d")
+    await api.admin.resources.forget(name, force=True, reason="by hand")
+    assert (await outcome(api.admin.use(ticket))).startswith(f"GONE: {name} may still exist")
+
+
 async def test_unknown_ticket_is_gone_without_a_restore_that_could_have_lost_it(api):
     def forged(key):
         call = SimpleNamespace(node=SimpleNamespace(machine=api.gateway.machine), namespace="default")
