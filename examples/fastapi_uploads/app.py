@@ -23,6 +23,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 import garbagetruck
 
 UPLOAD_BYTES_MAX = 100 * 1024 * 1024
+SILENCE_S_MAX = 60.0
 JOBS_EVERY_S = 2.0
 
 logger = logging.getLogger(__name__)
@@ -82,9 +83,18 @@ async def checksum(path: Path) -> str:
         return (await asyncio.to_thread(hashlib.file_digest, file, "sha256")).hexdigest()
 
 
+async def next_chunk(chunks: AsyncIterator[bytes]) -> bytes | None:
+    """Return None after the last one. uvicorn would wait for a silent client for ever, and the lease with it."""
+    try:
+        async with asyncio.timeout(SILENCE_S_MAX):
+            return await anext(chunks, None)
+    except TimeoutError:
+        raise HTTPException(408, "The upload has stalled.", headers={"Connection": "close"}) from None
+
+
 async def write(path: Path, chunks: AsyncIterator[bytes]) -> None:
     async with await anyio.open_file(path, "wb") as file:
-        async for chunk in chunks:
+        while (chunk := await next_chunk(chunks)) is not None:
             if await file.tell() + len(chunk) > UPLOAD_BYTES_MAX:
                 raise HTTPException(413, f"An upload may have {UPLOAD_BYTES_MAX} bytes at most.")
             await file.write(chunk)

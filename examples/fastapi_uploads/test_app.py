@@ -66,6 +66,18 @@ def test_a_confirmed_upload_stays_until_it_is_deleted(garbagetruck_cluster, clie
     assert stored() == NOTHING
 
 
+def test_upload_of_a_silent_client_is_deleted(garbagetruck_cluster, client, stored, monkeypatch):
+    async def goes_silent(_request):
+        yield PICTURE
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr("fastapi.Request.stream", goes_silent)
+    monkeypatch.setattr(app, "SILENCE_S_MAX", 0.05)
+    assert client.post("/uploads").status_code == 408
+    garbagetruck_cluster.advance("10m")
+    assert stored() == NOTHING
+
+
 def test_retries_leave_one_copy(garbagetruck_cluster, client, stored):
     upload(client)  # its answer never reached the client
     upload_id = upload(client)

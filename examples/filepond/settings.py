@@ -1,4 +1,4 @@
-"""The settings of a minimal site with django-drf-filepond. None of them concerns GarbageTruck."""
+"""The settings of a minimal site with django-drf-filepond. Only `MIDDLEWARE` concerns GarbageTruck."""
 
 import os
 from pathlib import Path
@@ -13,6 +13,7 @@ DJANGO_DRF_FILEPOND_ALLOW_EXTERNAL_UPLOAD_DIR = True
 
 DATABASES = {"default": dj_database_url.config()}
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "django_drf_filepond"]
+MIDDLEWARE = ["uploads.limit_silence"]
 ROOT_URLCONF = "uploads"
 ALLOWED_HOSTS = ["localhost", "127.0.0.1"]
 SECRET_KEY = os.environ.get("SECRET_KEY", "")

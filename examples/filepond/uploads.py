@@ -6,13 +6,14 @@
 import logging
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import shortuuid
 from django.conf import settings
 from django.db import transaction
+from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.utils.encoding import force_str
 from django_drf_filepond import views
@@ -29,6 +30,8 @@ import garbagetruck
 PENDING = Path(settings.DJANGO_DRF_FILEPOND_UPLOAD_TMP)
 PAUSE_SECONDS_MAX = int(os.environ.get("PAUSE_SECONDS_MAX", str(24 * 60 * 60)))
 """An upload that is not submitted is deleted when it has had no request for this long."""
+SILENCE_SECONDS_MAX = min(60, 3 * PAUSE_SECONDS_MAX)
+"""A request is aborted when its browser has been silent for this long. Until then, its lease protects the upload."""
 UPLOAD_ID = re.compile(r"[0-9a-zA-Z]{22}")
 
 logger = logging.getLogger(__name__)
@@ -37,6 +40,17 @@ logger = logging.getLogger(__name__)
 class TryAgainLater(APIException):
     status_code = 503
     default_detail = "Try again later."
+
+
+def limit_silence(view: Callable[[HttpRequest], HttpResponse]) -> Callable[[HttpRequest], HttpResponse]:
+    """A middleware. A thread of gunicorn would wait for a silent browser for ever, and its lease with it."""
+
+    def respond(request: HttpRequest) -> HttpResponse:
+        if connection := request.META.get("gunicorn.socket"):
+            connection.settimeout(SILENCE_SECONDS_MAX)
+        return view(request)
+
+    return respond
 
 
 @contextmanager

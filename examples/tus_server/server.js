@@ -9,6 +9,8 @@ const DIRECTORY = resolve(process.env.UPLOADS ?? "garbagetruck-data/files/tus");
 const PORT = Number(process.env.PORT ?? 1080);
 /** An unfinished upload is deleted when it has had no request for this long. */
 const PAUSE_MS_MAX = 1000 * Number(process.env.PAUSE_SECONDS_MAX ?? 24 * 60 * 60);
+/** A request is aborted when its client has been silent for this long. Until then, its lease protects the upload. */
+const SILENCE_MS_MAX = Math.min(60_000, 3 * PAUSE_MS_MAX);
 
 const truck = await connect();
 
@@ -90,3 +92,4 @@ function onResponseError(_request, error) {
 const tus = new Server({ path: "/files", datastore: new LeasedStore({ directory: DIRECTORY }), onResponseError });
 const server = tus.listen({ host: "127.0.0.1", port: PORT }, () => console.log(`listening on port ${PORT}`));
 server.requestTimeout = 0; // by default, Node.js aborts a request after five minutes
+server.timeout = SILENCE_MS_MAX;

@@ -194,6 +194,15 @@ def test_i1_request_that_outlasts_the_pause_arrives_whole(reader, kind):
 
 
 @both
+def test_i4_upload_of_a_silent_client_goes(reader, kind):
+    upload = kind(reader.site)
+    upload.begin_slow_request()
+    with closing(upload.slow):
+        until(lambda: "after its use" in reader.explain(upload), period_s=0.5)
+        reader.wait_until_deleted(upload)
+
+
+@both
 def test_i4_after_a_kill_one_upload_is_resumed_and_the_other_goes(reader, kind):
     resumed, abandoned = kind(reader.site), kind(reader.site)
     for each in (resumed, abandoned):
