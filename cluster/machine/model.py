@@ -12,7 +12,7 @@ from its founding or a restore until the next restore.
 
 from collections.abc import Sequence
 from enum import IntEnum, StrEnum
-from typing import ClassVar
+from typing import TYPE_CHECKING, ClassVar
 
 import msgspec
 from msgspec.structs import astuple
@@ -36,6 +36,13 @@ The caller is a holder's name, a session id or an operator's name.
 
 Labels = tuple[tuple[str, str], ...]
 """Labels as sorted (key, value) pairs, with unique keys."""
+
+# The ids of a resource's leases, oldest first. They are decoded as a tuple, which `lease_ids` may replace with another
+# immutable sequence.
+if TYPE_CHECKING:
+    LeaseIds = Sequence[str]
+else:
+    LeaseIds = tuple[str, ...]
 
 DEFAULT_NAMESPACE = "default"
 TOKEN_COUNTER_BITS = 40
@@ -727,7 +734,7 @@ class Resource(Record, frozen=True):
     minimum.
     """
     labels: Labels
-    leases: tuple[str, ...]
+    leases: LeaseIds
     holds: tuple[Hold, ...]
     fencing_token: int
     """The highest lease token that has been issued for this resource."""

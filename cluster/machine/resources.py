@@ -333,7 +333,7 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     if keep and (resource.holds or not is_last):
         _mark_permanent(state, resource, lease)
     if not is_last:
-        transitions.end_lease(state, resource, lease.id, ends)
+        transitions.end_lease(state, resource, lease, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
         detail = sentences.describe_kept(state.kept[key].holder if key in state.kept.rows else lease.holder)
         forget_kept_resource(

@@ -28,6 +28,7 @@ from isal import isal_zlib
 from msgspec.structs import replace
 from typing_extensions import override
 
+from garbagetruck.cluster.machine import lease_ids
 from garbagetruck.cluster.machine.indexes import HashedNumbers, SortedSets
 from garbagetruck.cluster.machine.model import (
     Chronicle,
@@ -299,7 +300,7 @@ D = TypeVar("D", Lease, Session)
 HASH_BITS = 64
 DIGEST_MASK = (1 << HASH_BITS) - 1
 
-_encode = msgspec.msgpack.Encoder().encode
+_encode = msgspec.msgpack.Encoder(enc_hook=lease_ids.to_encodable).encode
 _hash_bytes = xxhash.xxh3_64_intdigest
 
 

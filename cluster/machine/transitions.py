@@ -13,6 +13,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
+from garbagetruck.cluster.machine import lease_ids
 from garbagetruck.cluster.machine.model import (
     ALREADY_GONE,
     BYTES_MAX,
@@ -234,7 +235,7 @@ def acquire(
         moved_away=False,
         grace_ms=max(resource.grace_ms, operation.grace_ms),
         is_scratch=resource.is_scratch and operation.is_drawn,
-        leases=(*resource.leases, lease.id),
+        leases=lease_ids.with_lease(resource.leases, lease.id),
         fencing_token=lease.token,
         orphaned_ms=0,
         due_ms=0,
@@ -269,12 +270,11 @@ def _make_steps(cleanups: tuple[CleanupSpec, ...]) -> Steps | None:
     return Steps(cleanups) if len(cleanups) > 1 else None
 
 
-def end_lease(state: State, resource: Resource, lease_id: str, ends: LeaseEnds | None) -> None:
-    """Remove a lease from a resource that still has other leases."""
-    left = tuple(each for each in resource.leases if each != lease_id)
-    assert 0 < len(left) == len(resource.leases) - 1, (
-        "the lease must be listed once on its resource, and must not be the last lease"
-    )
+def end_lease(state: State, resource: Resource, lease: Lease, ends: LeaseEnds | None) -> None:
+    """Remove a lease, which `State.leases` no longer has, from a resource that still has other leases."""
+    others = state.leases.rows
+    left = lease_ids.without_lease(resource.leases, lease.id, lambda each: others.get(each, lease).token)
+    assert left, "the lease must not be the last one of its resource"
     _apply_transition(state, "end_lease", resource, replace(resource, leases=left, ends=ends))
 
 
