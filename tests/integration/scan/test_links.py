@@ -13,22 +13,28 @@ IMPORTING = "--references used --import-file garbage"
 DIRECT = [f"cache/direct-{each}" for each in range(12)]
 STORES = {"folder": "--folder root", "prefix": "--folder root --prefix cache/", "listing": "--listing listed"}
 CASES = {
-    "absolute": ("{home}/work/data", {"work/data": "{home}/root/cache/ab/used"}),
-    "relative": ("{home}/work/data", {"work/data": "../root/cache/ab/used"}),
-    "chain": ("{home}/work/data", {"work/data": "b", "work/b": "../root/c", "root/c": "cache/ab/used"}),
-    "to a folder": ("{home}/work/data", {"work/data": "../root/cache/ab"}),
-    "through a folder": ("{home}/work/data/ab/used", {"work/data": "../root/cache"}),
-    "up from a link": ("{home}/work/data/../ab/used", {"work/data": "../root/cache/ab"}),
-    "folder of links": ("{home}/work/", {"work/a/b/data": "{home}/root/cache/ab/used"}),
-    "link to a folder of links": ("{home}/work", {"work/a": "../far", "far/data": "../root/cache/ab/used"}),
+    "absolute": ("{home}/project/data", {"project/data": "{store}/cache/ab/used"}),
+    "relative": ("{home}/project/data", {"project/data": "../root/cache/ab/used"}),
+    "chain": ("{home}/project/data", {"project/data": "b", "project/b": "../root/c", "root/c": "cache/ab/used"}),
+    "to a folder": ("{home}/project/data", {"project/data": "../root/cache/ab"}),
+    "through a folder": ("{home}/project/data/ab/used", {"project/data": "../root/cache"}),
+    "up from a link": ("{home}/project/data/../ab/used", {"project/data": "../root/cache/ab"}),
+    "folder of links": ("{home}/project/", {"project/a/b/data": "{store}/cache/ab/used"}),
+    "link to a folder of links": ("{home}/project", {"project/a": "../far", "far/data": "../root/cache/ab/used"}),
     "out and in again": ("album", {"root/album/a": "../../far", "far/data": "../root/cache/ab/used"}),
     "other root": ("{home}/other/data", {"other/data": "../root/cache/ab/used"}),
-    "from the folder": ("../work/data", {"work/data": "../root/cache/ab/used"}),
-    "from the current folder": ("work/data", {"work/data": "../root/cache/ab/used"}),
-    "url": ("file://{home}/work/my%20data", {"work/my data": "../root/cache/ab/used"}),
+    "from the folder": ("../project/data", {"project/data": "../root/cache/ab/used"}),
+    "from the current folder": ("project/data", {"project/data": "../root/cache/ab/used"}),
+    "url": ("file://{home}/project/my%20data", {"project/my data": "../root/cache/ab/used"}),
     "loops": (
-        "{home}/work",
-        {"work/a": "b", "work/b": "a", "work/c": ".", "work/d": "none", "work/e": "../root/cache/ab/used"},
+        "{home}/project",
+        {
+            "project/a": "b",
+            "project/b": "a",
+            "project/c": ".",
+            "project/d": "none",
+            "project/e": "../root/cache/ab/used",
+        },
     ),
 }
 
@@ -44,7 +50,7 @@ def cache(site):
 def link(links):
     for name, to in links.items():
         Path(name).parent.mkdir(parents=True, exist_ok=True)
-        Path(name).symlink_to(to.format(home=Path.cwd()))
+        Path(name).symlink_to(to.format(store=Path("root").resolve()))
 
 
 def offered():
@@ -74,15 +80,15 @@ def test_i1_listed_link_refers_to_its_target(cache, store, case):
     ],
 )
 def test_i1_links_are_followed_in_every_format(cache, text, name):
-    link({f"work/{name}": "../root/cache/ab/used"})
-    cache.write("used", os.fsencode(text.format(Path.cwd() / "work" / name)))
+    link({f"project/{name}": "../root/cache/ab/used"})
+    cache.write("used", os.fsencode(text.format(Path.cwd() / "project" / name)))
     assert cache.classes()["referenced"] == ["cache/ab/used"]
 
 
 @pytest.mark.parametrize("store", STORES)
 def test_i1_link_in_another_column_is_a_mention(cache, store):
-    link({"work/my data": "../root/cache/ab/used"})
-    cache.write("used", f"path,copy,route\n{DIRECT[0]},{Path.cwd()}/work/my data,{Path.cwd()}\n")
+    link({"project/my data": "../root/cache/ab/used"})
+    cache.write("used", f"path,copy,route\n{DIRECT[0]},{Path.cwd()}/project/my data,{Path.cwd()}\n")
     assert cache.classes(store=STORES[store])["mentioned"] == ["cache/ab/used"]
 
 
@@ -102,10 +108,12 @@ def test_i1_folder_above_the_root_covers_it_but_an_empty_value_does_not(cache):
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.parametrize(("call", "path"), [("lstat", "work/a"), ("readlink", "work/a/data"), ("scandir", "work/a")])
+@pytest.mark.parametrize(
+    ("call", "path"), [("lstat", "project/a"), ("readlink", "project/a/data"), ("scandir", "project/a")]
+)
 def test_i17_unreadable_link_outside_prevents_the_import(cache, monkeypatch, store, call, path):
-    link({"work/a/data": "../../root/cache/ab/used"})
-    cache.refer(*DIRECT, Path.cwd() / ("work/a/data" if call == "lstat" else "work"))
+    link({"project/a/data": "../../root/cache/ab/used"})
+    cache.refer(*DIRECT, Path.cwd() / ("project/a/data" if call == "lstat" else "project"))
     real = getattr(os, call)
 
     def denying(named, *more, **keys):
@@ -117,17 +125,17 @@ def test_i17_unreadable_link_outside_prevents_the_import(cache, monkeypatch, sto
     assert cache.scan(IMPORTING, exits=5, store=STORES[store]).stderr.endswith("add --allow unverified\n")
 
 
-@pytest.mark.parametrize("links", [{}, {"work/data": "/not/mounted"}])
+@pytest.mark.parametrize("links", [{}, {"project/data": "/not/mounted"}])
 def test_path_that_this_machine_lacks_is_warned_of(cache, links):
     link(links)
-    cache.refer(*DIRECT, Path.cwd() / "work/data")
+    cache.refer(*DIRECT, Path.cwd() / "project/data")
     assert "to nothing on this machine" in cache.scan(IMPORTING, store=STORES["prefix"]).stderr
 
 
 def test_i1_link_may_spell_the_folder_as_the_nodes_do(cache):
-    link({"work/data": "/on/the/nodes/cache/ab/used"})
+    link({"project/data": "/on/the/nodes/cache/ab/used"})
     tracer = LinkTracer(str(cache.root), "/on/the/nodes")
-    assert tracer.follow(f"{Path.cwd()}/work/data") == {"cache/ab/used"}
+    assert tracer.follow(f"{Path.cwd()}/project/data") == {"cache/ab/used"}
 
 
 def test_link_on_trial_protects_its_target_without_counting_as_referenced(site):
@@ -142,6 +150,6 @@ def test_link_on_trial_protects_its_target_without_counting_as_referenced(site):
 
 def test_i1_links_are_followed_for_a_handler_that_the_scan_cannot_verify(cache):
     cache.cluster.handle("mine", kind="worker")
-    link({"work/data": "../root/cache/ab/used"})
-    cache.refer(Path.cwd() / "work/data")
+    link({"project/data": "../root/cache/ab/used"})
+    cache.refer(Path.cwd() / "project/data")
     assert cache.classes(cleanup="mine:path={path}")["referenced"] == ["cache/ab/used"]
