@@ -4,7 +4,7 @@ Its parent process is `lease exec`, `run` or `worker`, and talks to it over a so
 
 - starts the command, forwards signals to it, and reports signals that were sent to it directly;
 - terminates all of the command's processes on request, or when the deadline passes without being extended;
-- kills them as soon as the socket to the parent closes, unless the parent has sent `LINGER`.
+- kills them as soon as the socket to the parent closes, unless the parent has sent `LINGER` or `SAFE_UNTIL`.
 
 Invariant: unless the parent sends `DISMISS` or `ABORT`, or the socket closes, the guardian exits only after the
 command's last process.
@@ -55,6 +55,14 @@ SIGNAL_BASE = 128
 The exit codes 126 and 127 follow the shell's convention too.
 """
 
+LAST_CHANCE_MS = 1_000
+"""How long the processes of `run` may clean up after SIGTERM, once `run` has been killed.
+
+Python's resource tracker needs this time. It ignores SIGTERM, and frees shared memory after its program has ended.
+"""
+LOCK_VARIABLE = "GARBAGETRUCK_GUARDIAN_LOCK"
+"""Names a descriptor that the guardian holds until it exits. The command inherits neither it nor this variable."""
+
 NAME = b"guardian"
 POLL_S = 0.02
 """How often to poll for the end of processes that are not direct children."""
@@ -79,7 +87,7 @@ class Order(IntEnum):
     ABORT = auto()
     """Kill all of the command's processes, and exit.
 
-    Unless `LINGER` was sent earlier, closing the socket has the same effect.
+    Unless `LINGER` or `SAFE_UNTIL` was sent earlier, closing the socket has the same effect.
     """
     SIGNAL_OTHERS = auto()
     """Send the given signal to the processes that the command left behind, except those that `SIGNAL` reaches.
@@ -94,6 +102,12 @@ class Order(IntEnum):
 
     The argument is the descriptor of a pipe that the command writes to. The guardian drains that pipe once the parent
     is gone.
+    """
+    SAFE_UNTIL = auto()
+    """Set the time, in milliseconds on `CLOCK`, until which the command's files stay even if the parent is killed.
+
+    If the socket closes before that time, the processes get SIGTERM first. SIGKILL follows after `LAST_CHANCE_MS`, or
+    at that time if it is earlier.
     """
 
 
@@ -159,10 +173,13 @@ def main(  # noqa: PLR0917  # the arguments of `build_guardian_argv`
         _report_to_parent(line, GuardianReport.OVERDUE)
         return
     watched = PASSED_ON - FAULTS if _set_process_name() else FROM_THE_TERMINAL
+    environment = original_environment()
+    if lock := environment.pop(LOCK_VARIABLE, ""):
+        os.set_inheritable(int(lock), False)
     try:
         command = subprocess.Popen(  # noqa: S603  # running the user's command is the purpose
             argv,
-            env=original_environment(),
+            env=environment,
             close_fds=False,
             process_group=0 if own_group else None,
             preexec_fn=lambda: _prepare_child(ignored, blocked),  # noqa: PLW1509  # this process has no threads
@@ -197,6 +214,7 @@ class Guardian:
         Once the parent process is gone, this process reads the pipe instead of its socket to the parent.
         """
         self._kill_by_ms = deadline_ms + kill_after_ms
+        self._safe_until_ms = 0
         self._alarm_ms = deadline_ms
         self._on_alarm = self._wait_for_new_deadline
         self._job_watcher = 0
@@ -253,9 +271,19 @@ class Guardian:
                 order, number = MESSAGE.unpack(message)
                 return Order(order), number
         if self._pipe is None:
+            self._give_last_chance()
             return Order.ABORT, 0
         self._input = self._pipe
         return Order.END, 0
+
+    def _give_last_chance(self) -> None:
+        """Send SIGTERM to all processes and wait briefly for them, as far as `SAFE_UNTIL` allows that."""
+        until_ms = min(now_ms() + LAST_CHANCE_MS, self._safe_until_ms)
+        if self._ending or now_ms() >= until_ms:
+            return
+        self._signal_all(signal.SIGTERM)
+        while self._reap_exited_children() and now_ms() < until_ms:
+            time.sleep(POLL_S)
 
     def _execute_parent_order(self, order: Order, number: int) -> bool:
         """Act on one message from the parent process. Return False if this process should exit."""
@@ -268,12 +296,12 @@ class Guardian:
                         if not (self._own_group and os.getpgid(pid) == self._pid):
                             send_signal(pid, number)
             case Order.ABORT:
-                while self._signal_all(signal.SIGKILL):  # repeat, because a process may have just forked
-                    time.sleep(POLL_S)
-                    self._reap_exited_children()
+                self._abort()
                 return False
             case Order.LINGER:
                 self._pipe = number
+            case Order.SAFE_UNTIL:
+                self._safe_until_ms = number
             case _ if self._ending:
                 pass
             case Order.DEADLINE:
@@ -284,6 +312,11 @@ class Guardian:
             case Order.DISMISS:
                 return False
         return True
+
+    def _abort(self) -> None:
+        while self._signal_all(signal.SIGKILL):  # repeat, because a process may have just forked
+            time.sleep(POLL_S)
+            self._reap_exited_children()
 
     def _wait_for_new_deadline(self) -> None:
         """Give the parent `patience_ms` more to extend a deadline that has passed.

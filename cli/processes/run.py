@@ -2,6 +2,8 @@
 
 - The lease is held until the command's last process has exited (I15). The processes are killed only if the lease is
   lost or `run` itself is killed. So the guardian (the helper process that supervises them) is given no deadline.
+- If `run` is killed, the processes get SIGTERM and a second to clean up, but only while the folder cannot be deleted
+  (I1). The guardian holds the folder's lock for that. Without a lock, that second ends before the lease does.
 - A forked child holds the lease from outside the shell's job, so that Ctrl-Z and SIGSTOP do not stop the heartbeats.
   The parent forwards signals to the child, and the child dies if the parent is killed.
 - If there is a terminal, the command runs as part of the shell's job, even if its standard input is redirected.
@@ -37,7 +39,7 @@ from garbagetruck.cli.processes.wrapped_command import (
 )
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
-from garbagetruck.client.temporary import places, scratch
+from garbagetruck.client.temporary import blocks, places, scratch
 
 USER_POLL_S_MIN = 0.2
 USER_POLL_S_MAX = 60.0
@@ -50,6 +52,10 @@ SILENT_WAIT_S = 1.0
 
 The wait avoids a note for helper processes, which often exit just after the command.
 """
+KILL_MARGIN_MS = 200
+"""If the folder has no lock, how long before the end of its lease the processes of a killed `run` get SIGKILL."""
+SAFE_UNTIL_PAUSE_S_MAX = 1.0
+"""If the folder has no lock, the longest pause until the guardian is told again how long the lease lasts."""
 
 
 def run_in_folder(invocation: Invocation, argv: Sequence[str], parent: str | None, **terms: Any) -> int:
@@ -98,7 +104,9 @@ class FolderCommand(WrappedCommand[Lease | None]):
 
     _was_interrupted: bool = False
     _others_lack_sigterm: bool = False
+    _all_have_sigterm: bool = False
     _has_exited: bool = False
+    _lock_descriptor: int | None = None
 
     def read_signals(self, pipe: int) -> None:
         """Handle the signals that the parent process has forwarded through the pipe."""
@@ -124,6 +132,10 @@ class FolderCommand(WrappedCommand[Lease | None]):
             folder = await self._block.__aenter__()
         except OSError as error:
             raise invalid("dir", f"{error.filename} cannot be made: {error.strerror}; check its folder") from error
+        lock = blocks.protected_location(self._block).lock
+        if lock is not None and lock.descriptor is not None and not lock.refusal:
+            self._lock_descriptor = lock.descriptor
+            self.pass_fds = [*self.pass_fds, lock.descriptor]
         self._warnings = Warnings(folder.path)
         self._warnings.check_before_start(self.argv, self.variables)
         return folder.lease
@@ -136,6 +148,8 @@ class FolderCommand(WrappedCommand[Lease | None]):
             code = await self._run_command(lease, NO_DEADLINE_MS)
         finally:
             polling.cancel()
+            if not self._loss:
+                await _give_remaining_descendants_last_chance()
             _kill_remaining_descendants()
         if 0 < code < guardian.NOT_EXECUTABLE and not self._loss:
             self._warnings.check_after_failure(self._exit_uid)
@@ -164,6 +178,8 @@ class FolderCommand(WrappedCommand[Lease | None]):
     @override
     def _extra_environment(self, lease: Lease | None) -> dict[str, str]:
         variables = dict.fromkeys(("TMPDIR", "TMP", "TEMP"), str(self._block))
+        if self._lock_descriptor is not None:
+            variables[guardian.LOCK_VARIABLE] = str(self._lock_descriptor)
         if self._parent:
             variables["GARBAGETRUCK_DIR"] = self._parent
         if self._fallback:
@@ -176,6 +192,26 @@ class FolderCommand(WrappedCommand[Lease | None]):
         super()._on_start(command)
         if lease := self._block.lease:
             self._terminate_when_lease_is_lost(lease)
+        self._tell_how_long_folder_is_safe(command)
+
+    def _tell_how_long_folder_is_safe(self, command: Command) -> None:
+        """Tell the guardian how long the folder would stay if this process were killed now, and keep that current."""
+        lease = self._block.lease
+        if lease is None or self._lock_descriptor is not None:
+            command.send_order(Order.SAFE_UNTIL, NO_DEADLINE_MS)
+            return
+        now_ms = guardian.now_ms()  # the clock is read first, so that a pause here only makes the time earlier
+        command.send_order(Order.SAFE_UNTIL, now_ms + int(lease.remaining * 1_000) - KILL_MARGIN_MS)
+        pause_s = min(lease.ttl / 4, SAFE_UNTIL_PAUSE_S_MAX)
+        asyncio.get_running_loop().call_later(pause_s, self._repeat_how_long_folder_is_safe)
+
+    def _repeat_how_long_folder_is_safe(self) -> None:
+        if self._command is not None:
+            self._tell_how_long_folder_is_safe(self._command)
+
+    @override
+    def _on_guardian_killed(self, pid: int) -> None:
+        """Do nothing yet. The command's processes are now children of this one, which ends them before the release."""
 
     @override
     def _on_exit(self, command: Command, returncode: int) -> None:
@@ -185,14 +221,20 @@ class FolderCommand(WrappedCommand[Lease | None]):
         loop.call_later(SILENT_WAIT_S, _report_remaining_process, command)
 
     def _stop_remaining_processes(self, command: Command, returncode: int) -> None:
-        """After the command has exited because of a stop signal, send SIGTERM once to its remaining processes.
+        """After the command was killed by a signal, or has exited because of one, send SIGTERM once to the rest.
 
-        They are not killed, however long they take to exit.
+        The remaining processes are not killed, however long they take to exit.
         """
+        if signal.SIGTERM in self._copies:  # it is not yet known who has received this signal
+            asyncio.get_running_loop().call_later(SAME_SIGNAL_S, self._stop_remaining_processes, command, returncode)
+            return
         self._has_exited = True
-        if self._others_lack_sigterm:
+        fatal_signal = _find_fatal_signal(returncode)
+        is_after_sigterm = self._others_lack_sigterm or self._all_have_sigterm
+        was_killed = fatal_signal is not None and not (fatal_signal == signal.SIGTERM and is_after_sigterm)
+        if self._others_lack_sigterm and not was_killed:
             command.send_order(Order.SIGNAL_OTHERS, signal.SIGTERM)
-        elif returncode and self._was_interrupted:
+        elif was_killed or (returncode and self._was_interrupted):
             self._forward_signal(command, signal.SIGTERM, 1, to_all=False)
 
     @override
@@ -204,10 +246,21 @@ class FolderCommand(WrappedCommand[Lease | None]):
                 times = 1
         elif number == signal.SIGTERM and not to_all:
             self._others_lack_sigterm = True
+        elif number == signal.SIGTERM:
+            self._all_have_sigterm = True
         for _ in range(times):
             command.send_order(Order.SIGNAL, number)
             if self._has_exited:
                 command.send_order(Order.SIGNAL_OTHERS, number)
+
+
+def _find_fatal_signal(returncode: int) -> int | None:
+    """Return the signal that ended the command, or None if it exited normally.
+
+    The exit code 128 + N counts as signal N, because that is how a shell script reports that its program was killed.
+    """
+    number = guardian.shell_exit_code(returncode) - guardian.SIGNAL_BASE
+    return number if 0 < number < signal.NSIG else None
 
 
 def _has_terminal() -> bool:
@@ -226,6 +279,18 @@ def _report_remaining_process(command: Command) -> None:
                     f"Note: the command has ended; waiting for process {pid} ({name}), which may still use TMPDIR"
                 )
                 return
+
+
+async def _give_remaining_descendants_last_chance() -> None:
+    """Send SIGTERM to the processes that a killed guardian has left, and wait briefly for them to exit."""
+    until_ms = guardian.now_ms() + guardian.LAST_CHANCE_MS
+    orphans = guardian.list_descendants()
+    for pid in orphans:
+        guardian.send_signal(pid, signal.SIGTERM)
+    with suppress(ChildProcessError):  # none is left
+        while orphans and guardian.now_ms() < until_ms:
+            if not os.waitpid(-1, os.WNOHANG)[0]:  # noqa: ASYNC222  # it does not block
+                await asyncio.sleep(guardian.POLL_S)
 
 
 def _kill_remaining_descendants() -> None:

@@ -217,10 +217,14 @@ class WrappedCommand(ABC, Generic[LeaseT]):
                 case GuardianReport.SENT_TO_JOB, number:
                     self._count_received_signal(number, Receiver.JOB)
         if returncode is None and pid is not None:  # somebody killed the helper process that runs the command
-            guardian.send_signal(pid if self._in_foreground else -pid, signal.SIGKILL)
+            self._on_guardian_killed(pid)
         if returncode is None:
             returncode = await command.guardian.wait()
         return guardian.shell_exit_code(returncode)
+
+    def _on_guardian_killed(self, pid: int) -> None:
+        """Kill the command, whose process id is `pid`, because nothing supervises it any more."""
+        guardian.send_signal(pid if self._in_foreground else -pid, signal.SIGKILL)
 
     def _on_start(self, command: Command) -> None:
         self._command = command

@@ -58,6 +58,33 @@ import socket
 def test_server_answers_on_its_socket(tmp_path):
     socket.socket(socket.AF_UNIX).bind(f"{tmp_path}/server.sock")
 """
+POOL = """
+import os, pathlib
+from concurrent.futures import ProcessPoolExecutor
+pool = ProcessPoolExecutor(2)
+pathlib.Path("pid").write_text(str(pool.submit(os.getpid).result()))
+os.kill(os.getpid(), 9)
+"""
+SHARING = f"""
+import os, pathlib, time
+from multiprocessing.shared_memory import SharedMemory
+memory = SharedMemory(create=True, size=1)
+pathlib.Path("memory").write_text(f"/dev/shm/{{memory.name}}")
+os.system({UP!r})
+time.sleep(600)
+"""
+STUBBORN = f"""
+import os, signal, time
+from garbagetruck.base import in_use, roots
+root, name = os.path.split(os.environ["TMPDIR"])
+id_file = os.open(os.path.join(root, roots.ID_FILE), os.O_RDONLY)
+signal.signal(signal.SIGTERM, lambda *_: print("locked" if in_use.is_locked(id_file, name) else "TERM", flush=True))
+os.system({UP!r})
+while os.path.isdir(os.environ["TMPDIR"]):
+    time.sleep(0.005)
+print("the folder is gone", flush=True)
+"""
+"""Outlives SIGTERM, and says whether its folder is locked then. It writes nothing that would delay the deletion."""
 
 
 @pytest.fixture(scope="module")
@@ -325,6 +352,78 @@ def test_i15_kill_leaves_nothing(bench, victim):
     until(lambda: not bench.folder.exists())
     assert has_exited(bench.pid)
     assert ended(running)[0] in {-9, 137}
+
+
+@long
+@pytest.mark.parametrize("script", ["exec {} pool", "{} pool; exit $?"])
+def test_killed_command_ends_its_idle_workers(bench, script):
+    (bench.home / "pool").write_text(POOL)
+    assert bench.run("sh", "-c", script.format(sys.executable))[0] == 137
+    assert has_exited(int((bench.home / "pid").read_text()))
+
+
+@long
+@pytest.mark.parametrize("how", ["", "setsid"])
+def test_i15_child_of_a_killed_command_gets_one_sigterm_and_its_time(bench, how):
+    child = f"exec 2>/dev/null; trap 'echo TERM' TERM; {JOB}"
+    running = bench.start(f"echo $$ > first; {how} sh -c {shlex.quote(child)} & wait", "--ttl", "2s")
+    os.kill(int((bench.home / "first").read_text()), signal.SIGKILL)
+    bench.outlast("6s")
+    bench.finish()
+    assert ended(running)[:2] == (137, "TERM\n")
+
+
+@long
+@pytest.mark.parametrize("code", [0, 128, 255])
+def test_i15_exit_code_that_is_no_signal_spares_a_daemon(bench, code):
+    running = bench.start(f"{DAEMON} until [ -e folder ]; do sleep 0.05; done; exit {code}")
+    assert "waiting for process" in running.stderr.readline()
+    bench.finish()
+    assert ended(running)[0] == code
+
+
+@long
+@pytest.mark.parametrize("victim", ["run", "guardian"])
+def test_kill_lets_the_resource_tracker_free_shared_memory(bench, victim):
+    (bench.home / "sharing").write_text(SHARING)
+    running = bench.start(f"exec {sys.executable} sharing")
+    memory = Path((bench.home / "memory").read_text())
+    try:
+        assert memory.exists()
+        family(running.pid)[0 if victim == "run" else 2].kill()
+        ended(running)
+        assert not memory.exists()
+    finally:
+        memory.unlink(missing_ok=True)
+
+
+def test_i1_folder_stays_during_the_second_after_a_kill(bench):
+    (bench.home / "stubborn").write_text(STUBBORN)
+    running = bench.start(f"exec {sys.executable} stubborn", "--ttl", "300ms", "--grace", "0s")
+    bench.outlast("300ms")
+    killed_s = time.monotonic()
+    running.kill()
+    assert ended(running)[1] == "locked\n"
+    assert time.monotonic() - killed_s >= 1
+
+
+@long
+@pytest.mark.parametrize(("ttl", "printed"), [("200ms", ""), ("20s", "TERM\n")])
+def test_i1_without_a_lock_the_second_ends_with_the_lease(bench, ttl, printed):
+    (bench.home / "stubborn").write_text(STUBBORN)
+    as_on_nfs = "from garbagetruck.base import in_use; in_use.is_local = lambda *_: False"
+    main = f"{as_on_nfs}; {GARBAGETRUCK[-1]}"
+    running = bench.spawn(sys.executable, "-c", main, "run", "--ttl", ttl, sys.executable, "stubborn")
+    bench.until_up()
+    running.kill()
+    assert ended(running)[1] == printed
+
+
+@long
+def test_killed_lease_exec_kills_at_once(bench):
+    running = listening(bench, "exec")
+    running.kill()
+    assert ended(running)[1] == ""
 
 
 @long
