@@ -5,6 +5,7 @@
 // such a `use` can do without the cluster.
 "use strict";
 
+const { randomUUID } = require("node:crypto");
 const fs = require("node:fs");
 const os = require("node:os");
 const path = require("node:path");
@@ -22,6 +23,8 @@ const RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH";
 const MARKER_PREFIX = ".garbagetruck-scratch-";
 const DRAWN_NAMES = new RegExp(places.DRAWN_NAME, "g");
 const OWNER_ONLY = 0o700;
+/** Before a deletion, a subfolder with a longer path within its tree moves to the top, as paths have a limit. */
+const NESTING_BYTES_MAX = 400;
 const WHOLE_TREE = { recursive: true, force: true };
 
 /** @typedef {{ root: string, path: string }} Place */
@@ -252,23 +255,32 @@ function refuseMounts(thing) {
 
 /** @param {string} thing */
 function deleteBlocking(thing) {
-  makeWritable(Buffer.from(thing));
+  makeDeletable(thing);
   fs.rmSync(thing, WHOLE_TREE);
 }
 
 /**
  * Open a folder and those below it to their owner. Tools such as Go leave read-only ones. No link is followed.
- * @param {Buffer} folder Its name may be no UTF-8.
+ * Deeply nested folders are also moved to the top.
+ * @param {string} top
  */
-function makeWritable(folder) {
-  try {
-    if (!fs.lstatSync(folder).isDirectory()) return;
-    fs.chmodSync(folder, OWNER_ONLY);
-    for (const name of fs.readdirSync(folder, "buffer")) {
-      makeWritable(Buffer.concat([folder, Buffer.from(path.sep), name]));
+function makeDeletable(top) {
+  const paths = [Buffer.from(top)]; // a name may be no UTF-8
+  for (let folder = paths.pop(); folder; folder = paths.pop()) {
+    try {
+      if (!fs.lstatSync(folder).isDirectory()) continue;
+      fs.chmodSync(folder, OWNER_ONLY);
+      if (folder.length - Buffer.byteLength(top) > NESTING_BYTES_MAX) {
+        const moved = Buffer.from(path.join(top, randomUUID()));
+        fs.renameSync(folder, moved);
+        folder = moved;
+      }
+      for (const name of fs.readdirSync(folder, "buffer")) {
+        paths.push(Buffer.concat([folder, Buffer.from(path.sep), name]));
+      }
+    } catch {
+      // The deletion then says what is wrong.
     }
-  } catch {
-    // The deletion then says what is wrong.
   }
 }
 

@@ -42,6 +42,12 @@ The marker is put beside that path only if the temporary folder is inside a root
 `garbagetruck run`. Elsewhere no marker is needed, because the nodes themselves refuse the `use`.
 """
 
+NESTING_BYTES_MAX = 400
+"""When a folder is deleted, a subfolder whose path within it is longer than this is first moved to its top.
+
+The paths of a deep tree would otherwise be too long for the system, and too deep for Python's stack.
+"""
+
 _OPEN: dict[str, "Scratch"] = {}
 """The files and folders with `fallback=True` that are in use in this process, by real path.
 
@@ -286,19 +292,25 @@ def _delete_folder(folder: Path) -> None:
     for mount in mounts.read_mounts():
         if f"{mount.point}/".startswith(f"{folder}/"):  # the mounted files are not ours to delete
             raise OSError(f"something is mounted at {mount.point}")
-    shutil.rmtree(folder, ignore_errors=True)
+    with suppress(RecursionError):
+        shutil.rmtree(folder, ignore_errors=True)
     if os.path.lexists(folder):
-        _make_writable(folder)
+        _make_deletable(folder)
         shutil.rmtree(folder)
 
 
-def _make_writable(folder: Path) -> None:
+def _make_deletable(top: Path) -> None:
     """Give the owner full access to a folder and its subfolders, without following links.
 
-    Some tools, such as Go, leave read-only folders behind, which could not be emptied otherwise.
+    Some tools, such as Go, leave read-only folders behind, which could not be emptied otherwise. Deeply nested
+    folders are also moved to the top.
     """
-    with suppress(OSError):
-        if stat.S_ISDIR(folder.lstat().st_mode):
-            folder.chmod(stat.S_IRWXU)
-            for each in folder.iterdir():
-                _make_writable(each)
+    paths = [top]
+    while paths:
+        path = paths.pop()
+        with suppress(OSError):
+            if stat.S_ISDIR(path.lstat().st_mode):
+                path.chmod(stat.S_IRWXU)
+                if len(bytes(path)) - len(bytes(top)) > NESTING_BYTES_MAX:
+                    path = path.rename(top / os.urandom(16).hex())
+                paths += path.iterdir()
