@@ -29,7 +29,7 @@ from garbagetruck.cluster.handlers.file.floor import Floor, Room
 from garbagetruck.cluster.handlers.file.sizes import Size, compute_freed_file_bytes
 from garbagetruck.cluster.handlers.file.survey import Survey
 from garbagetruck.cluster.handlers.file.trash import NAME, PURGING, RESTORED, Shard, Trash, open_trash
-from garbagetruck.cluster.handlers.file.walk import NO_ROOM, ForbiddenError, StoppedError, closing
+from garbagetruck.cluster.handlers.file.walk import NO_ROOM, Descent, ForbiddenError, StoppedError, closing
 from garbagetruck.cluster.handlers.interface import Space
 
 TURN_S_MAX = 0.2
@@ -159,7 +159,7 @@ class Purger:
         self._oldest: list[Entry] = []
         self._next_ms = self._next_survey_ms = self._next_clock_ms = 0.0
         self._turn_ends_s = 0.0
-        self._has_removed = False
+        self._descent = Descent()
 
     def run_time_slice(self, root: int) -> float:
         """Purge and measure for about `TURN_S_MAX`, and return the seconds until the next call. Raises `OSError`."""
@@ -323,13 +323,17 @@ class Purger:
         """Permanently delete one trash entry. Stop when the time slice ends, but not before one file has been removed.
 
         If a slice could end without removing anything, a large folder that cannot be emptied would be retried in every
-        slice, and would block all other entries.
+        slice, and would block all other entries. In a deep folder, more than one must be removed (see `Descent`).
         """
-        self._has_removed = False
-        shard.purge(name, lambda: self._has_time_left() or not self._has_removed, self._record_removal)
+        self._descent = Descent()
+        shard.purge(name, self._may_continue_purging, self._record_removal)
+
+    def _may_continue_purging(self) -> bool:
+        self._descent.record_step()
+        return self._has_time_left() or not self._descent.is_repaid()
 
     def _record_removal(self, removed: os.stat_result) -> None:
-        self._has_removed = True
+        self._descent.record_removal()
         self._room.expect_freed_space(removed)
         self.space = replace(self.space, purged_bytes=self.space.purged_bytes + compute_freed_file_bytes(removed))
 

@@ -83,6 +83,7 @@ from garbagetruck.cluster.handlers.file.trash import (
 from garbagetruck.cluster.handlers.file.walk import (
     FINGERPRINT_BYTES,
     NO_ROOM,
+    Descent,
     Folders,
     ForbiddenError,
     StoppedError,
@@ -107,7 +108,8 @@ STAMP = "user.garbagetruck.fencing_token"
 TURN_S_MAX = 0.5
 """How long a removal may occupy a thread while it empties a directory, before it lets other removals use the thread.
 
-If a quarter of the attempt's remaining time is shorter, that is the limit instead.
+If a quarter of the attempt's remaining time is shorter, that is the limit instead. A deep directory may take up to
+that quarter (see `Descent`).
 """
 IN_PLACE_MAX = 100
 """The most entries that are removed from a directory under its original name before the lock is released.
@@ -229,6 +231,8 @@ class Removal:
         """True as long as this attempt has changed nothing, and has found no trace of an earlier attempt's changes."""
         self._progressed = False
         """True once this attempt has removed a part of a directory."""
+        self._descent: Descent | None = None
+        self._long_turn_ends_s = 0.0
         self._turn_ends_s: float | None = None
         """When the current call of `remove` must stop emptying a directory, in seconds before the attempt's deadline.
 
@@ -251,6 +255,7 @@ class Removal:
         Raises `FenceBusyError`, `RootChangedError` and `Keep`. All other errors are returned as a failed result.
         """
         self._turn_ends_s = None
+        self._descent = None
         try:
             self._run_time_slice(batch)
         except AttemptError as error:
@@ -371,14 +376,22 @@ class Removal:
         """Return True if the attempt may proceed and its current time slice has not ended."""
         if not self.call.may_proceed():
             return False
-        return self._turn_ends_s is None or self.call.remaining_s() > self._turn_ends_s
+        if self._turn_ends_s is None:
+            self._descent = self._descent or Descent()
+            self._descent.record_step()
+            return True
+        is_deep = self._descent is not None and not self._descent.is_repaid()
+        return self.call.remaining_s() > (self._long_turn_ends_s if is_deep else self._turn_ends_s)
 
     def _start_time_slice(self) -> None:
         remaining_s = self.call.remaining_s()
         self._turn_ends_s = remaining_s - min(TURN_S_MAX, remaining_s / 4)
+        self._long_turn_ends_s = remaining_s - remaining_s / 4
 
     def _record_progress(self, removed: os.stat_result) -> None:
         self._deleted_bytes += compute_freed_file_bytes(removed)
+        if self._descent is not None:
+            self._descent.record_removal()
         if self._turn_ends_s is None:
             self._start_time_slice()
             self._progressed = True

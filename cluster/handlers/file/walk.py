@@ -495,6 +495,29 @@ def empty_tree(  # noqa: PLR0917 - a released version takes six positional argum
 
 
 @dataclass(slots=True)
+class Descent:
+    """Counts the steps that a time slice of `empty_tree` takes before its first removal.
+
+    Each slice begins at the top of the tree, and so repeats those steps. A slice should therefore go on until it has
+    removed as many entries. Otherwise the time to empty a deep tree would grow with the square of its depth.
+    """
+
+    steps: int = 0
+    removals: int = 0
+
+    def record_step(self) -> None:
+        """Record a call of `may_proceed`."""
+        if not self.removals:
+            self.steps += 1
+
+    def record_removal(self) -> None:
+        self.removals += 1
+
+    def is_repaid(self) -> bool:
+        return self.removals >= self.steps
+
+
+@dataclass(slots=True)
 class _Level:
     """The traversal state of one folder on the path from the top directory down to the folder being emptied."""
 
