@@ -1,34 +1,15 @@
 """The manual's recipe for a staging table on real nodes, as its reader runs it."""
 
 import asyncio
-import os
-import shlex
-import subprocess
-import sys
-from pathlib import Path
 
 import aiohttp
 import pytest
 
 from garbagetruck.client.errors import GarbageTruckError
+from tests.end_to_end.rows.commands import run
 from tests.end_to_end.rows.staging import cleaning, history_of, load, staging_database, until_cleaned
 from tests.integration.cleanup import staging_recipe
 from tests.support.waiting import eventually
-
-
-async def run(cluster, command, **environ):
-    """All that a command of the manual prints."""
-    program, *arguments = shlex.split(command)
-    ran = await asyncio.to_thread(
-        subprocess.run,
-        [Path(sys.executable).with_name(program), *arguments],
-        env=os.environ | {"GARBAGETRUCK_ENDPOINTS": cluster.endpoints} | environ,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert ran.returncode == 0, ran.stderr
-    return ran.stdout + ran.stderr
 
 
 @pytest.mark.long
@@ -91,5 +72,7 @@ async def test_advice_for_a_second_handler_and_a_new_step_works(tmp_path):
         await save(cluster, path, first.replace("steps = [", 'steps = [{ sql = "SELECT 1" },'))
         await truck.release(lease)
         await cluster.until_status("n1", lambda status: "handler accept staging" in "".join(status.warnings))
-        await run(cluster, "garbagetruck handler accept staging --yes")
+        for command in ("handler list", "resource explain imports/7", "handler accept staging --yes"):
+            printed = " ".join((await run(cluster, f"garbagetruck {command}", COLUMNS="400")).split())
+            assert ("the statement job has changed" in printed, "has moved" in printed) == (True, False), printed
         await until_cleaned(truck, 7)

@@ -1,0 +1,63 @@
+"""What remains in a real MinIO after a cleanup is told by the history, `explain` and the console (I13)."""
+
+from urllib.parse import quote
+
+import aiohttp
+import pytest
+
+from tests.end_to_end.rows.commands import run
+from tests.end_to_end.rows.staging import cleaning
+from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
+from tests.integration.cleanup.stores import bucket_of
+from tests.support.waiting import eventually
+
+pytestmark = pytest.mark.long
+
+HANDLER = """
+[handlers.blobs]
+kind = "s3"
+endpoint_url = "{url}"
+fence = "none"
+buckets = {{ media = ["tmp/"] }}
+credentials = {{ access_key_id = {{ file = "{folder}/id" }}, secret_access_key = {{ file = "{folder}/secret" }} }}
+"""
+
+
+@pytest.fixture
+def minio(tmp_path):
+    (tmp_path / "id").write_text(ACCESS_KEY_ID)
+    (tmp_path / "secret").write_text(SECRET_ACCESS_KEY)
+    with MinioServer(tmp_path / "minio") as server:
+        yield server
+
+
+async def assert_told(cluster, truck, name, outcome, note):
+    async def rows():
+        return (await truck.cleanups.history(resource=name)).rows
+
+    (row,) = await eventually(rows)
+    assert (row.outcome.value, note in row.reason) == (outcome, True)
+    for command in ("cleanup history", f"resource explain {name}"):
+        assert note in await run(cluster, f"garbagetruck {command}", COLUMNS="400")
+    for path in (f"r/default/{quote(name, safe='')}", "history?ns=default"):
+        async with aiohttp.request("GET", f"http://{cluster.nodes['n1'].http}/{path}") as page:
+            assert note in await page.text(), path
+
+
+async def test_i13_versions_and_parts_that_remain_are_told(minio, tmp_path):
+    handler = HANDLER.format(url=minio.url, folder=tmp_path)
+    async with (
+        bucket_of(minio, versioned=True, name="media") as bucket,
+        cleaning(tmp_path, "", handler, nodes=1) as (cluster, truck),
+    ):
+        lease = await truck.acquire("photo", ttl=60, grace="1h", cleanup="blobs:key=tmp/photo")
+        await bucket.write("tmp/photo")
+        await truck.release(lease)
+        await run(cluster, "garbagetruck cleanup now photo --reason 4711 --yes")
+        await assert_told(cluster, truck, "photo", "deleted", "old versions remain")
+
+        async with truck.temp_file("s3://media/tmp/") as dataset:
+            await bucket.write(f"{dataset.key}/part-0.parquet")
+            (name,) = [each.name async for each in truck.resources.list()]
+        await assert_told(cluster, truck, name, "already_gone", "objects remain below the key")
+        assert await bucket.keys() == {f"{dataset.key}/part-0.parquet"}
