@@ -59,7 +59,9 @@ class Remains:
 
     async def _has_old_versions(self, place: Place, call: CleanupCall) -> bool:
         store = self._store
-        if self._fence == "version" or store.is_google:
+        if self._fence == "version":
+            return False
+        if self._fence == "gcs" or store.is_google:  # Google has generations, and lists no versions
             return False
         if not await self._may_have_versions(place.bucket, call):
             return False

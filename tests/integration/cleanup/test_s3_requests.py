@@ -94,7 +94,7 @@ async def test_neighbours_share_their_requests(minio, folder, fence, uploads):
         await clean(handler, keys[200:240])
     expected = {
         "version": Counter(ListObjectVersions=2, GetBucketVersioning=1, DeleteObjects=2),  # one is the probe
-        "none": Counter(ListObjectsV2=2, DeleteObjects=1),
+        "none": Counter(ListObjectsV2=2, GetBucketVersioning=1, DeleteObjects=1),
     }
     assert sent == expected[fence] + Counter(ListMultipartUploads=41 * uploads)
     assert await minio.keys() == {*keys[:200], *keys[240:]}

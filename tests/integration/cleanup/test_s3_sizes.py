@@ -110,9 +110,9 @@ async def test_objects_of_a_failed_batch_count_once():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("fence", "requests"), [("version", 16), ("none", 13)])
+@pytest.mark.parametrize(("fence", "requests"), [("version", 16), ("none", 14)])
 async def test_sizes_take_no_request(minio_server, fence, requests):
-    """The numbers are those of the handler before it reported sizes."""
+    """The numbers are those of the handler before it reported sizes, and one question about versioning."""
     async with bucket_of(minio_server, versioned=fence == "version") as bucket, bucket.handler(fence) as handler:
         await plant(bucket, ["tmp/42", *JOB], 10)
         sent = count_requests(handler)

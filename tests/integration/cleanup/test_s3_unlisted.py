@@ -127,7 +127,7 @@ async def test_seaweedfs_folder_is_no_object(versioned, fence, is_recognized, mo
     await write(versioned, "t/a/b", "t/c/d")
     async with versioned.handler(fence) as handler:
         for key in ("t/a", "t/c"):
-            assert await attempt(handler, {"key": key}) == CleanupResult.already_gone()
+            assert (await attempt(handler, {"key": key})).verdict is Verdict.ALREADY_GONE
 
 
 @pytest.mark.long
@@ -138,7 +138,7 @@ async def test_i13_seaweedfs_object_that_became_a_folder(plain):
         assert await plain.read("t/a") == b"an image"
         await plain.write("t/a/c")
         await clean_to_the_end(handler, {"key": "t/a"})
-        assert await attempt(handler, {"key": "t/a"}) == CleanupResult.already_gone()
+        assert (await attempt(handler, {"key": "t/a"})).verdict is Verdict.ALREADY_GONE
     assert await plain.keys() == {"t/a/c"}
 
 
