@@ -6,6 +6,9 @@ The client is created at first use from the GARBAGETRUCK_* environment variables
 
 If the client has kept a file, it reopens in the parent soon after a fork. It has to be connected to repeat that keep,
 in case the cluster is restored from an older backup.
+
+If blocks have ended and left calls unsent, as in an outage, a fork only *pauses* the client. It closes, so that the
+child can use gRPC. The parent then reopens the same client, which goes on with its sessions and calls (I15).
 """
 
 import atexit
@@ -14,7 +17,7 @@ import os
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -23,7 +26,15 @@ from typing_extensions import override
 from garbagetruck.base.forking import ForkStep, at_fork
 from garbagetruck.client.calls.keeps import Kept, Key
 from garbagetruck.client.connection.members import Known
-from garbagetruck.client.connection.process import CONNECT_S_MAX, FORKED, PROCESS, is_forked, wait_for_grpc_threads
+from garbagetruck.client.connection.postponed import LAST_TRY_S
+from garbagetruck.client.connection.process import (
+    CONNECT_S_MAX,
+    FORKED,
+    POLL_S,
+    PROCESS,
+    is_forked,
+    wait_for_grpc_threads,
+)
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import NOTHING, Duration
 from garbagetruck.client.sync import SyncTruck, connect_sync
@@ -31,6 +42,7 @@ from garbagetruck.client.temporary import TTL_S_DEFAULT, TemporaryCalls
 from garbagetruck.client.temporary.blocks import FORKED_IN_BLOCK, Temporary
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.client.temporary.places import Location
+from garbagetruck.client.world import monotonic_s
 
 VARIABLES = tuple(
     f"GARBAGETRUCK_{name}"
@@ -60,6 +72,8 @@ JOIN_S_MAX = 0.1
 The wait is limited, because a timer that has just fired is blocked on the client's lock. Leaving such a timer behind is
 harmless: once it gets the lock, it does nothing.
 """
+OPEN_ERRORS = (ValueError, RuntimeError)
+"""Opening a client fails if the credential files have become unusable, or if the interpreter is shutting down."""
 
 
 class SharedClient(TemporaryCalls):
@@ -79,6 +93,10 @@ class SharedClient(TemporaryCalls):
         self._has_hooks = False
         self._reopening: threading.Timer | None = None
         self._reopen_at_s = math.inf
+        self._paused: dict[tuple[object, ...], tuple[SyncTruck, Callable[[], Awaitable[None]]]] = {}
+        """The clients that a fork has paused, by their settings, each with the function that lets it go on."""
+        self._try_due_s = -math.inf
+        """From when a fork waits again for unsent calls, so that a long burst of forks does not hold them up."""
 
     @override
     def _borrow(self, block: Temporary) -> Leasing:
@@ -95,6 +113,8 @@ class SharedClient(TemporaryCalls):
     def _get_or_open_client(self, key: tuple[object, ...]) -> SyncTruck:
         """Return the open client for these settings, and create it if needed. The caller must hold the lock."""
         if key not in self._trucks:
+            self._unpause()
+        if key not in self._trucks:
             self.close_idle()
             if self._keeps is None or self._keeps[0] != key:
                 self._keeps = (key, OrderedDict())
@@ -107,15 +127,50 @@ class SharedClient(TemporaryCalls):
         return self._trucks[key]
 
     def _reopen(self) -> None:
-        """Reopen the client after a fork, unless this timer was superseded or the settings have changed."""
-        # Opening fails if the credential files have become unusable, or if the interpreter is shutting down.
-        with self._lock, suppress(ValueError, RuntimeError):
-            if self._reopening is not threading.current_thread() or not self._keeps:
+        """Reopen the clients after a fork, unless this timer was superseded, and wait briefly for their unsent calls.
+
+        A client that has only kept something is not reopened if the settings have changed.
+        """
+        timer = threading.current_thread()
+        with self._lock, suppress(*OPEN_ERRORS):
+            if self._reopening is not timer:
                 return
+            self._unpause()
             key = _current_settings()
-            if self._keeps[0] == key:
+            if self._keeps and self._keeps[1] and self._keeps[0] == key:
                 self._reopen_at_s = math.inf
                 self._get_or_open_client(key)
+        self._wait_for_unsent_calls(gives_up=lambda: self._reopening is not timer)
+
+    def _find_clients_with_unsent_calls(self) -> list[tuple[object, ...]]:
+        return [key for key, truck in self._trucks.copy().items() if truck.wrapped.leasing.has_only_unsent_calls]
+
+    def _wait_for_unsent_calls(self, gives_up: Callable[[], bool] = lambda: False) -> None:
+        until_s = monotonic_s() + LAST_TRY_S
+        while self._find_clients_with_unsent_calls() and monotonic_s() < until_s and not gives_up():
+            time.sleep(POLL_S)
+
+    def _pause(self) -> None:
+        """Pause each client that has unsent calls, after a brief wait for them. The caller must hold the lock."""
+        PROCESS.wait_for_background_block_exits()
+        if (self._paused or self._find_clients_with_unsent_calls()) and monotonic_s() >= self._try_due_s:
+            self._try_due_s = math.inf
+            self._unpause()
+            self._wait_for_unsent_calls()
+        for key in self._find_clients_with_unsent_calls():
+            truck = self._trucks.pop(key)
+            try:
+                self._paused[key] = (truck, truck.portal.run(truck.wrapped.leasing.pause()))
+            finally:
+                truck.close()
+
+    def _unpause(self) -> None:
+        """Reopen the clients that a fork has paused. The caller must hold the lock."""
+        while self._paused:
+            key, (truck, unpause) = self._paused.popitem()
+            with suppress(*OPEN_ERRORS):
+                self._trucks[key] = truck.open()
+                truck.portal.run(unpause())
 
     def _close_before_fork_or_exit(self) -> None:
         """Close the idle clients, stop their checks for the end of an outage, and cancel a scheduled reopening."""
@@ -151,6 +206,8 @@ class SharedClient(TemporaryCalls):
 
     def _before_fork(self) -> None:
         self._lock.acquire()  # held until after the fork, so that no other thread reconnects
+        if not is_forked():
+            self._pause()
         keep_trackers = [each.wrapped.keeps for each in self._trucks.values()]
         self._close_before_fork_or_exit()
         was_connecting = not self._trucks and any(each.may_be_connecting for each in keep_trackers)
@@ -161,20 +218,28 @@ class SharedClient(TemporaryCalls):
     def _after_fork(self) -> None:
         """In the parent process, release the lock, and schedule the client's reopening if it has recently kept a file.
 
-        The client must be connected to send that keep again, in case the cluster is restored from an older backup.
+        The client must be connected to send that keep again, in case the cluster is restored from an older backup. A
+        paused client reopens sooner, and also if the program is about to exit.
         """
-        if self._keeps and self._keeps[1] and not self._trucks:
+        self._try_due_s = min(self._try_due_s, monotonic_s() + REOPEN_AFTER_S)
+        if self._paused:
+            self._schedule_reopening(REOPEN_AFTER_S_MIN, delays_exit=True)
+        elif self._keeps and self._keeps[1] and not self._trucks:
             self._reopen_at_s = min(self._reopen_at_s, time.monotonic() + REOPEN_AFTER_S)
-            delay_s = max(self._reopen_at_s - time.monotonic(), REOPEN_AFTER_S_MIN)
-            self._reopening = threading.Timer(delay_s, self._reopen)
-            self._reopening.daemon = True
-            with suppress(RuntimeError):  # the interpreter is shutting down
-                self._reopening.start()
+            self._schedule_reopening(max(self._reopen_at_s - time.monotonic(), REOPEN_AFTER_S_MIN), delays_exit=False)
         with suppress(RuntimeError):  # the lock is not held if the fork hooks were registered mid-fork
             self._lock.release()
 
+    def _schedule_reopening(self, delay_s: float, *, delays_exit: bool) -> None:
+        self._reopening = threading.Timer(delay_s, self._reopen)
+        self._reopening.daemon = not delays_exit
+        with suppress(RuntimeError):  # the interpreter is shutting down
+            self._reopening.start()
+
     def _reset_in_child(self) -> None:
         self._lock = threading.RLock()
+        self._paused = {}
+        self._try_due_s = -math.inf
         self._keeps = None
 
 

@@ -201,6 +201,11 @@ class Outage:
         if self._answered_s < waited_since_s:
             self._begin_outage()
 
+    def continue_after_fork(self, *, is_down: bool) -> None:
+        """Assume that the outage goes on which a fork has interrupted, until the cluster answers."""
+        self._begin_outage()
+        self.is_down |= is_down and self.is_suspected
+
     # -- The probe -----------------------------------------------------------------------------------------------------
 
     def add_client(self, client: Probe) -> None:

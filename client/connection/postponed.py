@@ -2,7 +2,7 @@
 
 - The calls are sent as soon as the cluster answers again. Calls for the same ticket keep their order, so that the
   ticket is ended before the block's lease is released.
-- When the client is closed or the program exits, the queued calls get one last attempt.
+- When the client is closed or the program exits, the queued calls get one last attempt. A fork only pauses them.
 - Only calls that give up a protection, such as releases, are postponed. If such a call is never sent, a deletion can
   only happen later, never earlier.
 """
@@ -36,8 +36,13 @@ class Postponed:
     def __init__(self, outage: Outage, portal: Portal | None) -> None:
         self._outage = outage
         self._portal = portal
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], tuple[Send, str]] = {}
+        """The task of each queued call, with the call and its ticket, oldest first."""
         self._latest_by_ticket: dict[str, asyncio.Task[None]] = {}
+
+    def __bool__(self) -> bool:
+        """Return True if a call is queued. Any thread may ask."""
+        return bool(self._tasks)
 
     async def send(self, call: Send, *, ticket: str = "", wait: BriefWait | None = None) -> None:
         """Make the call now, or postpone it if the cluster is down or does not answer within `wait`.
@@ -66,7 +71,7 @@ class Postponed:
         if not self._tasks:
             atexit.register(self._finish_at_exit)
         task = asyncio.create_task(self._send_after_outage(call, self._latest_by_ticket.get(ticket)))
-        self._tasks.add(task)
+        self._tasks[task] = (call, ticket)
         if ticket:
             self._latest_by_ticket[ticket] = task
         task.add_done_callback(partial(self._remove_task, ticket))
@@ -86,11 +91,20 @@ class Postponed:
             return
 
     def _remove_task(self, ticket: str, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
+        del self._tasks[task]
         if self._latest_by_ticket.get(ticket) is task:
             del self._latest_by_ticket[ticket]
         if not self._tasks:
             atexit.unregister(self._finish_at_exit)
+
+    async def take_all(self) -> list[tuple[Send, str]]:
+        """Stop sending the queued calls, and return each with its ticket, in the order in which to `add` them again."""
+        taken = self._tasks.copy()
+        for task in taken:
+            task.cancel()
+        if taken:
+            await asyncio.wait(taken)
+        return list(taken.values())
 
     async def finish(self) -> None:
         """Give the queued calls one last chance to complete, and cancel the rest.
@@ -99,7 +113,7 @@ class Postponed:
         """
         if not self._tasks:
             return
-        tasks = self._tasks.copy()
+        tasks = set(self._tasks)
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(LAST_TRY_S):

@@ -70,11 +70,15 @@ class Probe:
         An attempt whose packets were dropped would otherwise take seconds to fail.
         """
         scope = asyncio.timeout(None)
+        is_connected = False
         try:
             async with scope:
                 self._connecting.add(scope)
                 yield
+            is_connected = True
         except TimeoutError:
             raise build_not_sent_error("no answer in time") from None
         finally:
             self._connecting.discard(scope)
+            if not is_connected:  # gRPC goes on with the attempt, and a fork has to wait for that.
+                PROCESS.connects_until_s = monotonic_s() + CONNECT_S_MAX

@@ -8,7 +8,7 @@ from garbagetruck.client.errors import GarbageTruckError, SessionEnded, SessionN
 from garbagetruck.client.lease import CLOCK_CHECK_S_MAX
 from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.session.registration import Registration
-from garbagetruck.client.session.state import SessionState, Step
+from garbagetruck.client.session.state import Phase, SessionState, Step
 from garbagetruck.client.session.stream import HEARTBEAT_S_MAX
 
 BEAT_SHARE_MIN = 0.28
@@ -41,7 +41,7 @@ async def keep_alive(state: SessionState, registration: Registration, random: Ra
     finally:
         state.advance_phase(Step.HEARTBEAT_STOPS)
         # This also runs after an unexpected error, because the program must learn that nothing renews its leases.
-        if not state.lost.is_given_back:
+        if not state.lost.is_given_back and state.phase is not Phase.PAUSED:
             state.mark_lost("its heartbeat has stopped")
         await registration.stream.close()
 

@@ -144,10 +144,7 @@ class Holdings:
                 await self._registration.release(tracked, timeout, keep_resource=False)
             return
         wait_s = self._caller.resolve_timeout_s(timeout) if resumes and timeout is not None else None
-        task = asyncio.create_task(self._send_keep(tracked, timeout))
-        self._keeps[task] = tracked
-        task.add_done_callback(retrieve_exception)
-        task.add_done_callback(self._keeps.pop)
+        task = self.start_keep(tracked, timeout)
         try:
             await asyncio.wait([task], timeout=wait_s)
         finally:
@@ -160,6 +157,14 @@ class Holdings:
                 f"the keep of {tracked.lease.resource!r} is not confirmed yet; the session will retry it"
             )
         task.result()
+
+    def start_keep(self, tracked: TrackedLease, timeout: float | None) -> asyncio.Task[None]:
+        """Start the task that makes a lease's resource permanent."""
+        task = asyncio.create_task(self._send_keep(tracked, timeout))
+        self._keeps[task] = tracked
+        task.add_done_callback(retrieve_exception)
+        task.add_done_callback(self._keeps.pop)
+        return task
 
     async def _send_keep(self, tracked: TrackedLease, timeout: float | None) -> None:
         """Send the request that makes a lease's resource permanent.

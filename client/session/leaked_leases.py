@@ -60,6 +60,11 @@ class LeakedLeases:
     def __bool__(self) -> bool:
         return bool(self.lease_ids or self._acquires)
 
+    @property
+    def has_unsent_releases(self) -> bool:
+        """True if the cluster has not yet answered a first attempt to release each of these leases."""
+        return bool(self.lease_ids) or None in self._acquires.copy().values()
+
     @contextmanager
     def recording_unknown_acquires(self, *request_ids: str) -> Iterator[None]:
         """Return a context manager for acquire calls, which records their request ids if their outcome is unknown.

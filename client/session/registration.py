@@ -119,6 +119,17 @@ class Registration:
         """The current session id, or "" before `open`."""
         return self._recovery.session_id
 
+    @property
+    def has_unsent_calls(self) -> bool:
+        """True if a heartbeat has yet to send a queued call, or to release a lease that the program never received."""
+        return bool(self.owed) or self._recovery.leaked.has_unsent_releases
+
+    def leave_event_loop(self) -> None:
+        """Replace everything that is bound to the current event loop. No call may be running."""
+        self.stream = Stream(self._caller, self._state)
+        self._lock = asyncio.Lock()
+        self._changed = asyncio.Condition()
+
     def call_timeout_s(self) -> float:
         """Return the timeout for a heartbeat's next call, which is the time until the session's deadline.
 

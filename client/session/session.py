@@ -49,13 +49,16 @@ logger = get_client_logger("session")
     "beat_now",
     "block",
     "crash",
+    "has_unsent_calls",
     "is_beating",
     "is_idle",
     "is_keeping",
     "note_ticket",
     "owe",
+    "pause",
     "skip",
     "start",
+    "unpause",
     "wait_for_stream",
 )
 class Session(Openable):
@@ -368,6 +371,9 @@ class Session(Openable):
     async def _open(self) -> None:
         self._registration.holder = self.holder or await self._caller.default_holder(None)
         await self._registration.open()
+        self._start_heartbeat()
+
+    def _start_heartbeat(self) -> None:
         closers = self._caller.connection.closers
         closers.add(self._on_client_closing)
         beating = keep_alive(self._state, self._registration, self._caller.world.random)
@@ -433,6 +439,37 @@ class Session(Openable):
         await self._registration.stream.close()
         if not heartbeat.cancelled() and (failure := heartbeat.exception()) is not None:
             raise failure
+
+    # -- Forks ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_unsent_calls(self) -> bool:
+        """True if the session is retrying a keep, a release or another call in the background. For internal use."""
+        has_wishes = any(each.wish is not Wish.HOLD for each in self._state.tracked.copy().values())
+        has_calls = has_wishes or self._holdings.is_acquiring or self._registration.has_unsent_calls
+        return has_calls and self._state.phase is Phase.OPEN
+
+    async def pause(self) -> None:
+        """Stop all calls, but remember what is left to send, so that the client can close. For internal use."""
+        self._state.advance_phase(Step.PAUSE)
+        being_kept = [each for each in self._state.tracked.values() if each.wish is Wish.KEEP]
+        await self._stop_heartbeat()
+        for tracked in being_kept:
+            tracked.apply_event(Event.KEEP_DELEGATED)
+        self._heartbeat = None  # A cancelled task keeps its traceback, which would keep gRPC's threads running.
+        self._registration.leave_event_loop()
+
+    def unpause(self) -> None:
+        """Go on after `pause`, on the thread of the reopened client. For internal use."""
+        if self._state.phase is not Phase.PAUSED:
+            return
+        self._state.advance_phase(Step.UNPAUSE)
+        self._state.request_heartbeat()
+        self._start_heartbeat()
+        self._registration.stream.ensure_open(self.id)
+        for tracked in self._state.tracked.values():
+            if tracked.wish is Wish.KEEP:
+                _ = self._holdings.start_keep(tracked, None)
 
     # -- Driving the heartbeat from outside ----------------------------------------------------------------------------
 

@@ -35,6 +35,8 @@ class Phase(Enum):
     In this phase, leaving a `with` block sends no request. Leaving raises an error only if the block should have made
     its resource permanent.
     """
+    PAUSED = auto()
+    """The client is closed for a fork. Nothing is sent, but the session goes on when the client has reopened."""
 
 
 class Step(Enum):
@@ -44,14 +46,18 @@ class Step(Enum):
     HEARTBEAT_STOPS = auto()
     CLOSE_ENDS = auto()
     CRASH = auto()
+    PAUSE = auto()
+    UNPAUSE = auto()
 
 
-OPEN, FINISHING, CLOSING, OVER, CRASHED = Phase
+OPEN, FINISHING, CLOSING, OVER, CRASHED, PAUSED = Phase
 PHASES: Mapping[Step, Mapping[Phase, Phase]] = {
     Step.CLOSE_BEGINS: {OPEN: FINISHING, OVER: CLOSING},
     Step.HEARTBEAT_STOPS: {OPEN: OVER, FINISHING: CLOSING},
     Step.CLOSE_ENDS: {FINISHING: OVER, CLOSING: OVER},
     Step.CRASH: dict.fromkeys(Phase, CRASHED),
+    Step.PAUSE: {OPEN: PAUSED},
+    Step.UNPAUSE: {PAUSED: OPEN},
 }
 """The transition table: for each step, the new phase by the current phase. Unlisted phases do not change."""
 
@@ -82,7 +88,7 @@ class SessionState:
 
     @property
     def is_over(self) -> bool:
-        """True if the session's heartbeats have stopped for good."""
+        """True if the session's heartbeats have stopped, for good or for a fork."""
         return self.phase not in (OPEN, FINISHING)
 
     def note_renewal(self, sent_ns: int, remaining_ms: int) -> None:

@@ -375,6 +375,42 @@ class Leasing:
         """
         return bool(self.blocks) or any(each.is_keeping for each in self._sessions.copy().values())
 
+    # -- Forks ---------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_only_unsent_calls(self) -> bool:
+        """True if all blocks have ended, but some of their calls are still being retried. Any thread may read this."""
+        if self.blocks:
+            return False
+        sessions = self._sessions.copy().values()
+        return bool(self.caller.connection.postponed) or any(each.has_unsent_calls for each in sessions)
+
+    async def pause(self) -> Callable[[], Awaitable[None]]:
+        """Stop the sessions and the postponed calls, so that closing the client does not end them.
+
+        Return the function that lets them go on. Call it on the client's thread, once the client has reopened.
+        """
+        connection = self.caller.connection
+        was_suspected = connection.outage.is_suspected
+        was_down = connection.outage.is_down
+        calls = await connection.postponed.take_all()
+        sessions = self._sessions
+        self._sessions = {}
+        for session in sessions.values():
+            await session.pause()
+
+        async def unpause() -> None:
+            self._call_slots = asyncio.Semaphore(CONCURRENT_CALLS_MAX)  # The old one belongs to another event loop.
+            if was_suspected:
+                connection.outage.continue_after_fork(is_down=was_down)
+            self._sessions = sessions
+            for session in sessions.values():
+                session.unpause()
+            for call, ticket in calls:
+                connection.postponed.add(call, ticket=ticket)
+
+        return unpause
+
 
 async def _cancel_and_wait(task: asyncio.Task[Any]) -> None:
     task.cancel()
