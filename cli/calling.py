@@ -31,7 +31,8 @@ from garbagetruck.client.connection import outage
 from garbagetruck.client.connection.credentials import Credentials
 from garbagetruck.client.connection.endpoints import parse_endpoints
 from garbagetruck.client.records.overview import Grant
-from garbagetruck.client.temporary.places import lock_logger
+from garbagetruck.client.temporary.places import lock_logger, split_into_root_and_path
+from garbagetruck.v1.temporary_pb2 import Place
 
 T = TypeVar("T")
 
@@ -85,9 +86,9 @@ def run_with_client(
         async with connection as truck:
             try:
                 return await work(truck)
-            except (errors.ResourceNotFound, errors.CleanupNotFound):
-                if locates and (found := await locate_resource(invocation, truck)):
-                    print_note(describe_resource_location(found[0], "knows"))
+            except (errors.ResourceNotFound, errors.CleanupNotFound) as error:
+                if locates and "kept" not in error.metadata and (found := await locate_resource(invocation, truck)):
+                    print_note(_describe_what_was_meant(*found))
                 raise
 
     try:
@@ -113,16 +114,19 @@ async def locate_resource(invocation: Invocation, truck: Truck) -> tuple[Invocat
         who = await truck.access.who() if names else None
         grant = who.grant if who and who.mode != "off" else None
         namespaces = [each.name async for each in truck.namespaces.list()] if names else []
+        # A grant for some names may still read their paths. If the typed name was denied, another denial does no harm.
+        was_denied = grant is not None and not _may_read(grant, invocation.namespace, invocation.resource)
         for namespace in sorted(namespaces, key=lambda each: each != invocation.namespace):
             there = dataclasses.replace(invocation, namespace=namespace)
             async with build_client(there) as client:
                 for name in names:
                     is_untried = (namespace, name) != (invocation.namespace, invocation.resource)
-                    if is_untried and (grant is None or _may_read(grant, namespace, name)):
-                        with suppress(errors.NotFound):
+                    may_read = grant is None or _may_read(grant, namespace, name)
+                    if is_untried and (may_read or (was_denied and namespace == invocation.namespace)):
+                        with suppress(errors.NotFound, errors.PermissionDenied):
                             story = await client.resources.explain(name)
                             found.append((dataclasses.replace(there, resource=name), story))
-    return min(found, key=lambda each: is_cleaned_or_untracked(each[1]), default=None)
+    return min(found, key=lambda each: (is_cleaned_or_untracked(each[1]), each[1].is_by_target), default=None)
 
 
 def is_cleaned_or_untracked(story: Story) -> bool:
@@ -136,6 +140,16 @@ def describe_resource_location(there: Invocation, verb: str) -> str:
     return f"Namespace {there.namespace} {verb} {printable(there.resource)}; see {explain}."
 
 
+def _describe_what_was_meant(there: Invocation, story: Story) -> str:
+    """Return a sentence that says what `locate_resource` has found for a command that takes only a name."""
+    if story.kept and story.resource is None:
+        return f"{printable(there.resource)} is permanent, because it was kept: nothing cleans it, and a hold does not apply."
+    if story.is_by_target and story.owner:
+        owner = dataclasses.replace(there, resource=story.owner)
+        return f"That is a path or URL, not a name. {describe_resource_location(owner, 'knows its resource as')}"
+    return describe_resource_location(there, "knows")
+
+
 def _may_read(grant: Grant, namespace: str, name: str) -> bool:
     name_matches = (name.startswith(each) if each.endswith("/") else name == each for each in grant.resources)
     covers_namespace = not {namespace, "*"}.isdisjoint(grant.namespaces)
@@ -143,7 +157,7 @@ def _may_read(grant: Grant, namespace: str, name: str) -> bool:
 
 
 def _candidate_resource_names(typed: str) -> list[str]:
-    """Return the resource names that a temporary file at this path or URL could have.
+    """Return the names and targets under which `explain` may know the thing at this path or URL.
 
     The list is empty if the text is neither a path nor a URL.
     """
@@ -151,9 +165,19 @@ def _candidate_resource_names(typed: str) -> list[str]:
         return [typed.rstrip("/"), f"{typed.rstrip('/')}/"]
     path = Path(unquote(typed.removeprefix("file://")) if typed.startswith("file:///") else typed)
     exists_locally = bool(typed) and os.path.lexists(path.parent if path.parent.parts else path)
-    if "\0" in str(path) or not (exists_locally or path.is_absolute() or typed.startswith("./")):
+    if not typed or "\0" in str(path):
         return []
-    return list(dict.fromkeys((os.path.realpath(path), str(path.absolute()))))
+    real = os.path.realpath(path)
+    place = Place()
+    with suppress(errors.InvalidArgument):
+        place = split_into_root_and_path(real)
+    is_path = exists_locally or path.is_absolute() or typed.startswith("./") or place.root
+    if not is_path:
+        return []
+    names = [real, str(path.absolute())]
+    if place.host and place.handler:  # The nodes do not know where a worker's root is.
+        names.append(f"worker:/{place.handler}/{place.host}/{place.path}")
+    return list(dict.fromkeys(names))
 
 
 async def run_concurrently(jobs: Iterable[Coroutine[Any, Any, None]]) -> None:

@@ -2,6 +2,8 @@
 
 import pytest
 
+from garbagetruck.base.hosts import ensure_host_id
+from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
 from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, ReportCleanup
 from tests.unit.api.callers import grant, token
@@ -9,12 +11,13 @@ from tests.unit.api.stand import closed, stand
 from tests.unit.cli.running import fields, output_of
 
 GRANTS = grant("ann", "admin") + grant("tenant", "viewer", ["media"]) + grant("stranger", "viewer", ["default"])
+GRANTS += grant("team", "viewer", ["default"], resources=["team/"])
 
 
 @pytest.fixture
 async def api(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    for each in "tenant", "stranger":
+    for each in "tenant", "stranger", "team":
         (tmp_path / each).write_text(token(each))
     (tmp_path / "link").symlink_to(".")
     monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("ann"))
@@ -65,3 +68,23 @@ async def test_hidden_namespace_and_plain_name_are_not_searched(api, tmp_path):
     assert "media" not in await output_of(api, f"resource explain {tmp_path}/a --token-file stranger", 4)
     assert "media" not in await output_of(api, "resource explain name", 4)
     assert api.backend.access.status().refusals == ()
+
+
+def lease_target(api, name, target):
+    cleanup = CleanupSpec("file", (("path", "x"),), target)
+    api.gateway.apply(AcquireLease(api.gateway.clock_ms, "default", "", "id", name, "h", 60_000, "", cleanup))
+
+
+async def test_a_relative_path_is_told_its_resource_or_its_keep(api, tmp_path):
+    lease_target(api, "team/1", f"file:{tmp_path}/c")
+    assert (await fields(api, "resource explain ./c --token-file team"))["name"] == "team/1"
+    assert "knows its resource as team/1" in await output_of(api, "resource hold ./c --reason x", 4)
+    api.gateway.apply(ReleaseLeases(api.gateway.clock_ms, "default", ("id",), keep_resource=True))
+    assert "a hold does not apply" in await output_of(api, "resource hold ./c --reason x", 4)
+
+
+async def test_explain_finds_a_path_in_the_root_of_a_worker(api, tmp_path):
+    (tmp_path / HANDLER_FILE).write_text("scratch")
+    lease_target(api, "job", f"worker:/scratch/{ensure_host_id(tmp_path)}/job-7")
+    assert (await fields(api, f"resource explain {tmp_path}/job-7/part"))["name"] == "job"
+    assert (await fields(api, "resource explain job-7"))["name"] == "job"
