@@ -3,6 +3,7 @@
 To *settle* a cleanup means to apply an operator's decision to it, which is called a *verdict*.
 """
 
+import asyncio
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
@@ -566,6 +567,9 @@ EFFECTS = {
 TO_PURGE = "`garbagetruck trash purge PATH --root DIR` erases it from the trash."
 ERASABLE = (ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER)
 SOON_S = 5
+OUTCOME_WAIT_S = 2.0
+"""How long `cleanup now` waits for the cleanup of an S3 object, to say whether old versions remain."""
+OUTCOME_POLL_S = 0.1
 OLD_STAYS = "Any data at the old target stays, and will never be cleaned."
 
 MaybeName = Annotated[str, typer.Argument(metavar="[RESOURCE]", help="A resource. Omit it to select several by flags.")]
@@ -688,18 +692,43 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     async def end_grace(truck: Truck) -> None:
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
         with suppress(GarbageTruckError):  # only notes depend on this read; the grace is already ended
-            for each in (await truck.resources.explain(resource)).obstacles:
-                if each.kind not in ROUTINE:
-                    print_note(
-                        "Warning: the resource is not cleaned yet:"
-                        f" {add_full_commands(with_resource, each.description, each.advice)}"
-                    )
+            story = await truck.resources.explain(resource)
+            obstacles = [each for each in story.obstacles if each.kind not in ROUTINE]
+            for each in obstacles:
+                print_note(
+                    "Warning: the resource is not cleaned yet:"
+                    f" {add_full_commands(with_resource, each.description, each.advice)}"
+                )
+            if _is_in_bucket(seen.target) and not obstacles:
+                await _print_outcome_in_bucket(truck, invocation, resource)
 
     run_with_client(with_resource, end_grace)
     if seen.state is ResourceState.DEAD_LETTER:
         print_note(f"{format_inline_command(invocation, 'cleanup retry', resource)} erases it.")
     fields = {"resource": resource, "verdict": Verdict.NOW.value}
     print_result(invocation.output, fields, "resource", f"ended the grace of {resource}")
+
+
+def _is_in_bucket(target: str) -> bool:
+    return target.startswith("s3:")
+
+
+async def _print_outcome_in_bucket(truck: Truck, invocation: Invocation, resource: str) -> None:
+    """Print how the cleanup has ended if it ends soon. Only its handler can tell whether old versions remain."""
+    try:
+        async with asyncio.timeout(OUTCOME_WAIT_S):
+            while True:
+                story = await truck.resources.explain(resource)
+                if story.resource is None or story.resource.state is ResourceState.CLEANED:
+                    print_note(f"{resource}: {story.summary}")
+                    return
+                await asyncio.sleep(OUTCOME_POLL_S)
+    except TimeoutError:
+        _point_to_old_versions(invocation)
+
+
+def _point_to_old_versions(invocation: Invocation) -> None:
+    print_note(f"If old versions remain in a bucket, {format_inline_command(invocation, 'cleanup history')} says so.")
 
 
 async def _print_warnings_and_fetch_resource(truck: Truck, invocation: Invocation) -> Resource:
@@ -1026,6 +1055,8 @@ def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup
             "Some of these cleanups are dead letters. Their targets are erased only after you retry them, for example"
             f" with {format_inline_command(invocation, 'cleanup retry', dead)}."
         )
+    if any(_is_in_bucket(each.target) for each in found):
+        _point_to_old_versions(invocation)
     done = format_inline_command(invocation, "cleanup list --state done")
     print_note(f"{done} shows what is deleted, and {_format_resource_list_command(invocation)} shows what is left.")
 

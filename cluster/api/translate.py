@@ -552,7 +552,8 @@ def _summarize_untracked_resource(story: Story, view: ReadView) -> str:
     """Summarize what happened to a resource that was cleaned, kept or forgotten."""
     last = story.events[-1] if story.events else None
     if isinstance(story.record, Tombstone):
-        return _summarize_cleaned_resource(story.record, story, view)
+        summary = _summarize_cleaned_resource(story.record, story, view)
+        return "; ".join([summary, *_find_handler_notes(story)])
     if story.kept_ms is not None or (last and KEPT in last.outcomes):
         return _summarize_kept_resource(story, last, view)
     if last is None:
@@ -579,7 +580,7 @@ def _summarize_cleaned_resource(cleaned: Tombstone, story: Story, view: ReadView
         earlier = ", ".join(each.target for each in cleaned.steps.cleanups[:-1])
         return f"all its cleanups were done {when}: first {earlier}; then {ending}"
     if cleaned.outcome is CleanupOutcome.ALREADY_GONE:
-        if cleaned.attempts == 1 and DRAWN_NAME.search(cleaned.name):
+        if cleaned.attempts == 1 and DRAWN_NAME.search(cleaned.name) and not _find_handler_notes(story):
             return f"already gone, as is normal after keep_as or a rename: {cleaned.cleanup.target}; checked {when}"
         return f"{ending}; checked {when}"
     if cleaned.outcome is CleanupOutcome.DELETED:
@@ -590,6 +591,14 @@ def _summarize_cleaned_resource(cleaned: Tombstone, story: Story, view: ReadView
 def summarize_finished_cleanup(cleaned: Tombstone, view: ReadView) -> str:
     """Summarize one finished cleanup, of whose resource nothing else is remembered."""
     return f"its cleanup ended {_format_age(cleaned.cleaned_ms, view)} ago: {describe_cleanup_outcome(cleaned)}"
+
+
+def _find_handler_notes(story: Story) -> list[str]:
+    """Return what the handler has said of the last cleanup of a cleaned resource, such as what remains of it."""
+    assert isinstance(story.record, Tombstone), "the resource must be cleaned"
+    token = story.record.claim_token
+    done = (each for each in story.events if each.type is EventType.CLEANUP_DONE and token and each.token == token)
+    return [note for each in done if (note := sentences.get_report_text(each.detail))]
 
 
 def _summarize_kept_resource(story: Story, last: Event | None, view: ReadView) -> str:

@@ -385,6 +385,12 @@ MADE_AGAIN = "it may have been made again since the backup that was restored"
 _WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
 
 
+def get_report_text(detail: str) -> str:
+    """Return the text that `describe_report` has put into the detail of a finished cleanup, or "" if it has none."""
+    attempt, _, text = detail.removeprefix("nothing was there: ").partition(": ")
+    return text if attempt.removeprefix("attempt ").isdigit() else ""
+
+
 def is_target_moved_error(error: str) -> bool:
     """Return True if an attempt failed because the cleanup's parameters resolve to a different target."""
     return error.startswith(TARGET_MOVED)

@@ -37,6 +37,8 @@ async def assert_told(cluster, truck, name, outcome, note):
 
     (row,) = await eventually(rows)
     assert (row.outcome.value, note in row.reason) == (outcome, True)
+    summary = (await truck.resources.explain(name)).summary
+    assert (note in summary, "as is normal" in summary) == (True, False)
     for command in ("cleanup history", f"resource explain {name}"):
         assert note in await run(cluster, f"garbagetruck {command}", COLUMNS="400")
     for path in (f"r/default/{quote(name, safe='')}", "history?ns=default"):
@@ -53,7 +55,7 @@ async def test_i13_versions_and_parts_that_remain_are_told(minio, tmp_path):
         lease = await truck.acquire("photo", ttl=60, grace="1h", cleanup="blobs:key=tmp/photo")
         await bucket.write("tmp/photo")
         await truck.release(lease)
-        await run(cluster, "garbagetruck cleanup now photo --reason 4711 --yes")
+        assert "old versions remain" in await run(cluster, "garbagetruck cleanup now photo --reason 4711 --yes")
         await assert_told(cluster, truck, "photo", "deleted", "old versions remain")
 
         async with truck.temp_file("s3://media/tmp/") as dataset:
