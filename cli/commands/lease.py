@@ -16,6 +16,7 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import without_tickets
 from garbagetruck.base.tickets import format_ticket_as_name_warning, resembles_ticket
+from garbagetruck.base.variables import without_line_end
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK
 from garbagetruck.cli.arguments.cleanups import read_cleanups, with_resource_context
 from garbagetruck.cli.arguments.flags import (
@@ -73,7 +74,7 @@ def _read_cleanup_env_var_as_one_value(context: typer.Context, value: list[str] 
     """
     source = context.get_parameter_source("cleanup")
     if source is not None and source.name == "ENVIRONMENT":
-        return [os.environ[f"{context.auto_envvar_prefix}_CLEANUP"]]
+        return [without_line_end(os.environ[f"{context.auto_envvar_prefix}_CLEANUP"])]
     return value
 
 
