@@ -190,7 +190,7 @@ class Transaction:
         """
         return Counter(dict(await self._connection.fetch(_CHANGE_COUNTERS)))
 
-    async def check_privileges(self, sql: SqlText) -> None:
+    async def check_plan(self, sql: SqlText) -> None:
         """Plan a statement with EXPLAIN, without running it, to detect missing privileges or an unsafe `ctid`."""
         explain = await self._connection.prepare(f"EXPLAIN {sql.text}")
         await explain.fetch(*(None for _ in sql.names))

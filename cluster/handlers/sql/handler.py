@@ -217,7 +217,7 @@ async def _find_statement_problems(connections: Connections, statement: Statemen
         try:
             async with connections.transaction(statement.parameters, readonly=True) as transaction:
                 await transaction.prepare(sql)
-                await transaction.check_privileges(sql)
+                await transaction.check_plan(sql)
         except AttemptError as error:
             problems.append(f"statements.{statement.name}.{option}: {error}")
     return problems
