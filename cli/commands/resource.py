@@ -1,7 +1,7 @@
 """`garbagetruck resource`: show, explain, hold, forget and import resources."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -465,12 +465,8 @@ def _ended_lease_to_json(lease: LeaseSummary, clock_ms: int) -> shapes.Fields:
 
 def format_explanation_lines(invocation: Invocation, story: Story) -> list[str]:
     """Return the text output of `resource explain` for the invocation's resource, line by line."""
-    summary = story.summary
     trash_times = {each.trash_until_wall_ms for each in (*story.history, story.resource) if each is not None} - {0}
-    for until_ms in trash_times:  # convert the summary's UTC times to local time, to match the other lines
-        here = shapes.describe_trash_status({"trash_until_at": shapes.format_utc_or_none(until_ms)})
-        summary = summary.replace(f"in the trash until {format_moment(until_ms)}", here)
-    lines = [f"{invocation.resource}: {summary}"]
+    lines = [f"{invocation.resource}: {_with_local_trash_time(story.summary, trash_times)}"]
     invocation = replace(invocation, resource=_get_explained_name(invocation.resource, story))
     if trash_times:
         lines.append(TRASH_MAY_DIFFER)
@@ -506,6 +502,19 @@ def format_explanation_lines(invocation: Invocation, story: Story) -> list[str]:
             )
             lines.append("  " + "  ".join(filter(None, parts)))
     return lines
+
+
+def _with_local_trash_time(summary: str, trash_times: Iterable[int]) -> str:
+    """If the summary begins with the end of a stay in the trash, return it with that time as the other lines show it.
+
+    The rest of the summary stays as it is, because it may contain a user's text.
+    """
+    for until_ms in trash_times:
+        beginning = f"in the trash until {format_moment(until_ms)}"
+        if summary.startswith(beginning):
+            here = shapes.describe_trash_status({"trash_until_at": shapes.format_utc_or_none(until_ms)})
+            return here + summary.removeprefix(beginning)
+    return summary
 
 
 def _resource_detail_lines(resource: Resource) -> list[str]:
