@@ -417,7 +417,8 @@ def format_pause_reason(reason: str) -> str:
     before, mark, after = reason.partition(" ms after that")
     is_from_restore = mark and reason.startswith("restored from ")
     if is_from_restore:
-        return reword_duration(before + mark) + after
+        wait = reword_duration(f"{before} ms")
+        return f"{wait} after that{after}"
     return reason
 
 
