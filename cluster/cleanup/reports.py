@@ -83,7 +83,7 @@ def build_not_attempted_report(key: ResourceKey, token: int, why: str) -> Report
 def make_failure_permanent(report: ReportCleanup, attempts_max: int) -> ReportCleanup:
     """Turn the report of a retryable failure into a permanent one, because the handler's `attempts_max` is reached."""
     note = f" (the last of {attempts_max} attempts that this handler is given)"
-    error = report.error[: ERROR_CHARACTERS_MAX - len(note)] + note
+    error = truncate_message(report.error, ERROR_CHARACTERS_MAX - len(note)) + note
     return replace(report, result=ReportResult.FAILED_FOR_GOOD, error=error, last=True)
 
 

@@ -4,6 +4,9 @@ import pytest
 
 from garbagetruck.base.commands import decode_words, encode_words, format_inline, format_words
 from garbagetruck.base.printing import truncate_message
+from garbagetruck.cluster.cleanup.reports import make_failure_permanent
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import ReportCleanup
 from tests.support.shells import HOSTILE_NAMES, paste, random_names
 
 UNPRINTABLE = ["new\nline \\ ' \u202e", "\x1b[2J", "-\t", "not UTF-8: \udc81\udcff", "\x01" + "7"]
@@ -34,3 +37,9 @@ def test_truncated_message_has_no_part_of_a_command(name):
     for length in range(len(message)):
         start = truncate_message(message, length)
         assert command in start or "`chmod" not in start
+
+
+def test_last_attempt_leaves_out_a_command_that_no_longer_fits():
+    error = f"denied, so run {format_inline('chmod', 'g+rwx', '/a' * 235)}"
+    report = make_failure_permanent(ReportCleanup("default", "r", 1, ReportResult.FAILED, error), 1)
+    assert report.error == "denied, so run … (the last of 1 attempts that this handler is given)"
