@@ -18,7 +18,6 @@ from garbagetruck.base.reading import DEPTH_MAX, TextError, check_parsed_value_l
 from garbagetruck.cli.arguments.cleanups import STRICT_JSON, read_cleanups
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.listings import Format, Pattern, Row, Template, read_rows
-from garbagetruck.cli.listings.rows import looks_like_comment
 from garbagetruck.cli.listings.spool import EXAMPLE, LINES_MAX, SPLIT
 from garbagetruck.cli.listings.template import NAME_WORDS
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX, SURROGATE
@@ -115,8 +114,7 @@ def _warn_of_comments(rows: Iterator[Row]) -> Iterator[Row]:
     count = 0
     example = ""
     for row in rows:
-        first_cell = next(iter(row.fields.values()), "")
-        if comment := next(filter(looks_like_comment, (row.name, first_cell)), ""):
+        if comment := row.find_comment():
             count += 1
             example = example or f"{comment[:80]!r} in line {row.line}"
         yield row

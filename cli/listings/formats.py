@@ -9,7 +9,7 @@ from typing import IO, assert_never
 
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import documents, s3, tables
-from garbagetruck.cli.listings.rows import Row, looks_like_comment
+from garbagetruck.cli.listings.rows import Row
 from garbagetruck.cli.listings.text import Text, split_chunks
 
 
@@ -151,13 +151,18 @@ def _read_nul_separated(text: Text) -> Iterator[Row]:
 
 def _reject_mangled_names(rows: Iterator[Row], found: Format) -> Iterator[Row]:
     """Pass the rows through, but raise `TextError` at a name that looks mangled by the export."""
+    first_row = None
     for row in rows:
+        first_row = first_row or row
         if not _PLAIN.fullmatch(row.name) and _ANY_MANGLED_NAME.fullmatch(row.name):
             _, problem, remedy = next(each for each in _MANGLED_NAMES if re.fullmatch(each[0], row.name, re.DOTALL))
-            if looks_like_comment(row.name):
-                problem, remedy = "looks like a comment", "remove the comments, because a listing has none"
+            text = f"has {row.name[:80]!r} in line {row.line}, which {problem}"
+            # A comment in the first line also hides the listing's format.
+            if commented := next(filter(Row.find_comment, (row, first_row)), None):
+                text = f"has {commented.find_comment()[:80]!r} in line {commented.line}, which looks like a comment"
+                remedy = "remove the comments, because a listing has none"
             raise TextError(
-                f"has {row.name[:80]!r} in line {row.line}, which {problem}",
+                text,
                 f"{remedy}; or add --format {found} if that is the exact name",
             )
         yield row

@@ -34,3 +34,8 @@ class Row(NamedTuple):
     """The values of all columns, keyed by the column's title in lower case."""
     column: str = ""
     """The title or number of the column that the name is from."""
+
+    def find_comment(self) -> str:
+        """Return the name or the first cell if it looks like a comment, and otherwise ""."""
+        first_cell = next(iter(self.fields.values()), "")
+        return next(filter(looks_like_comment, (self.name, first_cell)), "")

@@ -33,7 +33,9 @@ def test_ordinary_names_cause_no_warning(capsys):
     assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize("text", ["# Files:\na\n", "a\n  # b\n", "id,path\n# old\n8,b.jpg\n"])
+@pytest.mark.parametrize(
+    "text", ["# Files:\na\n", "a\n  # b\n", "id,path\n# old\n8,b.jpg\n", "id,path\n# c, d\n8,b.jpg\n"]
+)
 def test_refusal_names_the_comment(text):
     with pytest.raises(TextError, match="comment"):
         names_in(text)

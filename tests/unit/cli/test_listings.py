@@ -139,7 +139,7 @@ def test_names_are_exact(content, flags, expected):
         (" a.jpg\n", {}, "space.*-At.*--format lines"),
         ('a\n"b,c"\n', {}, "line 2, which is in quotes"),
         ("a\\\\b\n", {}, "escape"),
-        ('// today\n[{"path":"a"}]\n', {}, "line 2, which looks like part of another format"),
+        ('// today\n[{"path":"a"}]\n', {}, "line 1, which looks like a comment"),
         ("$ aws s3 ls\n2026-01-02 03:04:05          7 a\n", {}, "of another format"),
         ("a\nb\rc\n", {}, "carriage return"),
         ("avatar\na\n(1 row)\n", {}, "psql's count"),
