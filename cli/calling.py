@@ -19,6 +19,7 @@ from typing_extensions import override
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import BUCKET_SCHEME
+from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments.flags import TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
@@ -87,7 +88,9 @@ def run_with_client(
             try:
                 return await work(truck)
             except (errors.ResourceNotFound, errors.CleanupNotFound) as error:
-                if locates and "kept" not in error.metadata and (found := await locate_resource(invocation, truck)):
+                # For any other text, the node's guess may be another file than that in the current folder.
+                is_settled = "kept" in error.metadata and is_location(invocation.resource)
+                if locates and not is_settled and (found := await locate_resource(invocation, truck)):
                     print_note(_describe_what_was_meant(*found))
                 raise
 
@@ -171,7 +174,7 @@ def _candidate_resource_names(typed: str) -> list[str]:
     place = Place()
     with suppress(errors.InvalidArgument):
         place = split_into_root_and_path(real)
-    is_path = exists_locally or path.is_absolute() or typed.startswith("./") or place.root
+    is_path = exists_locally or path.is_absolute() or is_from_current_folder(typed) or place.root
     if not is_path:
         return []
     names = [real, str(path.absolute())]

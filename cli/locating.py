@@ -3,6 +3,7 @@
 Only `resource explain` goes on with the resource that is found. Every other command only names it.
 """
 
+import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -10,9 +11,9 @@ from functools import partial
 from typing import Any
 
 from garbagetruck.base.printing import printable
-from garbagetruck.base.targets import is_location
+from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cli.arguments.flags import Invocation
-from garbagetruck.cli.calling import locate_resource, run_with_client
+from garbagetruck.cli.calling import is_cleaned_or_untracked, locate_resource, run_with_client
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Fields, print_note
 from garbagetruck.client import Story, Truck
@@ -24,27 +25,43 @@ async def locate_after_error(
 ) -> tuple[Invocation, Story] | None:
     """Search for the thing that `explain` has not found under the typed name.
 
-    A relative path starts at the current folder. If nothing is known there, it starts at the root in which the node has
+    A relative path starts at the current folder. If there is no such file, it starts at the root in which the node has
     found something, and whose target `error` names.
     """
     found = await locate_resource(invocation, truck)
-    if found is None and "target" in error.metadata:
+    if found is None and "target" in error.metadata and not _exists_here(invocation.resource):
         there = replace(invocation, namespace=error.metadata["owner_namespace"], resource=error.metadata["target"])
         with suppress(GarbageTruckError):
             found = there, await truck.in_namespace(there.namespace).resources.explain(there.resource)
     return found
 
 
-async def warn_if_name_is_target(invocation: Invocation, truck: Truck) -> None:
-    """Warn if the name that was just leased is a path or URL which another resource's cleanup deletes."""
-    if not is_location(invocation.resource):
+async def warn_if_name_is_target(truck: Truck, name: str, protection: str, *, timeout: float | None = None) -> None:
+    """Warn if `name` is a path or URL which another resource's cleanup deletes. `protection` is "lease" or "hold"."""
+    location = _to_location(name)
+    if not is_location(location):
         return
     with suppress(GarbageTruckError):  # only a warning depends on this read
-        if owner := (await truck.resources.explain(invocation.resource)).owner:
+        story = await truck.resources.explain(location, timeout=timeout)
+        if story.owner and not story.is_by_target:
+            owner = story.owner
+        elif story.resource is not None and not is_cleaned_or_untracked(story):
+            owner = story.resource.name
+        else:
+            return
+        if owner != name:
             print_note(
-                f"Warning: a lease protects a name, not a path. {printable(invocation.resource)} belongs to the resource"
-                f" {printable(owner)}, so lease that one to protect it."
+                f"Warning: a {protection} protects a name, not a path. {name} belongs to the resource {owner},"
+                f" so {protection} that one to protect it."
             )
+
+
+def _to_location(name: str) -> str:
+    return os.path.realpath(name) if is_from_current_folder(name) else name
+
+
+def _exists_here(name: str) -> bool:
+    return not is_location(name) and os.path.lexists(name)
 
 
 @contextmanager

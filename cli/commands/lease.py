@@ -43,7 +43,7 @@ from garbagetruck.cli.output.errors import describe_error, exit_code
 from garbagetruck.cli.output.render import Column, fail, print_note, print_record, print_result, print_rows
 from garbagetruck.client import Lease, LeaseRequest, Listing, Truck
 from garbagetruck.client.calls import leases
-from garbagetruck.client.errors import GarbageTruckError, Refused, SessionEnded
+from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound, SessionEnded
 from garbagetruck.client.temporary.functions import TTL_S_DEFAULT
 from garbagetruck.client.world import build_program_labels
 
@@ -53,6 +53,7 @@ CONCURRENT_READS_MAX = 32
 CONCURRENT_CLOSES_MAX = 32
 CLEANUP_WAITS = "the holder may still be running, so the cleanup waits for the rest of its TTL (--own skips that wait)"
 
+WARNING_SHARE_OF_TTL = 0.1
 COLUMNS = (
     Column("ID"),
     Column("RESOURCE"),
@@ -172,8 +173,6 @@ def acquire(
 
     async def acquire_lease(truck: Truck) -> shapes.Fields:
         lease, _ = await _acquire_lease_and_print_warnings(truck, invocation, resource, **lease_options)
-        if not lease_options["cleanup"]:
-            await warn_if_name_is_target(invocation, truck)
         return shapes.lease_to_json(lease) | {"kept": lease.kept, "contains_kept": lease.contains_kept}
 
     fields = run_with_client(allow_unusable_token(invocation), acquire_lease)
@@ -208,7 +207,15 @@ async def _acquire_lease_and_print_warnings(
     """Acquire a lease, and print any warnings about it. Return the lease and the request that created it."""
     if hosting.host:
         lease_options["cleanup"] = (await hosting.fetch_handlers(truck)).add_host_parameter(lease_options["cleanup"])
-    lease = await truck.acquire(resource, request_id=invocation.request_id, **lease_options)
+    try:
+        lease = await truck.acquire(resource, request_id=invocation.request_id, **lease_options)
+    except ResourceNotFound:
+        await warn_if_name_is_target(truck, resource, "lease")
+        raise
+    if not lease_options["cleanup"] and not lease_options["existing"]:
+        # Nothing renews the lease yet, so this may take only a small part of its TTL.
+        timeout_s = min(invocation.timeout_s, lease.record.ttl_ms / 1_000 * WARNING_SHARE_OF_TTL)
+        await warn_if_name_is_target(truck, resource, "lease", timeout=timeout_s)
     erase = format_erasing_advice(with_resource_context(invocation, resource, lease_options["cleanup"] or ()))
     if lease.similar_resource:
         print_note(f"Warning: {leases.format_similar_name_warning(lease)} and --existing")

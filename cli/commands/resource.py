@@ -42,7 +42,12 @@ from garbagetruck.cli.calling import (
 )
 from garbagetruck.cli.commands import resource_import
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.locating import hints_if_empty, locate_after_error, print_hints_for_no_match
+from garbagetruck.cli.locating import (
+    hints_if_empty,
+    locate_after_error,
+    print_hints_for_no_match,
+    warn_if_name_is_target,
+)
 from garbagetruck.cli.output import events, shapes
 from garbagetruck.cli.output.advice import (
     add_full_commands,
@@ -200,6 +205,7 @@ def hold(
     async def place_hold(truck: Truck) -> tuple[str, Story | None]:
         seconds = duration_ms and duration_ms / 1_000
         placed_id = await truck.resources.hold(resource, reason=reason, hold_id=hold_id, duration=seconds)
+        await warn_if_name_is_target(truck, resource, "hold")
         with suppress(GarbageTruckError):  # the hold is placed even if this read fails
             return placed_id, await truck.resources.explain(resource)
         return placed_id, None

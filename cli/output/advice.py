@@ -16,6 +16,7 @@ from garbagetruck.base.commands import (
     flag_words,
     format_words,
 )
+from garbagetruck.base.targets import is_location
 from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments.flags import CREDENTIALS, ENV_PREFIX, Invocation, can_prompt
 
@@ -99,6 +100,8 @@ def format_advised_command(invocation: Invocation, advice: str) -> str:
         return ""
     if advice == "namespace set":
         return format_inline_command(invocation, advice, invocation.namespace)
+    if advice == "cleanup history" and is_location(invocation.resource):
+        return format_inline_command(invocation, advice, flags=("--target", invocation.resource))
     if advice in NEEDS_RESOURCE:
         return _format_resource_command(invocation, advice) if invocation.resource else ""
     return f"`{format_words(complete_words(invocation, decode_words(advice)))}`"

@@ -15,7 +15,7 @@ from urllib.parse import unquote
 from msgspec.structs import replace
 
 from garbagetruck.base.roots import BUCKET_SCHEME
-from garbagetruck.base.targets import is_location
+from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.errors import OperatingError
@@ -53,8 +53,13 @@ class Finding:
 
 
 def resolve_targets(call: Call, text: str) -> list[str]:
-    """Return the canonical targets that a path, URL or target can mean. A relative path is tried in each root."""
+    """Return the canonical targets that a path, URL or target can mean.
+
+    A relative path is tried in each root, unless it starts at the user's current folder, which a node does not know.
+    """
     handlers = call.node.cleanups
+    if is_from_current_folder(text):
+        return []
     if text.startswith(BUCKET_SCHEME):
         return _resolve_object_url(call, text)
     if text.startswith("file://"):
@@ -162,7 +167,7 @@ def _is_name_permanent(call: Call, machine: Machine, name: str) -> bool:
 
 def refuse_with_finding(call: Call, name: str, found: Finding) -> Refused:
     """Return the refusal for a missing name, with what was found at the path or URL that this name spells."""
-    taken = "taken as a path or URL" if is_location(name) else "taken as a path in a root"
+    taken = "taken as a path or URL" if is_location(name) else f"taken as {found.target}"
     metadata = (("target", found.target), ("owner_namespace", found.namespace))
     if found.owner is None:
         message = f"{name!r}, {taken}, {PERMANENT}"

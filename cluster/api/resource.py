@@ -5,7 +5,7 @@ import dataclasses
 import xxhash
 from msgspec.structs import replace
 
-from garbagetruck.base.targets import is_location
+from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cluster.access.grants import OPERATE, READ
 from garbagetruck.cluster.api import errors, owners, pages, translate
 from garbagetruck.cluster.api.call import Call, require
@@ -161,10 +161,22 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
     if story is None:
         raise _nothing_known_error(call, name, found)
     response = _explain_story(call, request, view, missing_handlers, story)
-    if meant is not None and meant.owner is not None and meant.owner.name != name:
-        response.owner = meant.owner.name
-        response.summary += f"; but taken as a path or URL, {meant.describe_owner()}"
+    if found is not None and is_location(name):
+        _add_meaning_as_path(response, call, name, found)
     return response
+
+
+def _add_meaning_as_path(response: resource_pb2.ExplainResponse, call: Call, name: str, found: owners.Finding) -> None:
+    """Add to the explanation of a name what it stands for as a path or URL, if that is something else."""
+    taken = "; but taken as a path or URL"
+    if found.owner is None:
+        if not response.kept:
+            response.summary += f"{taken}, it was kept, and is permanent"
+    elif found.namespace != call.namespace:
+        response.summary += f"{taken}, {found.describe_owner()} in namespace {found.namespace!r}"
+    elif found.owner.name != name:
+        response.owner = found.owner.name
+        response.summary += f"{taken}, {found.describe_owner()}"
 
 
 def _nothing_known_error(call: Call, name: str, found: owners.Finding | None) -> errors.CallError:
@@ -176,7 +188,7 @@ def _nothing_known_error(call: Call, name: str, found: owners.Finding | None) ->
     why = "it was never tracked, or is long gone"
     if is_location(name):
         why = "no resource that you may see there has it as its name or its target, or it is long gone"
-    elif name.startswith(("./", "../")):
+    elif is_from_current_folder(name):
         why = "no resource there has this name, and a node does not know your current folder"
     if advice:
         why += f"; `{advice}` reaches further back"

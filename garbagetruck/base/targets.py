@@ -19,6 +19,11 @@ def is_location(text: str) -> bool:
     return re.match(r"([a-z][a-z0-9+.-]*:)?/", text) is not None
 
 
+def is_from_current_folder(text: str) -> bool:
+    """Return True if the text has the form of a path that starts at the user's current folder."""
+    return text.startswith(("./", "../"))
+
+
 def normalize_for_search(target: str) -> str:
     """Normalize a target for searching, by decoding percent escapes and converting it to Unicode NFC."""
     return unicodedata.normalize("NFC", unquote(target))

@@ -1,15 +1,22 @@
 """A path, a URL or a kept name in place of a resource's name: `explain` finds the thing, and other calls name it."""
 
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.cli.arguments.flags import Invocation
+from garbagetruck.cli.output.advice import format_advised_command
 from garbagetruck.cluster.machine.model import ReportResult
 from garbagetruck.cluster.machine.operations import ReportCleanup
 from garbagetruck.v1 import resource_pb2
 from tests.support.orphans import claim
 from tests.unit.api.callers import Caller, file, grant
 from tests.unit.api.stand import OnlyFiles, closed, refusal, stand
-from tests.unit.cli.running import fields, output_of
+from tests.unit.cli.running import as_printed, fields, output_of
 from tests.unit.observe.site import served
 
 CHANGES = [
@@ -153,3 +160,61 @@ async def test_a_caller_learns_nothing_of_what_it_may_not_see(tmp_path):
             assert len(await answers(ann, method, "default")) == 3
         assert (await team("Explain", namespace="media", resource="/own")).owner == "team/1"
         assert await stranger.reason("Explain", namespace="media", resource="/own") == "PERMISSION_DENIED"
+
+
+@pytest.mark.parametrize("path", ["./p", "../srv/p"])
+async def test_a_path_from_the_current_folder_is_never_tried_in_a_root(site, path):
+    assert "permanent" not in await output_of(site.api, f"resource hold {path} --reason x", 4)
+
+
+@pytest.mark.parametrize("typed", ["p", "./p"])
+async def test_the_file_in_the_current_folder_is_not_called_permanent(site, tmp_path, monkeypatch, typed):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "p").touch()
+    await output_of(site.api, f"resource explain {typed}", 4)
+    await site.lease("here", f"{tmp_path}/p".removeprefix("/"))
+    said = await output_of(site.api, f"resource hold {typed} --reason x", 4)
+    assert "knows its resource as here" in said
+    assert said.count("is permanent") == said.count("taken as file:/srv/p, is permanent")
+
+
+@pytest.mark.parametrize(
+    ("line", "exits"),
+    [
+        ("lease acquire {} --ttl 1m --endpoints {at}", 0),
+        ("lease acquire {} --ttl 1m --existing --endpoints {at}", 4),
+    ],
+)
+@pytest.mark.parametrize("typed", ["{}/f", "./f"])
+async def test_a_lease_on_the_path_of_another_resource_warns(site, tmp_path, monkeypatch, line, exits, typed):
+    monkeypatch.chdir(tmp_path)
+    await site.lease("owner", f"{tmp_path}/f".removeprefix("/"))
+    line = line.format(typed.format(tmp_path), at=f"127.0.0.1:{site.api.port}")
+    assert "belongs to the resource owner" in (await as_printed(f"garbagetruck {line}", exits)).output
+
+
+async def test_a_command_under_a_lease_on_the_path_of_another_resource_is_warned(site):
+    line = ["lease", "exec", "/srv/a b", "--ttl", "1m", "--endpoints", f"127.0.0.1:{site.api.port}", "--", "true"]
+    program = Path(sys.executable).with_name("garbagetruck")
+    ran = await asyncio.to_thread(subprocess.run, [program, *line], capture_output=True, text=True, check=True)
+    assert "belongs to the resource job" in ran.stderr
+
+
+async def test_a_hold_on_the_path_of_another_resource_warns(site):
+    await output_of(site.api, "lease acquire '/srv/a b' --ttl 1m")
+    assert "belongs to the resource job" in await output_of(site.api, "resource hold '/srv/a b' --reason x")
+
+
+async def test_explain_of_a_cleaned_name_says_that_its_path_was_kept_since(site):
+    await site.lease("/srv/again", "srv/again", release=True)
+    site.wait(2_001)
+    site.api.gateway.apply(
+        ReportCleanup("default", "/srv/again", claim(site.api, "/srv/again").token, ReportResult.DONE)
+    )
+    await Caller(site.api.channel)("Release", lease_id=(await site.lease("new", "srv/again")).id, keep_resource=True)
+    assert (await explain(site, "/srv/again")).summary.endswith("as a path or URL, it was kept, and is permanent")
+
+
+def test_the_history_of_a_path_is_searched_by_target():
+    assert "cleanup history --target /a`" in format_advised_command(Invocation(resource="/a"), "cleanup history")
+    assert "cleanup history a`" in format_advised_command(Invocation(resource="a"), "cleanup history")
