@@ -61,6 +61,8 @@ class AbsenceTable(PlainTable[str, Absence]):
     def __init__(self, digest: DigestSum, number: int) -> None:
         super().__init__(digest, number, Absence, lambda each: each.id)
         self._by_resource: Multimap[ResourceKey, str] = Multimap()
+        self._later_by_holder: Multimap[tuple[ResourceKey, str], str] = Multimap()
+        """The records by resource and holder. To save memory, it leaves out a record that was its resource's first."""
         self.from_sessions: Counter[HolderKey] = Counter()
         """For each holder, how many leases it has lost together with a session and may still reacquire."""
 
@@ -71,6 +73,14 @@ class AbsenceTable(PlainTable[str, Absence]):
         """
         return map(self.rows.__getitem__, self._by_resource.values(key))
 
+    def iter_for_holder(self, key: ResourceKey, holder: str) -> Iterator[Absence]:
+        """Iterate over the records of the leases that one holder has lost on the resource, oldest first."""
+        oldest = self.oldest(key)
+        if oldest is not None and oldest.holder == holder:
+            yield oldest
+        later = map(self.rows.__getitem__, self._later_by_holder.values((key, holder)))
+        yield from (each for each in later if each is not oldest)
+
     def oldest(self, key: ResourceKey) -> Absence | None:
         """Return the record of the resource's oldest lost lease, or None if it has none."""
         lease_id = self._by_resource.first(key)
@@ -80,7 +90,10 @@ class AbsenceTable(PlainTable[str, Absence]):
     def put(self, key: str, record: Absence) -> None:
         if key in self.rows:
             self.pop(key)
-        self._by_resource.add((record.namespace, record.resource), key)
+        resource_key = (record.namespace, record.resource)
+        is_first = self._by_resource.add(resource_key, key)
+        if not is_first:
+            self._later_by_holder.add((resource_key, record.holder), key)
         if record.session_id and record.may_return:
             self.from_sessions[record.namespace, record.holder] += 1
         PlainTable.put(self, key, record)
@@ -99,6 +112,7 @@ class AbsenceTable(PlainTable[str, Absence]):
     def _remove(self, key: str) -> Absence:
         """Remove and return a record. The caller must update the index by resource."""
         record = PlainTable.pop(self, key)
+        self._later_by_holder.discard(((record.namespace, record.resource), record.holder), key)
         if record.session_id and record.may_return:
             _decrement_count(self.from_sessions, (record.namespace, record.holder))
         return record

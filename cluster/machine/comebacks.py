@@ -114,10 +114,12 @@ def find_expired_lease_id(state: State, key: ResourceKey, generation: int, holde
     """Return the id of an expired lease that entitles the holder to reacquire this resource, or "" if there is none."""
     if not generation or not state.features.comebacks or is_too_late_to_reacquire(state, key, generation):
         return ""
-    for absence in state.absences.iter_for_resource(key):
-        if absence.holder == holder and absence.may_return:
+    for absence in state.absences.iter_for_holder(key, holder):
+        if absence.may_return:
             return absence.id
     unswept_session_ids = _expired_sessions_with_leases(state, key[0], holder)
+    if not unswept_session_ids:  # The resource may have thousands of leases.
+        return ""
     return next(
         (each for each in state.resources[key].leases if state.leases[each].session_id in unswept_session_ids), ""
     )

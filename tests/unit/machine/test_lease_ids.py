@@ -5,6 +5,7 @@ import time
 from itertools import islice
 
 import pytest
+from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import lease_ids
 from garbagetruck.cluster.machine.machine import Machine
@@ -82,3 +83,30 @@ def test_ten_times_the_leases_take_about_ten_times_as_long(ending):
     few, many = ([min(each) for each in zip(*(measure(ending, n) for _ in range(3)), strict=True)] for n in (FEW, MANY))
     slowdowns = [slow / fast for fast, slow in zip(few, many, strict=True)]
     assert max(slowdowns) < SLOWDOWN_MAX, slowdowns
+
+
+def measure_naming_the_generation(count, *, have_expired):
+    """Return the processor time for so many acquires that name the generation, as comebacks do."""
+    log = MachineDriver().begin()
+    log.bounds(Bounds(leases_per_resource_max=MANY))
+    generation = log.lease("r", "first", 10 * TTL_MS, cleanup=file("r")).fencing_token
+    holders = [f"h{number}" for number in range(count - 1)]
+    if have_expired:
+        in_batches(log, [log.acquiring("r", each, TTL_MS) for each in holders])
+        log.advance(2 * TTL_MS)
+        log.settle()
+    acquires = [replace(log.acquiring("r", each), generation=generation) for each in reversed(holders)]
+    began_s = time.thread_time()
+    in_batches(log, acquires)
+    took_s = time.thread_time() - began_s
+    assert (len(log.resource().leases), len(integrity.state_of(log.machine).absences)) == (count, 0)
+    return took_s
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("have_expired", [False, True])
+def test_ten_times_the_comebacks_take_about_ten_times_as_long(have_expired):
+    few, many = (
+        min(measure_naming_the_generation(count, have_expired=have_expired) for _ in range(3)) for count in (FEW, MANY)
+    )
+    assert many / few < SLOWDOWN_MAX
