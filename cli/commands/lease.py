@@ -641,6 +641,7 @@ def close_session(
         total = 0
         refusals = []
         for each in session_id:
+            was_closed = on_behalf and await _has_session_ended(truck, each)
             try:
                 released = await truck.sessions.close(each, on_behalf=on_behalf)
                 total += released
@@ -649,6 +650,11 @@ def close_session(
             else:
                 sentence = f"closed {each}; released {counted(released, 'lease')}"
                 print_result(invocation.output, {"id": each, "released": released}, "id", sentence)
+                if was_closed:
+                    print_note(
+                        f"{each} was closed already, so nothing has changed. If that was done with --if-silent, its"
+                        " program can still take its leases back."
+                    )
         if total and on_behalf:
             print_note(f"unless the session was silent for its whole TTL, {CLEANUP_WAITS}")
         for other in refusals[1:]:
@@ -657,6 +663,12 @@ def close_session(
             raise refusals[0]
 
     run_with_client(invocation, close_sessions)
+
+
+async def _has_session_ended(truck: Truck, session_id: str) -> bool:
+    with suppress(Refused):  # only a note depends on this read
+        return bool((await truck.sessions.get(session_id)).end_reason)
+    return False
 
 
 async def _close_silent_sessions(truck: Truck, invocation: Invocation, session_ids: Sequence[str]) -> None:

@@ -58,3 +58,11 @@ async def test_older_level_refuses_the_flag():
 
 async def test_flag_does_not_go_with_own(api):
     assert "--own" in await output_of(api, f"{CLOSE} --own x", 2)
+
+
+async def test_plain_close_does_not_claim_to_be_final_after_a_silent_one(api):
+    first, second = await silent_session(api), await silent_session(api)
+    api.streams.answers["n2"] = Sighting.ENDED
+    await output_of(api, f"{CLOSE} {first}")
+    assert "can still take its leases back" in await output_of(api, f"session close --yes {first}")
+    assert "take its leases back" not in await output_of(api, f"session close --yes {second}")
