@@ -7,10 +7,8 @@ LIMIT_THE_BATCH = "give the step a LIMIT, and a `rows_max` that is at least as h
 ALLOW_MORE_ROWS = "if that many rows are expected, raise `rows_max`, or give the step a LIMIT and `batches_max`"
 ALLOW_MORE_BATCHES = "if the statement is correct, run `cleanup retry` to allow the same number of batches again"
 SELECT_WHAT_GOES = "put every condition before the LIMIT, and write a soft delete as an UPDATE"
-NAME_ROWS_EXACTLY = "select the rows by their key, or write (tableoid, ctid) IN (SELECT tableoid, ctid …)"
-RESTORE_THE_PARENT = (
-    "delete those rows yourself, or insert the parent again with the token 0; a foreign key prevents this"
-)
+NAME_ROWS_EXACTLY = "select the rows by their key, or name ctid only in (tableoid, ctid) IN (SELECT tableoid, ctid …)"
+RESTORE_THE_PARENT = "if nothing uses them, insert the parent again with the token 0; a foreign key prevents this"
 RUN_IT_ONCE = (
     "if this step copies or counts the deleted rows, merge it into the step that deletes them: WITH gone AS (DELETE … "
     "RETURNING *) INSERT …; otherwise move it after the batched steps, where those rows are gone"

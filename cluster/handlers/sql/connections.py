@@ -17,7 +17,7 @@ This module does not deal with which statements the operator has configured. Its
 import asyncio
 import json
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
@@ -50,6 +50,7 @@ MESSAGE_CHARACTERS_MAX = 300
 
 _CONFLICTS = (asyncpg.SerializationError, asyncpg.DeadlockDetectedError)
 _VALUE_ERRORS = (asyncpg.IntegrityConstraintViolationError, asyncpg.DataError, asyncpg.PLPGSQLError)
+_INVALID_SQL_ERRORS = (asyncpg.SyntaxOrAccessError, asyncpg.FeatureNotSupportedError, asyncpg.CardinalityViolationError)
 _ROW_ERRORS = (*_CONFLICTS, *_VALUE_ERRORS)
 """The errors that particular rows cause, such as a conflict, a foreign key violation, a bad value or a trigger's RAISE.
 
@@ -73,6 +74,21 @@ FROM pg_catalog.pg_locks WHERE pid = pg_catalog.pg_backend_pid() AND relation IS
 _HAS_VIEW_OF_CTID = """SELECT EXISTS (SELECT FROM pg_catalog.pg_depend
 WHERE classid = 'pg_catalog.pg_rewrite'::regclass AND objid >= 16384 AND refobjsubid = -1)"""
 """A query that tells whether any view or rule in the database uses a `ctid`, which is the column number -1."""
+_PLAIN_TABLES = """SELECT nspname, relname FROM pg_catalog.pg_class class
+JOIN pg_catalog.pg_namespace namespace ON namespace.oid = relnamespace
+WHERE relname = ANY ($1::pg_catalog.name[])
+    AND NOT EXISTS (SELECT FROM pg_catalog.pg_inherits WHERE inhrelid = class.oid OR inhparent = class.oid)"""
+"""A query that finds the tables with one of these names that have neither a parent nor children."""
+_COLUMNS_AND_KEYS = """SELECT attname, pg_catalog.format_type(atttypid, NULL), ARRAY(
+    SELECT indexrelid FROM pg_catalog.pg_index
+    WHERE indrelid = attrelid AND indisunique AND indpred IS NULL AND indexprs IS NULL AND attnum = ANY (indkey)
+), pg_catalog.has_column_privilege(attrelid, attnum, 'SELECT')
+FROM pg_catalog.pg_attribute JOIN pg_catalog.pg_class class ON class.oid = attrelid
+WHERE attrelid = pg_catalog.to_regclass($1) AND attnum > 0 AND NOT attisdropped
+    AND relkind IN ('r', 'p') AND NOT pg_catalog.row_security_active(attrelid)"""
+"""A query that finds each column of a table, its type, its unique indexes, and whether the account may read it."""
+_MERGE_COUNT = re.compile(r',\n *"Tuples (?:Inserted|Updated|Deleted|Skipped)": [\d.]+')
+"""Matches a count in the plan of a MERGE. If the table has partitions, PostgreSQL puts it where JSON allows none."""
 _REWRITTEN = """SELECT held.relation::regclass::text
 FROM pg_catalog.pg_locks held LEFT JOIN pg_catalog.pg_class seen ON seen.oid = held.relation
 WHERE held.pid = pg_catalog.pg_backend_pid() AND held.relation >= 16384 AND (
@@ -118,6 +134,16 @@ class Touched:
         if updated:
             return updated[0]
         return inserted[0] if inserted else 0
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """What the catalog says of a table."""
+
+    types: Mapping[str, str]
+    """The type of each column that the account may read, by name."""
+    keys: tuple[tuple[str, ...], ...]
+    """The columns of each unique index."""
 
 
 class Transaction:
@@ -173,15 +199,41 @@ class Transaction:
         await self._connection.execute("ROLLBACK TO SAVEPOINT trial")
         return touched
 
+    async def try_step(self, sql: SqlText, values: Mapping[str, str]) -> Touched | None:
+        """Run a rewritten step, roll it back, and return its row counts. Return None if it is not valid."""
+        touched = None
+        async with self._trial():
+            prepared = await self.prepare(sql, explained=True)
+            touched = await prepared.execute_step(values)
+        return touched  # noqa: RET504 (the trial suppresses errors)
+
     async def try_finding_a_row(self, query: SqlText, values: Mapping[str, str]) -> bool | None:
-        """Return whether a part of a step finds a row, or None if that part is not a valid query on its own."""
+        """Return whether a query that the handler has put together finds a row, or None if it is not valid."""
         found = None
-        await self._connection.execute("SAVEPOINT trial")
-        with suppress(*_VALUE_ERRORS, asyncpg.SyntaxOrAccessError, AttemptError):
+        async with self._trial():
             prepared = await self.prepare(query.with_rows_as_text(1))
             found = await prepared.fetch_first_row(values) is not None
+        return found  # noqa: RET504 (the trial suppresses errors)
+
+    @asynccontextmanager
+    async def _trial(self) -> AsyncIterator[None]:
+        """Roll back the `with` block. Suppress an error that comes from its SQL or from its data."""
+        await self._connection.execute("SAVEPOINT trial")
+        with suppress(*_VALUE_ERRORS, *_INVALID_SQL_ERRORS, AttemptError):
+            yield
         await self._connection.execute("ROLLBACK TO SAVEPOINT trial")
-        return found
+
+    async def describe_table(self, name: str) -> Table | None:
+        """Return None unless the quoted name is that of a table in which the account sees every row."""
+        types = {}
+        keys = defaultdict[int, list[str]](list)
+        async with self._trial():
+            for column, type_, indexes, may_read in await self._connection.fetch(_COLUMNS_AND_KEYS, name):
+                if may_read:
+                    types[column] = type_
+                for index in indexes:
+                    keys[index].append(column)
+        return Table(types, tuple(map(tuple, keys.values()))) if types else None
 
     async def read_change_counters(self) -> Counter[int]:
         """Return this session's count of deleted and updated rows for each table in use, by table OID.
@@ -209,10 +261,12 @@ class Transaction:
         explain_sql = f"EXPLAIN (VERBOSE, FORMAT JSON) {sql.with_placeholders_as(unknown_values)}"
         explain = await self._connection.prepare(explain_sql, name="")
         plans = [each["Plan"] for each in json.loads(await explain.fetchval()) if "Plan" in each]
-        if row_addresses.mixes_up_partitions(plans):
+        names = [name for _, name in row_addresses.find_appended_tables(plans)]
+        plain_tables = set(map(tuple, await self._connection.fetch(_PLAIN_TABLES, names))) if names else set()
+        if row_addresses.mixes_up_partitions(plans, plain_tables):
             message = (
-                f"{subject} uses ctid without tableoid on a table with partitions or children, so it would change the"
-                " rows at the same positions in all of them, and is not run"
+                f"{subject} uses ctid without tableoid of the same row on a table with partitions or children, and is"
+                " not run"
             )
             raise AttemptError(f"{message}; {advice.NAME_ROWS_EXACTLY}", of_target=True)
 
@@ -273,7 +327,7 @@ class Prepared:
         if verb != "EXPLAIN":
             rows = int(counts[-1])
             return Touched(rows, ((verb, rows),))
-        plans = [each["Plan"] for each in json.loads(answer[0][0]) if "Plan" in each]
+        plans = [each["Plan"] for each in json.loads(_MERGE_COUNT.sub("", answer[0][0])) if "Plan" in each]
         rows = max(map(_count_plan_rows, plans), default=0)
         parts = tuple(
             (each["Operation"].upper(), _count_plan_rows(each)) for each in _find_plan_nodes(plans, "ModifyTable")

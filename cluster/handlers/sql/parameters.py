@@ -157,8 +157,6 @@ _TOKEN = re.compile(
 _BLOCK_EDGE = re.compile(r"/\*|\*/")
 _CHANGING_PART = re.compile(r"\(\s*(?:DELETE|UPDATE|INSERT|MERGE|WITH)\b", re.IGNORECASE)
 _WORD_OR_SIGN = re.compile(r"[\w$]+|[-+*/<>=~!@#%^&|`?:]+|[^\s;]")
-_PARENTHESIS = re.compile(r"[()]")
-_SELECT = re.compile(r"\s*SELECT\b", re.IGNORECASE)
 _FIRST_WORD = re.compile(r"[\s(]*([A-Za-z]+)")
 
 
@@ -231,32 +229,13 @@ def read_sql(written: str) -> SqlText:
     return SqlText("".join(text), tuple(names), verb, has_changing_parts, statement, written)
 
 
-@dataclass(frozen=True, slots=True)
-class Subquery:
-    """A SELECT in parentheses, and its position in the `written` text of its statement."""
-
-    sql: SqlText
-    code_before: str
-    """The statement up to the opening parenthesis, with spaces in place of comments, quoted text and placeholders."""
-    end: int
-    """The position after the closing parenthesis."""
-
-
-def find_subqueries(sql: SqlText) -> list[Subquery]:
-    """Return the statement's subqueries at any depth, in the order in which they end."""
+def blank_out_prose(sql: SqlText) -> str:
+    """Return the SQL as it was written, with a space in place of each character of its comments and strings."""
     placeholders = {f"${number}": f":{name}" for number, name in enumerate(sql.names, 1)}
-    code = ""
+    parts = []
     for part, is_code in _tokenize(sql.written, {}):
-        code += part if is_code else " " * len(placeholders.get(part, part))
-    found = []
-    opened = []
-    for each in _PARENTHESIS.finditer(code):
-        if each.group() == "(":
-            opened.append(each)
-        elif opened and _SELECT.match(code, (opening := opened.pop()).end()):
-            inner = read_sql(sql.written[opening.end() : each.start()])
-            found.append(Subquery(inner, code[: opening.start()], each.end()))
-    return found
+        parts.append(part if is_code or part.startswith('"') else placeholders.get(part, " " * len(part)))
+    return "".join(parts)
 
 
 def _mask_non_code(part: str) -> str:

@@ -14,7 +14,7 @@ from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, Cleanu
 from garbagetruck.cluster.handlers.sql import advice, queries, syntax
 from garbagetruck.cluster.handlers.sql.errors import LeftoverError
 from garbagetruck.cluster.handlers.sql.leftovers import Leftovers, is_batch_stuck
-from garbagetruck.cluster.handlers.sql.missing_parents import leaves_rows_without_parent
+from garbagetruck.cluster.handlers.sql.missing_parents import MissingParent, find_missing_parents, leaves_rows_of
 from garbagetruck.cluster.handlers.sql.options import Statement, Step
 from garbagetruck.cluster.handlers.sql.parameters import get_built_in_parameter_values
 from garbagetruck.cluster.handlers.sql.transactions import check_may_proceed
@@ -41,6 +41,8 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
     identity = await queries.observe_target(statement, values, transaction)
     if identity != call.identity:
         raise build_identity_changed_error(call.identity, identity)
+    may_be_gone = identity in (ABSENT, NOT_OBSERVED)
+    missing_parents = await find_missing_parents(statement, values, transaction) if may_be_gone else []
     ran: dict[Step, Touched] = {}
     leftovers = Leftovers(transaction, values)
     for step in statement.steps:
@@ -59,11 +61,10 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
         raise AttemptError(f"{message}; {_describe_rollback(statement)}; {advice.REPEAT_IT}", of_target=True)
     if await queries.read_identity(transaction, statement, values) not in (ABSENT, NOT_OBSERVED):
         raise _build_leftover_error(statement, call)
-    did_exist = _did_target_exist(identity, ran)
-    if identity == ABSENT or not did_exist:
-        idle_steps = [step for step, touched in ran.items() if not touched.removed_rows]
-        await _check_no_parent_is_missing(statement, idle_steps, identity, values, transaction)
-    return CleanupResult.done() if did_exist else CleanupResult.already_gone()
+    idle_steps = [step for step, touched in ran.items() if not touched.removed_rows]
+    for parent in missing_parents:
+        await _check_no_rows_are_left(statement, parent, idle_steps, values, transaction)
+    return CleanupResult.done() if _did_target_exist(identity, ran) else CleanupResult.already_gone()
 
 
 async def _run_step(
@@ -80,12 +81,16 @@ async def _run_step(
     return touched
 
 
-async def _check_no_parent_is_missing(
-    statement: Statement, idle_steps: Sequence[Step], identity: str, values: Mapping[str, str], transaction: Transaction
+async def _check_no_rows_are_left(
+    statement: Statement,
+    parent: MissingParent,
+    idle_steps: Sequence[Step],
+    values: Mapping[str, str],
+    transaction: Transaction,
 ) -> None:
-    """Raise `AttemptError` if one of these steps has changed nothing only because the parent of its rows is gone."""
+    """Raise `AttemptError` if one of these steps has changed nothing only because this parent is gone."""
     for step in idle_steps:
-        if await leaves_rows_without_parent(step, values, transaction, is_target_absent=identity == ABSENT):
+        if await leaves_rows_of(parent, step, values, transaction):
             message = f"{step.name} of {statement.name} leaves rows whose parent is gone"
             raise AttemptError(
                 f"{message}; {_describe_rollback(statement)}; {advice.RESTORE_THE_PARENT}", of_target=True

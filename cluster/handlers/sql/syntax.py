@@ -37,7 +37,6 @@ _LIMIT = re.compile(
 _SKIP_LOCKED = re.compile(r"\bSKIP\s+LOCKED\b", _FLAGS)
 _CTID = re.compile(r"\b_?ctid_?\b", _FLAGS)  # a quoted name has underscores in place of its quotes
 _ONE_TABLE = re.compile(r"\b(?:_?tableoid_?|ONLY\s+(?!FOR\b)\w+)\b", _FLAGS)
-_INNERMOST_PARENTHESES = re.compile(r"\([^()]*\)")
 
 
 def changes_rows(sql: SqlText) -> bool:
@@ -91,14 +90,6 @@ def _split_select_list(sql: SqlText) -> list[str]:
 def find_limits(sql: SqlText) -> list[int]:
     """Return the row count of each LIMIT or FETCH FIRST clause, or `UNKNOWN_LIMIT` where it is not a literal."""
     return [int(digits.replace("_", "")) if digits else UNKNOWN_LIMIT for digits in _LIMIT.findall(sql.code)]
-
-
-def selects_a_batch(sql: SqlText) -> bool:
-    """Return True if the query itself, and not just one of its subqueries, has a LIMIT other than 1."""
-    outermost = sql.code
-    while (shorter := _INNERMOST_PARENTHESES.sub(" ", outermost)) != outermost:
-        outermost = shorter
-    return _LIMIT.search(outermost) is not None and find_limits(sql)[-1] != 1
 
 
 def names_ctid(sql: SqlText) -> bool:

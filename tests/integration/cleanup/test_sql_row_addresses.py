@@ -27,6 +27,8 @@ OTHERS = """CREATE TABLE jobs (id bigint) PARTITION BY HASH (id);
 
 FIVE = "FROM staged WHERE job = :id LIMIT 5"
 BY_ARRAY = f"DELETE FROM staged WHERE ctid = ANY (ARRAY(SELECT ctid {FIVE}))"
+BY_VIEW = "DELETE FROM outer_view WHERE address IN (SELECT address FROM outer_view WHERE job = :id LIMIT 5)"
+BATCH = f"WITH b AS MATERIALIZED (SELECT tableoid AS o, ctid AS c {FIVE})"
 WRONG = [
     BY_ARRAY,
     BY_ARRAY.replace("ctid", "CTID").replace("staged", "STAGED"),
@@ -42,9 +44,29 @@ WRONG = [
     BY_ARRAY.replace("ctid FROM staged", "ctid FROM ONLY staged"),
     f"DELETE FROM theirs WHERE ctid = ANY (ARRAY(SELECT ctid {FIVE}))",
     f"DELETE FROM theirs WHERE ctid = ANY (ARRAY(SELECT ctid {FIVE} FOR UPDATE))",
-    "DELETE FROM outer_view WHERE address IN (SELECT address FROM outer_view WHERE job = :id LIMIT 5)",
+    BY_VIEW,
+    f"{BY_ARRAY} AND tableoid IN (SELECT tableoid FROM staged)",
+    f"{BY_ARRAY} AND tableoid <> 'uploads'::regclass",
+    f"{BY_ARRAY} AND (tableoid = 'theirs'::regclass OR line > 0)",
+    f"{BY_ARRAY} AND tableoid = 'theirs'::regclass",
+    f"{BATCH} DELETE FROM staged WHERE ctid = ANY (ARRAY(SELECT c FROM b)) AND tableoid = ANY (ARRAY(SELECT o FROM b))",
+    f"{BATCH} DELETE FROM staged WHERE ctid IN (SELECT c FROM b) AND tableoid IN (SELECT o FROM b)",
+    f"{BATCH} DELETE FROM staged USING b WHERE ctid = c AND (tableoid = o OR line > 0)",
+    f"{BATCH} DELETE FROM staged USING b WHERE ctid = c AND tableoid <> o",
+    f"{BATCH} DELETE FROM staged WHERE line < 0 OR ctid IN (SELECT c FROM b)",
+    f"{BATCH} DELETE FROM theirs WHERE ctid IN (SELECT c FROM b)",
+    f"DELETE FROM staged WHERE line < 0 OR ctid IN (SELECT ctid {FIVE.replace('staged', 'ONLY theirs')})",
+    f"DELETE FROM staged WHERE (tableoid, ctid) IN ({BY_ARRAY.replace('DELETE', 'SELECT tableoid, ctid')})",
+    """DELETE FROM staged WHERE (tableoid, ctid) IN
+        (SELECT a.tableoid, b.ctid FROM staged a, staged b WHERE b.job = :id LIMIT 50)""",
 ]
 PAIRED = f"DELETE FROM staged WHERE (tableoid, ctid) IN (SELECT tableoid, ctid {FIVE})"
+YEARS = f"CREATE TABLE y_2024 {COLUMNS}; CREATE TABLE y_2025 {COLUMNS}"
+BY_YEAR = """WITH b AS (SELECT 1 AS k, ctid AS c FROM y_2024 WHERE job = :id UNION ALL SELECT 2, ctid FROM y_2025),
+    older AS (DELETE FROM y_2024 WHERE ctid IN (SELECT c FROM b WHERE k = 1)),
+    newer AS (DELETE FROM y_2025 WHERE ctid IN (SELECT c FROM b WHERE k = 2))
+    DELETE FROM staged WHERE job = :id"""
+PINNED = "tableoid = 'ours'::regclass"
 RIGHT = [
     (PLAIN, BY_ARRAY),
     (PLAIN, f"{BY_ARRAY} AND EXISTS (SELECT FROM jobs WHERE id = job)"),
@@ -52,10 +74,16 @@ RIGHT = [
     (PLAIN, f"WITH gone AS ({BY_ARRAY} RETURNING job) INSERT INTO jobs SELECT job FROM gone"),
     (PLAIN, f"WITH gone AS ({BY_ARRAY}) DELETE FROM jobs WHERE id = :id"),
     (PLAIN, f"DELETE FROM staged WHERE ctid IN ((SELECT ctid {FIVE}) UNION ALL (SELECT ctid {FIVE}))"),
-    (PLAIN, WRONG[-1]),
+    (PLAIN, BY_VIEW),
+    (PLAIN, "DELETE FROM staged WHERE ctid IN (SELECT s.ctid FROM staged s JOIN jobs ON id = job LIMIT 5 FOR UPDATE)"),
+    (f"{PLAIN}; {YEARS}", BY_YEAR),
     (f"{PLAIN}; {CHILD}; {THEIRS}", BY_ARRAY.replace("staged", "ONLY staged")),
     (f"{PARTITIONED}; {THEIRS}", BY_ARRAY.replace("staged", "ours")),
     (f"{PARTITIONED}; {THEIRS}", PAIRED),
+    (f"{PARTITIONED}; {THEIRS}", PAIRED.replace(" LIMIT 5", "")),
+    (f"{PARTITIONED}; {THEIRS}", PAIRED.replace("WHERE (", "WHERE line < 0 OR (")),
+    (f"{PARTITIONED}; {THEIRS}", f"{BATCH} DELETE FROM staged USING b WHERE c = ctid AND tableoid = o"),
+    (f"{PARTITIONED}; {THEIRS}", BY_ARRAY.replace("WHERE", f"WHERE {PINNED} AND")),
     (f"{PARTITIONED}; {THEIRS}", PAIRED.replace("LIMIT 5", "LIMIT 5 FOR UPDATE")),
     (f"{PARTITIONED}; {THEIRS}", "DELETE FROM staged USING jobs WHERE job = id AND id = :id -- no ctid"),
 ]
@@ -104,6 +132,27 @@ async def test_step_that_names_its_rows_exactly_runs(database, tables, sql):
         result = await attempt(handler)
     assert (result.verdict, result.error) == (Verdict.DONE, "")
     assert await rows_by_job(database) == others
+
+
+@pytest.mark.parametrize("disabled", ["hashjoin mergejoin", "hashjoin nestloop", "mergejoin nestloop", "seqscan"])
+async def test_paired_step_runs_with_every_kind_of_join(database, disabled):
+    await create(database, PARTITIONED, OURS, THEIRS)
+    settings = ", ".join(f"set_config('enable_{each}', 'off', true)" for each in disabled.split())
+    written = with_step(database, PAIRED)
+    written["steps"].insert(0, {"sql": f"SELECT {settings}"})
+    async with database.handler(written, dsn=dsn_of(database)) as handler:
+        assert (await attempt(handler)).error == ""
+    assert await rows_by_job(database) == {7: 5}
+
+
+async def test_batched_merge_deletes_from_partitions(database):
+    await create(database, PARTITIONED, OURS, THEIRS)
+    sql = f"""MERGE INTO staged USING (SELECT tableoid AS o, ctid AS c {FIVE}) AS batch
+        ON (staged.tableoid, staged.ctid) = (o, c) WHEN MATCHED THEN DELETE"""
+    async with database.handler(with_step(database, sql, batches_max=9), dsn=dsn_of(database)) as handler:
+        verdicts = [(await attempt(handler)).verdict for _ in range(2)]
+    assert verdicts == [Verdict.GOES_ON, Verdict.DONE]
+    assert await rows_by_job(database) == {7: 5}
 
 
 async def test_i1_child_that_comes_after_the_start_is_noticed(database):
