@@ -19,9 +19,9 @@ from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE
 from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store
 
 LOOK_S_MAX = 2.0
-"""The timeout of each request. It is shorter if the attempt has little time left."""
+"""The timeout of each request or listing. It is shorter if the attempt has little time left."""
 VERSIONS_LISTED_MAX = 100
-"""How many versions a listing reads, to find one that is no delete marker."""
+"""How many versions one request lists, to find one that is no delete marker."""
 
 VERSIONS_REMAIN = 'old versions remain in the bucket, because only fence = "version" erases them'
 OBJECTS_REMAIN = (
@@ -87,11 +87,14 @@ class Remains:
 
     async def _has_objects_below(self, place: Place, call: CleanupCall) -> bool:
         prefix = f"{place.key}/"
+        store = self._store
         if self._fence == "version":  # with this fence, the account need not be allowed to list objects
-            listed = await self._try_listing(self._store.list_versions, place.bucket, prefix, VERSIONS_LISTED_MAX, call)
+            listed = await self._try_listing(
+                store.list_current_versions, place.bucket, prefix, VERSIONS_LISTED_MAX, call
+            )
         else:
-            listed = await self._try_listing(self._store.list_objects, place.bucket, prefix, 1, call)
-        return any(each.is_latest and not each.is_marker for each in listed)
+            listed = await self._try_listing(store.list_objects, place.bucket, prefix, 1, call)
+        return bool(listed)
 
     async def _try_listing(
         self, listing: _Listing, bucket: str, prefix: str, limit: int, call: CleanupCall

@@ -184,6 +184,19 @@ class Store:
             "list_object_versions", _parse_all_versions, limit, bucket, prefix=prefix, **start
         )
 
+    async def list_current_versions(self, bucket: str, prefix: str, limit: int) -> tuple[list[ObjectVersion], bool]:
+        """List versions with this prefix in pages of `limit`, until a page has objects that are not hidden.
+
+        Return those objects, and whether there may be more.
+        """
+        arguments = {"prefix": prefix, "max-keys": str(limit)}
+        async with aclosing(self._iter_pages("list_object_versions", bucket, arguments)) as pages:
+            async for page in pages:
+                listed = _check_keys_have_prefix(prefix, "list_object_versions", _parse_all_versions(page))
+                if current := [each for each in listed if each.is_latest and not each.is_marker]:
+                    return current, True
+        return [], False
+
     async def list_page(self, bucket: str, prefix: str, first: str, size: int) -> tuple[list[ObjectVersion], bool]:
         """List one page of objects or versions, starting just before the key `first`.
 

@@ -101,6 +101,18 @@ async def test_i13_dataset_below_a_key_stays_and_is_named(minio, fence):
     assert await minio.keys() == parts
 
 
+async def test_i13_object_below_a_key_is_found_after_many_hidden_ones(minio, monkeypatch):
+    monkeypatch.setattr(remains, "VERSIONS_LISTED_MAX", 3)
+    await minio.keep_versions("Enabled")
+    for number in range(4):
+        await minio.write(f"tmp/42/_temporary/{number}")
+        await minio.client.delete_object(Bucket=minio.name, Key=f"tmp/42/_temporary/{number}")
+    async with minio.handler("version") as handler:
+        assert (await attempt(handler)).error == ""
+        await minio.write("tmp/42/part-0.parquet")
+        assert OBJECTS in (await attempt(handler)).error
+
+
 @pytest.mark.parametrize("trouble", ["denied", "throttled", "hangs"])
 async def test_listing_that_only_informs_fails_no_cleanup(minio, monkeypatch, trouble):
     await minio.write("tmp/42/part-0.parquet")
