@@ -699,7 +699,7 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
                     "Warning: the resource is not cleaned yet:"
                     f" {add_full_commands(with_resource, each.description, each.advice)}"
                 )
-            if _is_in_bucket(seen.target) and not obstacles:
+            if _has_target_in_bucket(seen) and not obstacles:
                 await _print_outcome_in_bucket(truck, invocation, resource)
 
     run_with_client(with_resource, end_grace)
@@ -709,8 +709,9 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     print_result(invocation.output, fields, "resource", f"ended the grace of {resource}")
 
 
-def _is_in_bucket(target: str) -> bool:
-    return target.startswith("s3:")
+def _has_target_in_bucket(record: Resource | PendingCleanup) -> bool:
+    targets = [each.target for each in record.steps] or [record.target]
+    return any(each.startswith("s3:") for each in targets)
 
 
 async def _print_outcome_in_bucket(truck: Truck, invocation: Invocation, resource: str) -> None:
@@ -1055,7 +1056,7 @@ def _print_advice_after_erasing(invocation: Bulk, found: Sequence[PendingCleanup
             "Some of these cleanups are dead letters. Their targets are erased only after you retry them, for example"
             f" with {format_inline_command(invocation, 'cleanup retry', dead)}."
         )
-    if any(_is_in_bucket(each.target) for each in found):
+    if any(map(_has_target_in_bucket, found)):
         _point_to_old_versions(invocation)
     done = format_inline_command(invocation, "cleanup list --state done")
     print_note(f"{done} shows what is deleted, and {_format_resource_list_command(invocation)} shows what is left.")

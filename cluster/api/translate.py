@@ -594,10 +594,11 @@ def summarize_finished_cleanup(cleaned: Tombstone, view: ReadView) -> str:
 
 
 def _find_handler_notes(story: Story) -> list[str]:
-    """Return what the handler has said of the last cleanup of a cleaned resource, such as what remains of it."""
+    """Return what the handlers have said of the cleanups of a cleaned resource, such as what remains of it."""
     assert isinstance(story.record, Tombstone), "the resource must be cleaned"
-    token = story.record.claim_token
-    done = (each for each in story.events if each.type is EventType.CLEANUP_DONE and token and each.token == token)
+    generation = story.record.generation
+    endings = (EventType.CLEANUP_STEP_DONE, EventType.CLEANUP_DONE)
+    done = (each for each in story.events if each.type in endings and each.token >= generation)
     return [note for each in done if (note := sentences.get_report_text(each.detail))]
 
 

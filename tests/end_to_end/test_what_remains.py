@@ -63,3 +63,19 @@ async def test_i13_versions_and_parts_that_remain_are_told(minio, tmp_path):
             (name,) = [each.name async for each in truck.resources.list()]
         await assert_told(cluster, truck, name, "already_gone", "objects remain below the key")
         assert await bucket.keys() == {f"{dataset.key}/part-0.parquet"}
+
+
+async def test_i13_versions_that_any_of_several_cleanups_leaves_are_told(minio, tmp_path):
+    handler = HANDLER.format(url=minio.url, folder=tmp_path)
+    async with (
+        bucket_of(minio, versioned=True, name="media") as bucket,
+        cleaning(tmp_path, "", handler, nodes=1) as (cluster, truck),
+    ):
+        told = []
+        for order in (1, -1):
+            await bucket.write(f"tmp/photo{order}")
+            cleanups = [f"blobs:key=tmp/photo{order}", f"file:path=photo{order}"][::order]
+            await truck.release(await truck.acquire(f"photo{order}", ttl=60, grace="1h", cleanup=cleanups))
+            told.append(await run(cluster, f"garbagetruck cleanup now photo{order} --reason 4711 --yes"))
+            told.append((await truck.resources.explain(f"photo{order}")).summary)
+        assert ["old versions remain" in each for each in told] == [True] * 4, told
