@@ -109,6 +109,8 @@ class Order(IntEnum):
     If the socket closes before that time, the processes get SIGTERM first. SIGKILL follows after `LAST_CHANCE_MS`, or
     at that time if it is earlier.
     """
+    SIGNAL_SESSION = auto()
+    """Send the given signal to the processes that are still in the command's OS session, which a daemon has left."""
 
 
 class GuardianReport(IntEnum):
@@ -203,6 +205,8 @@ class Guardian:
         self._socket_fd = line
         self._pid = pid
         self._own_group = own_group
+        self._sessions = {os.getsid(0), pid}
+        """The OS session in which the command started, and the one that it gets if it calls `setsid` itself."""
         self._patience_ms = patience_ms
         self._kill_after_ms = kill_after_ms
         self._running = True
@@ -291,10 +295,9 @@ class Guardian:
             case Order.SIGNAL:
                 self._signal_command(number)
             case Order.SIGNAL_OTHERS:
-                for pid in list_descendants():
-                    with suppress(ProcessLookupError):
-                        if not (self._own_group and os.getpgid(pid) == self._pid):
-                            send_signal(pid, number)
+                self._signal_others(number)
+            case Order.SIGNAL_SESSION:
+                self._signal_session(number)
             case Order.ABORT:
                 self._abort()
                 return False
@@ -376,6 +379,18 @@ class Guardian:
         if self._own_group:
             return send_signal(-self._pid, number)
         return self._running and send_signal(self._pid, number)
+
+    def _signal_others(self, number: int) -> None:
+        for pid in list_descendants():
+            with suppress(ProcessLookupError):
+                if not (self._own_group and os.getpgid(pid) == self._pid):
+                    send_signal(pid, number)
+
+    def _signal_session(self, number: int) -> None:
+        for pid in list_descendants():
+            with suppress(ProcessLookupError):
+                if os.getsid(pid) in self._sessions:
+                    send_signal(pid, number)
 
     def _signal_all(self, number: int) -> bool:
         """Send a signal to each of the command's processes. Return True if at least one received it."""

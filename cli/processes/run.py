@@ -56,6 +56,10 @@ KILL_MARGIN_MS = 200
 """If the folder has no lock, how long before the end of its lease the processes of a killed `run` get SIGKILL."""
 SAFE_UNTIL_PAUSE_S_MAX = 1.0
 """If the folder has no lock, the longest pause until the guardian is told again how long the lease lasts."""
+CRASH_SIGNALS = guardian.FAULTS | {signal.SIGKILL, signal.SIGTERM, signal.SIGABRT, signal.SIGXCPU}
+"""The signals that kill or crash a program. SIGPIPE is not one of them, because it ends many a healthy pipeline."""
+CRASH_EXIT_CODES = frozenset(code for each in CRASH_SIGNALS for code in (guardian.SIGNAL_BASE + each, 256 - each))
+"""How a wrapper reports such a signal N: a shell exits with 128 + N, and Python's `sys.exit(-N)` gives 256 - N."""
 
 
 def run_in_folder(invocation: Invocation, argv: Sequence[str], parent: str | None, **terms: Any) -> int:
@@ -221,21 +225,26 @@ class FolderCommand(WrappedCommand[Lease | None]):
         loop.call_later(SILENT_WAIT_S, _report_remaining_process, command)
 
     def _stop_remaining_processes(self, command: Command, returncode: int) -> None:
-        """After the command was killed by a signal, or has exited because of one, send SIGTERM once to the rest.
+        """After the command was stopped or killed, send SIGTERM to the remaining processes that have not had it.
 
-        The remaining processes are not killed, however long they take to exit.
+        An exit code is only a hint that a program was killed, so it spares daemons. The remaining processes are not
+        killed, however long they take to exit.
         """
-        if signal.SIGTERM in self._copies:  # it is not yet known who has received this signal
+        deciding_signals = FROM_THE_TERMINAL | {signal.SIGTERM} if returncode else {signal.SIGTERM}
+        if not deciding_signals.isdisjoint(self._copies):  # it is not yet known who has received this signal
             asyncio.get_running_loop().call_later(SAME_SIGNAL_S, self._stop_remaining_processes, command, returncode)
             return
         self._has_exited = True
-        fatal_signal = _find_fatal_signal(returncode)
-        is_after_sigterm = self._others_lack_sigterm or self._all_have_sigterm
-        was_killed = fatal_signal is not None and not (fatal_signal == signal.SIGTERM and is_after_sigterm)
-        if self._others_lack_sigterm and not was_killed:
+        if self._others_lack_sigterm:
             command.send_order(Order.SIGNAL_OTHERS, signal.SIGTERM)
-        elif was_killed or (returncode and self._was_interrupted):
+        elif returncode and self._was_interrupted:
             self._forward_signal(command, signal.SIGTERM, 1, to_all=False)
+        elif self._all_have_sigterm:
+            return
+        elif returncode < 0:
+            self._forward_signal(command, signal.SIGTERM, 1, to_all=False)
+        elif returncode in CRASH_EXIT_CODES:
+            command.send_order(Order.SIGNAL_SESSION, signal.SIGTERM)
 
     @override
     def _forward_signal(self, command: Command, number: int, times: int, *, to_all: bool) -> None:
@@ -252,15 +261,6 @@ class FolderCommand(WrappedCommand[Lease | None]):
             command.send_order(Order.SIGNAL, number)
             if self._has_exited:
                 command.send_order(Order.SIGNAL_OTHERS, number)
-
-
-def _find_fatal_signal(returncode: int) -> int | None:
-    """Return the signal that ended the command, or None if it exited normally.
-
-    The exit code 128 + N counts as signal N, because that is how a shell script reports that its program was killed.
-    """
-    number = guardian.shell_exit_code(returncode) - guardian.SIGNAL_BASE
-    return number if 0 < number < signal.NSIG else None
 
 
 def _has_terminal() -> bool:

@@ -30,6 +30,7 @@ long = pytest.mark.long
 G = shlex.join(GARBAGETRUCK)
 UP = 'echo "$TMPDIR" > folder.new; echo $$ > pid; mv folder.new folder'
 WAIT = "until [ -e go ]; do sleep 0.05; done"
+UNTIL_UP = "until [ -e folder ]; do sleep 0.05; done"
 WRITE = 'touch "$TMPDIR/late" && touch wrote'
 JOB = f"{UP}; {WAIT}; {WRITE}"
 DAEMON = f"setsid sh -c {shlex.quote(JOB)} &"
@@ -355,10 +356,13 @@ def test_i15_kill_leaves_nothing(bench, victim):
 
 
 @long
-@pytest.mark.parametrize("script", ["exec {} pool", "{} pool; exit $?"])
-def test_killed_command_ends_its_idle_workers(bench, script):
+@pytest.mark.parametrize(
+    ("script", "code"), [("exec {} pool", 137), ("{} pool; exit $?", 137), ("exec {} wrapper", 247)]
+)
+def test_killed_command_ends_its_idle_workers(bench, script, code):
     (bench.home / "pool").write_text(POOL)
-    assert bench.run("sh", "-c", script.format(sys.executable))[0] == 137
+    (bench.home / "wrapper").write_text("import subprocess, sys; sys.exit(subprocess.call([sys.executable, 'pool']))")
+    assert bench.run("sh", "-c", script.format(sys.executable))[0] == code
     assert has_exited(int((bench.home / "pid").read_text()))
 
 
@@ -374,12 +378,37 @@ def test_i15_child_of_a_killed_command_gets_one_sigterm_and_its_time(bench, how)
 
 
 @long
-@pytest.mark.parametrize("code", [0, 128, 255])
-def test_i15_exit_code_that_is_no_signal_spares_a_daemon(bench, code):
-    running = bench.start(f"{DAEMON} until [ -e folder ]; do sleep 0.05; done; exit {code}")
+@pytest.mark.parametrize(
+    ("how", "code"), [*(("", each) for each in (0, 128, 129, 141, 183, 243, 255)), ("setsid", 137), ("setsid", 247)]
+)
+def test_i15_exit_code_spares_a_daemon_and_without_a_crash_any_child(bench, how, code):
+    running = bench.start(f"{how} sh -c {shlex.quote(JOB)} & {UNTIL_UP}; exit {code}")
     assert "waiting for process" in running.stderr.readline()
     bench.finish()
     assert ended(running)[0] == code
+
+
+@long
+@pytest.mark.parametrize("to_all", [False, True])
+@pytest.mark.parametrize("end", ["exit 130", "exit 137", "kill -9 $$"])
+def test_child_gets_one_sigterm_however_the_command_then_ends(bench, end, to_all):
+    running = listening(bench, "run", under=["sh", "-c", f"trap '{end}' TERM; \"$@\" & wait", "sh"])
+    for each in family(running.pid)[: None if to_all else 1]:
+        each.terminate()
+    assert "waiting for process" in running.stderr.readline()  # by now a second signal would have been sent
+    assert received(running, [], []) == [signal.SIGTERM]
+
+
+@long
+def test_ctrl_c_that_is_noticed_after_the_commands_death_causes_one_sigterm(bench):
+    (bench.home / "listener").write_text(LISTENER)
+    patient = "from garbagetruck.cli.processes import wrapped_command; wrapped_command.SAME_SIGNAL_S = 2"
+    script = f"setsid {sys.executable} listener & {UNTIL_UP}; kill -INT $$"
+    running = bench.spawn(sys.executable, "-c", f"{patient}; {GARBAGETRUCK[-1]}", "run", "sh", "-c", script)
+    assert "waiting for process" in running.stderr.readline()
+    running.send_signal(signal.SIGINT)
+    assert running.stdout.readline() == f"got-{signal.SIGTERM}.\n"
+    assert received(running, [], []) == []
 
 
 @long
@@ -623,6 +652,18 @@ def test_ctrl_c_ends_background_processes(bench):
         type_("\x03", "code-130")
     assert has_exited(bench.pid)
     until(lambda: not bench.folder.exists())
+
+
+@long
+@pytest.mark.parametrize("how", ["", "setsid"])
+def test_reported_crash_ends_the_commands_session_but_not_the_shell(bench, how):
+    (bench.home / "job").write_text(f"sleep 600 & echo $! > worker; {DAEMON} {UNTIL_UP}; exit 139")
+    with terminal(bench) as type_:
+        type_(f"{G} run {how} sh job; echo code-$?\n", "waiting for process")
+        bench.until_up()
+        until(lambda: has_exited(int((bench.home / "worker").read_text())))
+        bench.finish()
+        type_("", "code-139")
 
 
 @long
