@@ -194,7 +194,7 @@ def _compare_with_references(
     """
     lists = [_read_references(invocation, comparison, each, stack) for each in used]
     with _progress_bar("second look"):
-        comparison.finish_matching()
+        comparison.finish_matching(each.file.folder for each in used if each.file)
     if not used:
         return []
     with _progress_bar("mentions"):

@@ -229,15 +229,17 @@ class Comparison:
             return EVERYTHING
         return f"{OUTSIDE}{target}"
 
-    def finish_matching(self) -> None:
+    def finish_matching(self, list_folders: Iterable[str] = ()) -> None:
         """Finish matching the application's references to the things that the scan found.
 
         A reference to a folder or a link is extended to its contents. Then the store is checked again, unless it is a
         `ListedStore`. Finally, the references that matched nothing are counted.
+
+        `list_folders` has the folders in which the lists of references lie. A relative reference may begin there.
         """
         inventory = self.inventory
         store = self.store
-        by_reference, linked = self._follow_links()
+        by_reference, linked = self._follow_links(list_folders)
         may_have_been_restored = self.keeps.keeps_since_ms or not self.keeps.keeps_remembered
         if may_have_been_restored:
             self._unlisted = [*inventory.unmatched, *linked]
@@ -249,7 +251,7 @@ class Comparison:
             self._recheck_store()
         inventory.count_unmatched_references(lambda key, written: self._name_if_within_scan(key, written) is not None)
 
-    def _follow_links(self) -> tuple[dict[str, set[str]], set[str]]:
+    def _follow_links(self, list_folders: Iterable[str]) -> tuple[dict[str, set[str]], set[str]]:
         """Return the keys that each reference reaches through links, and all keys that are in use through links."""
         store = self.store
         if isinstance(store, Folder):
@@ -258,9 +260,13 @@ class Comparison:
             self.linked = LinkedThings.of_listing(self.inventory, *self.example)
         if self.linked is None:
             return {}, set()
+        self.linked.tracer.add_starts([".", *list_folders])
         by_reference = self.linked.follow_references()
+        by_matched = self.linked.follow_matched_references()
         in_use = store.outer_links if isinstance(store, Folder) else self.linked.list_paths(*IN_USE)
-        return by_reference, self.linked.follow(chain(self._known_links, in_use)).union(*by_reference.values())
+        return by_reference, self.linked.follow(chain(self._known_links, in_use)).union(
+            by_matched, *by_reference.values()
+        )
 
     def describe_uncertainty(self) -> str:
         """Return why an import might delete files that the scan has not judged rightly, or "" if no reason is known."""
@@ -276,31 +282,33 @@ class Comparison:
         mentions = Mentions()
         whole = list(filter(needs_separate_search, chain(inventory.unmatched.values(), inventory.refused)))
         inventory.unmatched.clear()  # this frees memory for the search
+        inventory.other_spellings.clear()
         names = [each.name for each in inventory.unused_things()]
         if not names and not self._links:
             return
         mentions.index_names(names + self._links, [each.name for each in inventory.things.values() if each.is_used])
-        links: set[str] = set()
+        linked: set[str] = set()
 
-        def record_if_link(path: str) -> None:
-            if self.linked and self.linked.tracer.passes_link(path):
-                links.add(path)
+        def follow_links(cell: str) -> None:
+            thing = inventory.things.get(cell)
+            was_followed = thing is not None and thing.named_by and thing.name == cell
+            if self.linked and not was_followed:
+                linked.update(self.linked.follow_possible_paths([cell]))
 
         for title, pieces in texts:
-            mentions.search(title, pieces, record_if_link if self.linked else None)
+            mentions.search(title, pieces, follow_links if self.linked else None)
         mentions.search_references("the references", whole)
         for thing in inventory.unused_things():
             if place := mentions.find_mention(thing.name):
                 inventory.mark_found_by_text_search(thing, place)
-        links.update(filter(mentions.find_mention, self._links))
-        self._mark_targets_of_mentioned_links(links)
+        self._mark_targets_of_mentioned_links(set(filter(mentions.find_mention, self._links)), linked)
 
-    def _mark_targets_of_mentioned_links(self, links: set[str]) -> None:
+    def _mark_targets_of_mentioned_links(self, links: set[str], known_targets: set[str]) -> None:
         if self.linked is None:
             return
         if isinstance(self.store, ListedStore):
             links.update(self.linked.list_paths(ThingClass.MENTIONED))
-        if linked := self.linked.follow(links):
+        if linked := known_targets | self.linked.follow(links):
             self._unlisted += [*links, *linked]
             above = {each for key in linked for each in parent_folders(key)}  # a listed thing may be a folder
             for key, thing in self.inventory.things.items():

@@ -114,6 +114,8 @@ class Input:
         self._status = self._stat_regular_file()
         self.modified_s = self._status.st_mtime if self._status else None
         """The file's modification time, or None for a pipe."""
+        self.folder = os.path.dirname(path) if self._status else ""  # noqa: PTH120
+        """The folder that contains the file. It is "" for the current folder, and for a pipe."""
         self.file: IO[bytes] = self._given if self._status else stack.enter_context(copy_to_temporary_file(self._given))
 
     def _stat_regular_file(self) -> os.stat_result | None:

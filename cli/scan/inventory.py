@@ -121,6 +121,8 @@ class Inventory:
 
         Some of these references are outside the scanned prefix.
         """
+        self.other_spellings: set[str] = set()
+        """The relative references whose spelling is neither a thing's name nor in `unmatched`, such as `./a.jpg`."""
         self.refused: dict[str, str] = {}
         """The references that the handler rejected as invalid, each with the handler's reason."""
         self.missing = Tally()
@@ -175,10 +177,20 @@ class Inventory:
                 current.matched += 1
             thing.named_by = len(self.lists)
             thing.mark_used()
+            self._keep_spelling(written, stored=thing.name)
         else:
+            self._keep_spelling(self.unmatched.get(key, written), stored=written)
             key = written if written == key else key  # sharing one string object saves memory
             self.unmatched[key] = written
             self._unmatched_by_list[-1].add(key)
+
+    def _keep_spelling(self, written: str, *, stored: str) -> None:
+        """Remember a spelling that differs from the `stored` one.
+
+        Absolute paths are left out to save memory. The search for mentions follows their links.
+        """
+        if written != stored and not written.startswith("/"):
+            self.other_spellings.add(written)
 
     def add_refused_reference(self, written: str, why: str) -> None:
         """Record a reference of the current list that the handler rejected as invalid."""

@@ -6,6 +6,7 @@ no link is found. All methods block.
 
 import os
 from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Self
 
 from garbagetruck.base.targets import common_prefix
@@ -64,6 +65,15 @@ class LinkedThings:
             if names := self.tracer.follow_reference(written):
                 found[written] = self._names_to_keys(names)
         return found
+
+    def follow_matched_references(self) -> set[str]:
+        """Return the keys that the references which name a scanned thing use in their other readings."""
+        names = (each.name for each in self._inventory.things.values() if each.named_by)
+        return self.follow_possible_paths(chain(names, self._inventory.other_spellings))
+
+    def follow_possible_paths(self, texts: Iterable[str]) -> set[str]:
+        """Return the keys that these texts use through links, in case they are meant as paths."""
+        return self._names_to_keys({name for text in texts for name in self.tracer.follow_possible_path(text)})
 
     def follow(self, paths: Iterable[str]) -> set[str]:
         """Return the keys that these paths use."""

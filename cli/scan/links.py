@@ -3,17 +3,23 @@
 A path uses the file at which it ends, and every link on the way. If it ends at a folder, it also uses whatever the
 links within that folder use. The path and its links may lie anywhere, as when a workspace links into a cache.
 
+A reference is only text, and may have several *readings* as a path: as written, as a URL, from another folder, and so
+on. The scan cannot know which one the application means, so each reading protects what it leads to.
+
 Invariant: whatever cannot be read is recorded in `LinkTracer.unreadable`, because it may hide a link (I17).
 
 All methods block.
 """
-# ruff: noqa: PTH115, PTH117, PTH118, PTH120  # pathlib is too slow for millions of references
+# ruff: noqa: PTH111, PTH115, PTH117, PTH118, PTH120  # pathlib is too slow for millions of references
 
 import errno
 import functools
 import os
+import re
 import stat
-from collections.abc import Iterator
+import unicodedata
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import unquote
 
@@ -23,7 +29,11 @@ FOLDERS_CACHED_MAX = 10_000
 LINKS_MAX = 255
 """The most links that are followed in one path. A longer chain counts as a loop; Linux itself gives up after 40."""
 NAME_BYTES_MAX = 255
-FILE_URL = "file://"
+
+_FILE_URL = re.compile(r"file:(?://[^/]*)?(?P<path>.*)", re.IGNORECASE | re.DOTALL)
+_QUERY_OR_FRAGMENT = re.compile(r"[?#].*", re.DOTALL)
+_FIRST_NAME = re.compile(r"(?:\./+)*(?P<name>[^/]+)")
+"""Matches the beginning of a relative path."""
 
 
 class _Trace(NamedTuple):
@@ -48,38 +58,57 @@ class LinkTracer:
     def __init__(self, top: str, top_on_nodes: str = "") -> None:
         self._top = os.path.join(os.path.realpath(top), "")
         self._top_on_nodes = os.path.join(top_on_nodes or self._top, "")
-        self._searched: set[str] = set()
+        self._searched = {self._top.removesuffix("/")}
+        self._starts: list[str] = []
         self._trace_folder = functools.lru_cache(FOLDERS_CACHED_MAX)(self._trace_from_root)
         self.unreadable = ""
         """Describes the first path that could not be read."""
         self.absent = ""
         """The first absolute reference that ends outside `top`, at nothing. It may be a link on another machine."""
 
-    def follow_reference(self, written: str) -> set[str]:
-        """Return the names that a reference uses, if it is read as a path or a `file://` URL of this machine.
+    def add_starts(self, folders: Iterable[str]) -> None:
+        """Also read relative references from these folders, besides `top`."""
+        for folder in folders:
+            with suppress(FileNotFoundError):  # the current folder has been deleted
+                if (start := os.path.realpath(folder)) not in self._starts:
+                    self._starts.append(start)
 
-        A relative path begins at `top`. If nothing is there, it is also tried from the current folder.
-        """
-        if written.startswith(FILE_URL):
-            encoded = written.removeprefix(FILE_URL).removeprefix("localhost")
-            written = unquote(encoded, errors="surrogateescape")
-        names = self.follow(written)
-        trace = self._trace(written)
-        if trace.mode or trace.error:
-            return names
-        if not os.path.isabs(written):
-            return names | self._follow_from_current_folder(written)
-        if not trace.end.startswith(self._top):
+    def follow_reference(self, written: str) -> set[str]:
+        """Return the names that a reference uses, in any of its readings."""
+        names: set[str] = set()
+        is_found = False
+        for path in self._list_readings(written):
+            names |= self.follow(path, may_cover_top=not is_found)
+            trace = self._trace(path)
+            is_found |= bool(trace.mode or trace.error)
+        absolute = filter(os.path.isabs, _list_spellings(written))
+        if not is_found and any(not self._trace(each).end.startswith(self._top) for each in absolute):
             self.absent = self.absent or written
         return names
 
-    def _follow_from_current_folder(self, written: str) -> set[str]:
-        if not os.path.lexists(written):
-            return set()
-        return self.follow(os.path.join(os.path.realpath("."), written))
+    def follow_possible_path(self, text: str) -> set[str]:
+        """Return the names that a text uses through links, in case it is meant as a path."""
+        names: set[str] = set()
+        for path in self._list_readings(text):
+            if not (path.startswith("/") or _begins_in(self._top, path)):  # this quickly rules out most texts
+                continue
+            trace = self._trace(path)
+            if trace.links or stat.S_ISDIR(trace.mode):
+                names |= self.follow(path, may_cover_top=False)
+        return names
 
-    def follow(self, path: str) -> set[str]:
+    def _list_readings(self, written: str) -> Iterator[str]:
+        """Yield the paths that a reference may mean, beginning with itself. Each is absolute, or relative to `top`."""
+        for path in _list_spellings(written):
+            yield path
+            for start in self._starts:
+                if _begins_in(start, path):
+                    yield os.path.join(start, path)
+
+    def follow(self, path: str, *, may_cover_top: bool = True) -> set[str]:
         """Return the names that a path uses. It is absolute, or relative to `top`.
+
+        A folder above `top` uses everything. If `may_cover_top` is False, it uses only what its links use.
 
         The path's own name is left out, since using others does not make it used. Each folder is searched for links
         only once, so the result may lack names that an earlier call has returned.
@@ -96,18 +125,18 @@ class LinkTracer:
                 used.add(trace.end)
             if not stat.S_ISDIR(trace.mode):
                 continue
-            if not self._top.startswith(os.path.join(trace.end, "")):
-                paths += self._find_links_within(trace.end)
-            elif trace.links or not self._is_blank(trace.end):
+            if not trace.links and self._is_blank(trace.end):
+                continue
+            contains_top = self._top.startswith(os.path.join(trace.end, ""))
+            if contains_top and (trace.links or may_cover_top):
                 used.add(self._top + EVERYTHING)
+            else:
+                paths += self._find_links_within(trace.end)
         return {each.removeprefix(self._top) for each in used if each.startswith(self._top)}
 
     def _is_blank(self, folder: str) -> bool:
         """Return True for the paths into which a query turns an empty value. They do not refer to every file."""
         return folder in {"/", self._top.removesuffix("/")}
-
-    def passes_link(self, path: str) -> bool:
-        return bool(self._trace(path).links)
 
     def _find_links_within(self, top: str) -> Iterator[str]:
         folders = [top]
@@ -154,6 +183,29 @@ class LinkTracer:
                 trace, target = _step(trace, name)
                 names += reversed(self._to_local_path(target).split("/"))
         return trace
+
+
+def _list_spellings(written: str) -> list[str]:
+    """Return the reference itself, and what it means as a `file:` URL, in a shell, or in another Unicode form."""
+    paths = [written]
+    if url := _FILE_URL.match(written):
+        encoded = [url["path"], _QUERY_OR_FRAGMENT.sub("", url["path"])]
+        paths += [*encoded, *(unquote(each, errors="surrogateescape") for each in encoded)]
+    if written.startswith("~") or "$" in written:
+        with suppress(ValueError):  # no user's name has a NUL, for example
+            paths.append(os.path.expandvars(os.path.expanduser(written)))
+    if not all(map(str.isascii, paths)):
+        paths += [unicodedata.normalize(form, each) for each in paths for form in ("NFC", "NFD")]
+    return list(dict.fromkeys(paths))
+
+
+def _begins_in(folder: str, path: str) -> bool:
+    """Return True if the path is relative, and its first name exists in the folder.
+
+    So a current folder that cannot be entered raises no doubt, but such a folder further along the path does.
+    """
+    first = _FIRST_NAME.match(path)
+    return first is not None and os.path.lexists(f"{folder}/{first['name']}")
 
 
 def _step(trace: _Trace, name: str) -> tuple[_Trace, str]:

@@ -46,7 +46,10 @@ _PART_OF_CELL = re.compile(r"""[^,;|\t"{}?=&#<>()\[\]']+""")
 """Matches a value inside a cell, such as a URL's query parameter, an array element, or text between HTML tags."""
 _QUOTED_CELL = re.compile(r'"[^"?]*"|[^,;|\t"{}?]+')
 _NO_CELL = re.compile(r'[,;|\t"{}\ufffd]|\?(?!\w+=)')
-_ABSOLUTE_PATH = re.compile(r"""(?:^|[,;|\t"{]|file://) *(/[^,;|\t"{}]*[^,;|\t"{} ])""")
+_PATH_CELLS = tuple(map(re.compile, [r'[^,;|\t"{}]+', r'file:[^,;|\t"{}]+', r'"([^"]*)"', r"'([^']*)'"]))
+"""Match the parts of a line that may be a path: a cell, a URL at the end of a cell, and a quoted value."""
+_NO_PATH = re.compile(r"[a-z]*|[0-9]{1,9}|[\W_]*")
+"""Matches a bare word or number, or mere signs, which are too common in a list to be followed as a path."""
 _UTF_16 = re.compile(r"\0[^\0]\0[^\0]\0")
 _PLAIN = re.compile(r"[a-z]*|[0-9]{1,9}")
 """Matches a bare word or number, which is too common in a list to count as a mention."""
@@ -121,13 +124,13 @@ class Mentions:
     def search(self, title: str, pieces: Iterable[str], on_path: Callable[[str], None] | None = None) -> None:
         """Search one list for the indexed names, and record where they occur.
 
-        `pieces` is the list's text, in chunks. `on_path` is called with each cell that is an absolute path.
+        `pieces` is the list's text, in chunks. `on_path` is called with each cell that may be a path.
         """
         for number, line in _numbered_lines(pieces):
             place = f"{title}, line {number}" if self._found < LINE_NUMBERS_MAX else title
             texts = decoded_spellings(line)
             if on_path:
-                for path in _ABSOLUTE_PATH.findall("\t".join({line, *texts})):
+                for path in _find_possible_paths({line, *texts}):
                     on_path(path)
             hidden = {each for text in texts for each in decode_hex_and_base64(text)}
             explained: set[int] = set()
@@ -271,6 +274,11 @@ class Mentions:
 def needs_separate_search(reference: str) -> bool:
     """Return True if the plain text search would ignore this reference, or split it at a delimiter."""
     return reference.isalnum() or bool(_NO_CELL.search(reference))
+
+
+def _find_possible_paths(texts: Iterable[str]) -> list[str]:
+    cells = {cell.strip(" ") for text in texts for pattern in _PATH_CELLS for cell in pattern.findall(text)}
+    return [each for each in cells if not _NO_PATH.fullmatch(each)]
 
 
 def _normalized_paths(name: str) -> list[str]:

@@ -26,6 +26,12 @@ CASES = {
     "from the folder": ("../project/data", {"project/data": "../root/cache/ab/used"}),
     "from the current folder": ("project/data", {"project/data": "../root/cache/ab/used"}),
     "url": ("file://{home}/project/my%20data", {"project/my data": "../root/cache/ab/used"}),
+    "short url": ("file:{home}/project/data", {"project/data": "../root/cache/ab/used"}),
+    "url with a host": ("FILE://box{home}/project/data#top", {"project/data": "../root/cache/ab/used"}),
+    "url without escapes": ("file://{home}/project/my%20data", {"project/my%20data": "../root/cache/ab/used"}),
+    "home": ("~/data", {"project/data": "../root/cache/ab/used"}),
+    "variable": ("$HOME/data", {"project/data": "../root/cache/ab/used"}),
+    "other accents": ("{home}/project/\u00e9", {"project/e\u0301": "../root/cache/ab/used"}),
     "loops": (
         "{home}/project",
         {
@@ -40,7 +46,8 @@ CASES = {
 
 
 @pytest.fixture
-def cache(site):
+def cache(site, monkeypatch):
+    monkeypatch.setenv("HOME", str(Path.cwd() / "project"))
     names = [*DIRECT, "cache/ab/used", "cache/lost"]
     site.plant(*names)
     site.write("listed", "path,mtime\n" + "".join(f"{each},2020-01-01\n" for each in names))
@@ -69,6 +76,43 @@ def test_i1_listed_link_refers_to_its_target(cache, store, case):
     assert "Warning" not in ran.stderr
 
 
+@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize("reference", [DIRECT[0], f"./{DIRECT[0]}", "cache/empty"])
+def test_i1_name_in_the_store_is_also_read_from_the_current_folder(cache, store, reference):
+    (cache.root / "cache/empty").mkdir()
+    link({reference: "{store}/cache/ab/used"})
+    cache.refer(*DIRECT[1:], reference)
+    assert "cache/lost" in cache.classes(store=STORES[store])["unexplained"]
+    cache.scan(IMPORTING, store=STORES[store])
+    assert "cache/ab/used" not in offered()
+
+
+def test_i1_reference_is_also_read_from_the_folder_of_its_list(cache):
+    link({"project/data": "../root/cache/ab/used"})
+    cache.write("project/links", "./data\n")
+    assert cache.classes("--references project/links")["referenced"] == ["cache/ab/used"]
+
+
+def test_i1_dot_refers_to_the_links_in_the_current_folder(cache):
+    link({"project/data": "../root/cache/ab/used"})
+    cache.refer(".")
+    assert cache.classes()["referenced"] == ["cache/ab/used"]
+
+
+def test_current_folder_that_cannot_be_entered_raises_no_doubt(cache, monkeypatch):
+    real = os.lstat
+
+    def denying(named, *more, **keys):
+        if Path(named).absolute().is_relative_to(Path.cwd() / "cache"):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return real(named, *more, **keys)
+
+    cache.refer(*DIRECT)
+    monkeypatch.setattr(os, "lstat", denying)
+    cache.scan(IMPORTING)
+    assert offered() == ["cache/ab/used", "cache/lost"]
+
+
 @pytest.mark.parametrize(
     ("text", "name"),
     [
@@ -90,6 +134,22 @@ def test_i1_link_in_another_column_is_a_mention(cache, store):
     link({"project/my data": "../root/cache/ab/used"})
     cache.write("used", f"path,copy,route\n{DIRECT[0]},{Path.cwd()}/project/my data,{Path.cwd()}\n")
     assert cache.classes(store=STORES[store])["mentioned"] == ["cache/ab/used"]
+
+
+@pytest.mark.parametrize("store", STORES)
+@pytest.mark.parametrize(
+    "cell", ["{}/project", "{}", "file:{}/project/a/", "~/a", "./project", "project/a", '"{}/project/a/b, c"']
+)
+def test_i1_any_path_to_a_link_in_another_column_is_a_mention(cache, store, cell):
+    link({"project/a/b, c": "../../root/cache/ab/used"})
+    cache.write("used", f"path,copy\n{DIRECT[0]},{cell.format(Path.cwd())}\n")
+    assert cache.classes(store=STORES[store])["mentioned"] == ["cache/ab/used"]
+
+
+def test_bare_word_or_sign_in_another_column_is_no_path(cache):
+    link({"project/data": "../root/cache/ab/used"})
+    cache.write("used", f"path,kind,note,route\n{DIRECT[0]},project,~,/\n")
+    assert "mentioned" not in cache.classes()
 
 
 def test_i1_link_in_a_listing_protects_the_listed_folder_that_it_enters(site):
@@ -125,10 +185,11 @@ def test_i17_unreadable_link_outside_prevents_the_import(cache, monkeypatch, sto
     assert cache.scan(IMPORTING, exits=5, store=STORES[store]).stderr.endswith("add --allow unverified\n")
 
 
+@pytest.mark.parametrize("reference", ["{}/project/data", "file:{}/project/data", "~/data"])
 @pytest.mark.parametrize("links", [{}, {"project/data": "/not/mounted"}])
-def test_path_that_this_machine_lacks_is_warned_of(cache, links):
+def test_path_that_this_machine_lacks_is_warned_of(cache, links, reference):
     link(links)
-    cache.refer(*DIRECT, Path.cwd() / "project/data")
+    cache.refer(*DIRECT, reference.format(Path.cwd()))
     assert "to nothing on this machine" in cache.scan(IMPORTING, store=STORES["prefix"]).stderr
 
 
