@@ -63,6 +63,7 @@ GAP_WARNING_MS = 86_400_000
 """How long `status` keeps warning about a gap after the gap's end."""
 
 RESTORED = "the cluster was restored"
+FOUNDED_AGAIN = "the cluster was founded again"
 PUT_BACK = "the disks of the cluster were put back to an earlier time"
 
 _log = structlog.get_logger(__name__)
@@ -285,9 +286,9 @@ class Recorder(ApplyListener):
         # Add 1 ms, because a new leader's first entry may have the same cluster time as the entry before it. The new
         # leader's mapping to wall-clock time applies only from 1 ms later.
         to_ms = self._to_wall_ms(self._backlog.first.clock_ms + 1)
-        is_restored = seen.incarnation != self.machine.incarnation
-        reason = RESTORED if is_restored else self._backlog.why_missing
-        return Gap(seen.at_ms, to_ms, reason)
+        if seen.incarnation == self.machine.incarnation:
+            return Gap(seen.at_ms, to_ms, self._backlog.why_missing)
+        return Gap(seen.at_ms, to_ms, RESTORED if self.machine.was_ever_restored else FOUNDED_AGAIN)
 
     def _find_initial_gap(self) -> Gap | None:
         """Return the gap to record if a restored cluster starts a new history, or None.
@@ -340,7 +341,8 @@ class Recorder(ApplyListener):
             why = f": {self.progress.failure}" if self.progress.failure else ""
             yield f"the history of cleanups is {format_remaining(int(lag_s) * 1_000)} behind{why}"
         now_ms = self._to_wall_ms(self.machine.clock_ms)
-        if self._extent is not None and (recent := self._extent.gaps_within(now_ms - GAP_WARNING_MS)):
+        since_ms = max(now_ms - GAP_WARNING_MS, self.machine.founded_unix_ms)  # older gaps are an earlier cluster's
+        if self._extent is not None and (recent := self._extent.gaps_within(since_ms)):
             gap = recent[-1]
             yield (
                 f"the history of cleanups has a gap of {format_remaining(max(1_000, gap.to_ms - gap.from_ms))}, because"

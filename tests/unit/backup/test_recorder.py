@@ -15,7 +15,7 @@ from garbagetruck.cluster.machine.operations import NameIncarnation
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.storage.errors import StorageFull, StorageTimedOut
-from garbagetruck.storage.history import Search
+from garbagetruck.storage.history import Gap, Position, Search
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.records import Incarnation
 from tests.support.machine_driver import MachineDriver, file, founder
@@ -341,6 +341,30 @@ async def test_history_of_a_cluster_founded_with_a_later_incarnation_has_no_gap(
     cluster.log.enter_epoch()
     await cluster.run(1, founder_node)
     assert cluster.reasons == []
+
+
+async def test_new_cluster_does_not_warn_of_the_restore_of_an_earlier_one(cluster):
+    gap = Gap(BEGAN_MS - 9_000, BEGAN_MS - 2_000, recorder.RESTORED)
+    earlier = Position(1, 1, gap.from_ms)
+    await cluster.storage.history.append(FIRST, None, earlier, ())
+    await cluster.storage.history.append(FIRST, earlier, Position(1, 2, gap.to_ms), (), gap)
+    node = Node(cluster)
+    await cluster.run(1, node)
+    assert gap in cluster.extent.gaps
+    assert "restored" not in str([*node.recorder.warnings()])
+
+
+async def test_history_of_an_earlier_cluster_is_not_continued_as_if_restored(cluster):
+    await recording(cluster)
+    state = State()
+    machine = Machine(state)
+    for payload in cluster.log.payloads:
+        machine.apply(payload)
+    for each in state, cluster.state:
+        each.incarnation = 2
+    await cluster.storage.incarnations.reserve(Incarnation(2, FIRST.id), by="n1")
+    await cluster.run(LONG_S, Node(cluster, leads=True, state=state))
+    assert cluster.reasons == ["the cluster was founded again"]
 
 
 async def test_disk_rollback_leaves_gap(cluster):
