@@ -382,6 +382,8 @@ class RootWatch:
             return Conflict.AHEAD
         if self._is_from_this_incarnation(found):
             return None if self._is_progress_in_log(found) else Conflict.AHEAD
+        if not (self.machine.was_ever_restored or self._is_from_earlier_cluster(found)):
+            return Conflict.AHEAD  # only a restore succeeds another incarnation, and a founding can have any number
         is_rival_writing = before is not None and before != found and not self._is_from_this_incarnation(before)
         return Conflict.CONTESTED if is_rival_writing else None
 

@@ -6,6 +6,7 @@ import subprocess
 from contextlib import closing
 
 import pytest
+import tomlkit
 
 import garbagetruck
 from garbagetruck.base.roots import HANDLER_FILE
@@ -221,3 +222,27 @@ def test_i14_wait_outlasts_a_restore_onto_a_moved_root(node, tmp_path):
     with node.running(), connect(node) as truck:
         until(lambda: node.progress()["incarnation"] == 2)
         assert f"remove {node.file}" in str(truck.status().warnings)
+
+
+@pytest.mark.parametrize("progress", long_except(["later", "later with an id", "earlier, at level 11"], "later"))
+def test_i14_founding_is_no_restore_of_the_cluster_that_wrote_the_root(node, tmp_path, progress):
+    """The new cluster cannot prove that it came later, and no number or id of its own makes up for that."""
+    config = tomlkit.parse(node.plan.config.read_text())
+    config["cluster"]["incarnation"] = 1 if progress == "later with an id" else 2
+    if progress == "earlier, at level 11":
+        config["node"]["feature_level"] = 11
+    else:
+        node.file.write_text(json.dumps(node.progress() | {"written_ms": 2**50, "incarnation_id": "other"}))
+    if progress == "later with an id":
+        config["storage"] = {"kind": "directory", "folder": str(tmp_path / "copies")}
+        away = node.file.rename(tmp_path / "away")
+    node.plan.config.write_text(tomlkit.dumps(config))
+    flags = ["--bootstrap"]
+    if progress == "later with an id":  # the cluster gets its id while the file is away
+        with node.running(flags.pop()):
+            until(lambda: node.file.exists() and node.progress()["incarnation_id"])
+        away.rename(node.file)
+    with node.running(*flags):
+        node.line("lease release", node.lease("report"))
+        until(lambda: "is ahead" in node.why_disabled("shared"))
+        node.holds_back("report", "is ahead of this cluster")

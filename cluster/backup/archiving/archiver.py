@@ -60,6 +60,7 @@ from garbagetruck.storage.records import SnapshotHeader as StoredHeader
 # Only the leader makes the reservation. Invariants:
 #
 # - Nothing is written before the incarnation is reserved.
+# - A cluster that was never restored reserves nothing in a storage that another cluster has used.
 # - The storage's only possible effect on the cluster is to pause cleanups (the one exception to I10).
 # - Such a pause has two parts. The cluster-wide pause is in the log, and an operator can end it. The pause in this
 #   process lasts until the process exits.
@@ -109,7 +110,7 @@ _log = structlog.get_logger(__name__)
 
 
 class IncarnationNotReady(Exception):
-    """Nothing can be written to the storage, because the current incarnation has no id yet.
+    """Nothing can be written to the storage, because the current incarnation has no id yet, or must not use it.
 
     An incarnation is one life of the cluster, and each restore begins a new one. The message gives the reason.
     """
@@ -182,10 +183,26 @@ class IncarnationKeeper:
         incarnation = self.current_incarnation
         if incarnation is None:
             raise IncarnationNotReady("the cluster's incarnation has no id yet")
+        if incarnation.number > 1 and not machine.was_ever_restored:
+            await self._require_no_earlier_cluster(incarnation)
         # Success here does not confirm that this cluster is still the current one. Repeating the call succeeds even
         # after a restore has created a successor.
         await self.storage.incarnations.reserve(incarnation, by=self.node_id)
         return incarnation
+
+    async def _require_no_earlier_cluster(self, founded_as: Incarnation) -> None:
+        """Stop cleanups and raise IncarnationNotReady if the storage has only lower numbers than this new cluster.
+
+        The storage would take this cluster for a restore of that one. It refuses an equal or lower number by itself.
+        """
+        reserved = await self.storage.incarnations.list_reservations()
+        highest = max((each.incarnation.number for each in reserved), default=0)
+        if 0 < highest < founded_as.number:
+            finding = (
+                f"the storage holds incarnation {highest} of another cluster with this id, and this one was founded as"
+                f" incarnation {founded_as.number}, not restored from it"
+            )
+            raise IncarnationNotReady(await self.stop_cleanups(finding))
 
     async def handle_refused_write(self, error: Fenced | IncarnationTaken) -> str:
         """Return an explanation of why the storage refused a write.

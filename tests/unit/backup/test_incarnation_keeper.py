@@ -6,14 +6,16 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from garbagetruck.cluster.backup.archiving.archiver import IncarnationKeeper, StorageConfirmation
+from garbagetruck.cluster.backup.archiving.archiver import IncarnationKeeper, IncarnationNotReady, StorageConfirmation
 from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.model import Quarantine
 from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.storage.errors import Fenced, IncarnationTaken
 from garbagetruck.storage.memory import MemoryStorage, Vault
+from garbagetruck.storage.records import Incarnation
 
 
 @dataclass
@@ -30,10 +32,11 @@ class Queue:
         return []
 
 
-def life_of(queue: Queue, number: int = 2) -> IncarnationKeeper:
+def life_of(queue: Queue, number: int = 2, *, is_restored: bool = False) -> IncarnationKeeper:
     state = State()
     machine = Machine(state)
     state.incarnation, state.incarnation_id = number, "own"
+    state.quarantine = Quarantine(0) if is_restored else None
     storage = MemoryStorage(Vault(), "c")
     return IncarnationKeeper(
         node_id="n1",
@@ -79,3 +82,28 @@ async def test_other_refusals_do_not_pause_cleanups(
     keeper = life_of(queue)
     await keeper.handle_refused_write(error)
     assert (keeper.superseded, queue.given) == (False, [])
+
+
+@pytest.mark.parametrize("number", [1, 2, 3])
+async def test_i10_new_cluster_leaves_the_storage_of_another_alone(number: int) -> None:
+    queue = Queue()
+    keeper = life_of(queue, number)
+    other = Incarnation(2, "other")
+    await keeper.storage.incarnations.reserve(other, by="n1")
+    with pytest.raises((IncarnationTaken, IncarnationNotReady)) as refused:
+        await keeper.reserve()
+    if isinstance(refused.value, IncarnationTaken):
+        await keeper.handle_refused_write(refused.value)
+    assert [each.incarnation for each in await keeper.storage.incarnations.list_reservations()] == [other]
+    assert keeper.superseded
+    (pausing,) = queue.given
+    assert "the storage holds incarnation 2" in pausing.reason
+
+
+@pytest.mark.parametrize("is_restored", [False, True])
+async def test_cluster_reserves_its_own_storage_again_and_again(is_restored: bool) -> None:
+    keeper = life_of(Queue(), is_restored=is_restored)
+    if is_restored:
+        await keeper.storage.incarnations.reserve(Incarnation(1, "before"), by="n1")
+    assert await keeper.reserve() == await keeper.reserve() == Incarnation(2, "own")
+    assert not keeper.superseded
