@@ -131,7 +131,11 @@ class NodeStatus:
     This and the memory fields are 0 if they were not reported.
     """
     history_warnings: tuple[str, ...] = ()
-    """Warnings that the history of cleanups lags behind or has a recent gap. Only the leader sets them."""
+    """Warnings that leave the cluster healthy. The field's name is part of the wire format.
+
+    The leader warns if the history of cleanups lags behind or has a recent gap. Any node warns of a wrong
+    `cluster.incarnation`.
+    """
     stores: tuple[tuple[str, tuple[StoreRecord, ...]], ...] = ()
     """(handler, its stores on this node) for each handler.
 

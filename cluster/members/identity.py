@@ -316,7 +316,7 @@ class DataFolder:
                 " and an empty folder"
             )
         if found.incarnation < join_incarnation:
-            raise self._build_earlier_incarnation_error(found)
+            raise self.build_earlier_incarnation_error(found)
         # Raft would silently start a new journal. Votes are stored only in the journal, so the node could vote twice.
         if self.has_lost_journal(found):
             raise IdentityError(
@@ -325,7 +325,7 @@ class DataFolder:
             )
         return found
 
-    def _build_earlier_incarnation_error(self, found: NodeIdentity) -> IdentityError:
+    def build_earlier_incarnation_error(self, found: NodeIdentity) -> IdentityError:
         """Return the refusal of a folder whose incarnation is below the configured one."""
         message = (
             f"{self.path} has incarnation {found.incarnation}, below cluster.incarnation. If the folder dates from"

@@ -50,6 +50,7 @@ from garbagetruck.cluster.members.directory import (
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment, MembershipDriver, SettingsMemberCheck
 from garbagetruck.cluster.node.health import ClockWatch, Health, LeadershipLogger, MajorityWatch, NodeStatusBoard
+from garbagetruck.cluster.node.incarnations import list_incarnation_warnings
 from garbagetruck.cluster.node.memory import MemoryAlarm
 from garbagetruck.cluster.node.world import World, make_id_generator
 from garbagetruck.cluster.observe.metrics import NodeMetrics
@@ -271,6 +272,7 @@ class NodeParts:
         refusals = {"raft": core.log.refusals, "peer": self.mesh.refusals}
         handlers = self.executor.listing.list_statuses() if leading else ()
         recorder = None if storage is None else storage.recorder
+        history_warnings = recorder.warnings() if leading and recorder is not None else ()
         return NodeStatus(
             node_id=node_id,
             role=NodeRole.LEADER if leading else role,
@@ -301,7 +303,7 @@ class NodeParts:
             memory_bytes=self.memory.resident_bytes,
             memory_limit_bytes=self.memory.limit_bytes,
             disk_free_bytes=core.log.free_bytes,
-            history_warnings=tuple(recorder.warnings()) if leading and recorder is not None else (),
+            history_warnings=(*history_warnings, *list_incarnation_warnings(self.settings, self.identity)),
             spaces=collect_disk_usage(self.world.handlers),
             clock_speed=self.clock_watch.speed,
             failures=self.board.routine_failures,

@@ -42,6 +42,7 @@ from garbagetruck.cluster.handlers.file.roots import find_mount_warning
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
+from garbagetruck.cluster.node.incarnations import check_incarnation
 from garbagetruck.cluster.node.world import SYSTEM_CLOCKS
 from garbagetruck.cluster.raft.tls import describe_handshake_error, load, run_test_handshake, trusts_any_ca_of
 from garbagetruck.cluster.store_comparison import find_duplicate_handlers
@@ -75,6 +76,7 @@ def check_configuration(
             warn(f"Warning: {warning}")
     return [
         *problems,
+        *check_incarnation(loaded, warn=warn),
         *check_handlers(settings.handlers, data_dir=settings.node.data_dir, cluster_id=settings.cluster.id),
     ]
 

@@ -58,6 +58,20 @@ FOUNDED_APART = "founded apart: this is another log of the same cluster"
 
 An operator must decide which log is valid.
 """
+OTHER_INCARNATION = "another incarnation of the cluster"
+_ADVICE = {
+    OTHER_INCARNATION: (
+        "if one of the two nodes is to join the other's cluster, correct cluster.incarnation to the number that"
+        " `garbagetruck status -o json` shows for that cluster. The joining node's data folder keeps its wrong number,"
+        " so move it aside, and start that node again with --join and an empty folder"
+    )
+}
+"""What an operator can do about a refusal, by its reason. Both sides log it."""
+
+
+def _get_advice(reason: str) -> dict[str, str]:
+    """Return the field that the log line of a refusal gets if there is advice for it."""
+    return {"advice": _ADVICE[reason]} if reason in _ADVICE else {}
 
 
 class Disks(Protocol):
@@ -213,7 +227,7 @@ class Admission:
         if hello.cluster_id != own.cluster_id:
             return "another cluster"
         if hello.incarnation != own.incarnation:
-            return "another incarnation of the cluster"
+            return OTHER_INCARNATION
         if hello.to != own.node_id:
             return "meant for another node"
         founded_with = None if self._origin is None else self._origin.founders_digest
@@ -456,7 +470,7 @@ class Connections:
             connection.answered = message.answers
 
     def _on_refused(self, connection: PeerConnection, reason: str) -> None:
-        self._abort_connection(connection, "refused by peer", why=reason[:200])
+        self._abort_connection(connection, "refused by peer", why=reason[:200], **_get_advice(reason))
         if connection.peer_id is not None:
             self._admission.on_refusal(reason, connection.peer_id, connection.link.names)
 
@@ -515,7 +529,7 @@ class Connections:
                 return
         assert reason is not None
         name = hello.node_id if hello is not None and reason == NO_LONGER else connection.name
-        self._refusals.refuse(reason, name, greeting=hello)
+        self._refusals.refuse(reason, name, greeting=hello, **_get_advice(reason))
         self._send_refusal(connection, reason)
 
     def _find_temporary_refusal_reason(self, connection: PeerConnection, hello: wire.Hello) -> str | None:
