@@ -341,9 +341,10 @@ class Recorder(ApplyListener):
             why = f": {self.progress.failure}" if self.progress.failure else ""
             yield f"the history of cleanups is {format_remaining(int(lag_s) * 1_000)} behind{why}"
         now_ms = self._to_wall_ms(self.machine.clock_ms)
-        since_ms = max(now_ms - GAP_WARNING_MS, self.machine.founded_unix_ms)  # older gaps are an earlier cluster's
-        if self._extent is not None and (recent := self._extent.gaps_within(since_ms)):
+        if self._extent is not None and (recent := self._extent.gaps_within(now_ms - GAP_WARNING_MS)):
             gap = recent[-1]
+            if gap.to_ms < self.machine.founded_unix_ms:
+                return  # the gap is an earlier cluster's
             yield (
                 f"the history of cleanups has a gap of {format_remaining(max(1_000, gap.to_ms - gap.from_ms))}, because"
                 f" {gap.reason}; `garbagetruck cleanup history -A` says when"
