@@ -161,7 +161,7 @@ def first_failure(histories_to_check):
 WRITERS = [
     each
     for each in ast.parse(inspect.getsource(sentences)).body
-    if isinstance(each, ast.FunctionDef) and not each.name.startswith(("is_", "format_")) and texts_in(each)
+    if isinstance(each, ast.FunctionDef) and not each.name.startswith(("is_", "format_", "get_")) and texts_in(each)
 ]
 
 
