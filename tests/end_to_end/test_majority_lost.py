@@ -1,6 +1,7 @@
 """Two of three disks are gone. The cluster does not pretend; an operator restores it from the one that is left."""
 
 import asyncio
+import json
 import shutil
 import signal
 import time
@@ -70,6 +71,11 @@ async def until_logged(cluster: LocalCluster, node_id: str, event: str, **fields
             await asyncio.sleep(0.1)
 
 
+def has_founding_time(cluster: LocalCluster) -> bool:
+    """The root learns it in the cluster's first seconds. Until then, a restore would take the root for a reused one."""
+    return any(json.loads(each.read_text() or "{}").get("founded_ms") for each in cluster.files.glob(".*-progress-*"))
+
+
 async def disaster(cluster: LocalCluster) -> None:
     for node_id in cluster.nodes:
         cluster.signal(node_id, signal.SIGKILL)
@@ -94,6 +100,7 @@ async def test_restore_after_majority_loss_loses_nothing(
 ) -> None:
     """I2, I5, I9."""
     loaded = await load(cluster)
+    await eventually(lambda: has_founding_time(cluster))
     await disaster(cluster)
 
     for node_id in WIPED:
