@@ -124,7 +124,8 @@ def _format_resource_command(invocation: Invocation, name: str) -> str:
 def complete_words(invocation: Invocation, words: Words) -> Words:
     """Return a command's words with the program's name, and with the flags that let it run as the current one does."""
     end = words.index(END_OF_FLAGS) if END_OF_FLAGS in words else len(words)
-    before, after = words[:end], words[end:]
+    before = words[:end]
+    after = words[end:]
     return (PROGRAM, *before, *_iter_missing_flags(invocation, before), *after)
 
 

@@ -206,7 +206,8 @@ def _explain_target(
     story = machine.build_story(found.namespace, name, view.clock_ms) if name else None
     # The name may belong to a later resource by now, whose story says nothing about this target.
     generation = story.record.generation if story and story.record else 0
-    if story is not None and generation == (owner.generation if owner else 0):
+    owner_generation = owner.generation if owner else 0
+    if story is not None and generation == owner_generation:
         response = _explain_story(call, request, view, missing, story)
     elif isinstance(owner, Tombstone):
         response = resource_pb2.ExplainResponse(summary=translate.summarize_finished_cleanup(owner, view))
