@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
+from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.machine.model import StoreRecord
@@ -162,6 +163,8 @@ class NodeStatus:
 
     Their cleanups that wait for a worker need no operator.
     """
+    places: tuple[PlaceFacts, ...] = ()
+    """The places whose files are held by rows, whether this node declares them or the cluster has recorded them."""
 
     # The remaining fields are not sent to peers.
     handlers: tuple[HandlerFacts, ...] = ()

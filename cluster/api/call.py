@@ -40,6 +40,7 @@ from garbagetruck.cluster.machine.operations import Caller, ClientOperation, Wit
 from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.validation import check_operation
 from garbagetruck.cluster.open_streams import MemberStreams
+from garbagetruck.cluster.references import NoReferences, References
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.turns import TurnBudget
 from garbagetruck.v1 import error_pb2, header_pb2
@@ -137,6 +138,7 @@ class Backend:
     limits: ApiLimits
     has_caught_up: Callable[[], bool] = lambda: True
     """Returns True if `machine` has caught up with the leader at least once since the node started."""
+    references: References = field(default_factory=NoReferences)
     access: Access = field(default_factory=Access)
     budget: TurnBudget = field(default_factory=TurnBudget)
     last_heard: dict[str, NodeStatus] = field(default_factory=dict)

@@ -1,0 +1,129 @@
+"""`RowDatabase`, the interface through which a node asks an application's database about the files of one place (I19).
+
+The `sql` handler implements it. It is not offered to plug-ins. `base/references.py` defines the terms.
+
+Every method raises `RowsUnknownError` if the database cannot be reached, or is not as it was declared. The methods run
+on the node's main loop, and may be called concurrently with any number of values.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import NamedTuple, Protocol
+
+from garbagetruck.base.references import Declaration, Excess, Holding
+
+
+class RowsUnknownError(Exception):
+    """The database cannot say which rows refer to a file. The message says why and what to do, and has no secret.
+
+    `may_have_committed` is True if the call's transaction may have taken effect all the same.
+    """
+
+    def __init__(self, message: str, *, may_have_committed: bool = False) -> None:
+        super().__init__(message)
+        self.may_have_committed = may_have_committed
+
+
+class Answer(Enum):
+    HELD = "held"
+    """A row, an entry that was not taken for its handover, or the option `except` holds the file."""
+    BUSY = "busy"
+    """An open transaction may refer to the file, so the question must be asked again later."""
+    FREE = "free"
+
+
+@dataclass(frozen=True, slots=True)
+class Decision:
+    """The answer for one file."""
+
+    answer: Answer
+    holding: Holding
+    """What was found, which explains the answer."""
+
+
+class Drop(NamedTuple):
+    """A value whose undo window is over, and that nothing holds any more."""
+
+    value: str
+    entry_ids: tuple[int, ...]
+
+
+class Review(NamedTuple):
+    """The state of a place's entries."""
+
+    entries: int
+    excess: Excess | None
+
+
+class RowDatabase(Protocol):
+    """The rows of one declaration.
+
+    `tables` is a result of `identify_tables`. A method that takes it raises `RowsUnknownError` if the tables are no
+    longer those, and so does nothing in a table that was created again since its caller last looked.
+    """
+
+    @property
+    def declaration(self) -> Declaration: ...
+
+    async def identify_tables(self) -> str:
+        """Verify that the database is as declared, and return a text that changes if a table is created again."""
+        ...
+
+    async def look_up(self, values: Sequence[str]) -> Mapping[str, Holding]:
+        """Return what holds each value now. This changes nothing, and is no basis for a deletion."""
+        ...
+
+    async def sample(self, count: int) -> Sequence[str]:
+        """Return the different values of up to `count` rows that hold a file, from different parts of the tables."""
+        ...
+
+    # -- Deciding about files ---------------------------------------------------------------------------------------
+
+    async def ask(self, files: Sequence[Sequence[str]], tables: str) -> Sequence[Decision]:
+        """Return the answer that `decide` would give now, and change nothing."""
+        ...
+
+    async def decide(
+        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool]
+    ) -> Sequence[Decision]:
+        """Decide for good whether files may be deleted. Call this only under their claims.
+
+        Each item of `files` has the values of one resource, usually one, and gets one answer for all of them. FREE
+        means that their pending rows are deleted and their tombstones committed. Any other answer has changed nothing.
+        Nothing is committed once `may_commit` returns False.
+        """
+        ...
+
+    # -- Entries ----------------------------------------------------------------------------------------------------
+
+    async def review(self) -> Review:
+        """Apply `rows_max` to the entries, purge what is a day old, and count. Only the leader calls this."""
+        ...
+
+    async def take_due(self, count: int, tables: str) -> Sequence[Drop]:
+        """Return up to `count` values whose files are to be handed over, and let their entries stop holding them.
+
+        This applies `rows_max` first. A value is returned again and again until `remove` is called for it.
+        """
+        ...
+
+    async def defer(self, drops: Sequence[Drop], wait_ms: int) -> None:
+        """Leave these values out of `take_due` for a while, so that they block no others."""
+        ...
+
+    async def remove(self, drops: Sequence[Drop]) -> None:
+        """Remove the entries of values that were handed over, or whose files are kept."""
+        ...
+
+    async def find_excess(self) -> Excess | None:
+        """Apply `rows_max` to the entries, and return what waits for an approval."""
+        ...
+
+    async def approve(self, token: str) -> int:
+        """Approve the entries of the `Excess` that had this token, and return the number of their values."""
+        ...
+
+    async def age(self, by_ms: int) -> None:
+        """Make all entries and tombstones older. Only the cluster for applications' tests calls this."""
+        ...

@@ -1,0 +1,128 @@
+"""The records that handlers, nodes and commands share about references: rows of a database that hold files (I19).
+
+A *place* is a folder, or a prefix in a bucket, whose files are named by rows. A *declaration* says which columns name
+the files of one place. A *value* is the text in such a column. An *entry* records that a row has dropped a value, and
+holds the file for the undo window. A *tombstone* records that a value's file is deleted, so that no row can take it.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from garbagetruck.base.units import DAY_MS
+
+UNDO_WINDOW_MS = 7 * DAY_MS
+TOMBSTONE_MS = DAY_MS
+"""How long no row can begin to refer to a file that was deleted."""
+
+
+class Column(NamedTuple):
+    """A column that names files. The names are spelled as in the database's catalog, without quotes."""
+
+    schema: str
+    """Empty if the connection's search path finds the table."""
+    table: str
+    name: str
+
+    @property
+    def qualified_table(self) -> str:
+        return f"{self.schema}.{self.table}" if self.schema else self.table
+
+    @property
+    def label(self) -> str:
+        """The column as messages name it, such as `photos.key`."""
+        return f"{self.qualified_table}.{self.name}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Declaration:
+    """One `[handlers.HANDLER.references.NAME]`, validated and with its defaults filled in."""
+
+    handler: str
+    name: str
+    place: str
+    """An absolute path or a bucket's URL. It ends with a slash."""
+    columns: tuple[Column, ...]
+    prefix: str
+    """What stands for `place` at the start of each value. It is a tail of `place`, and may be empty."""
+    pending: Mapping[str, str] = field(default_factory=dict)
+    """The SQL condition of the rows that hold nothing, by `Column.qualified_table`."""
+    exceptions: tuple[str, ...] = ()
+    """The option `except`: prefixes of values that are allowed, and whose files are never deleted."""
+    undo_window_ms: int = UNDO_WINDOW_MS
+    rows_max: int | None = None
+    """None for the default, which depends on the number of rows."""
+    namespace: str = "default"
+
+    def to_value(self, path: str) -> str:
+        """Return the value with which a row refers to the file at `path`, which is relative to the place."""
+        return self.prefix + path
+
+    def to_path(self, value: str) -> str:
+        """Return the path, relative to the place, of the file that `value` refers to."""
+        assert value.startswith(self.prefix), value
+        return value.removeprefix(self.prefix)
+
+    def is_excepted(self, value: str) -> bool:
+        return value.startswith(self.exceptions)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Holding:
+    """What the database knows of one value. The default is a value of which it knows nothing."""
+
+    columns: tuple[str, ...] = ()
+    """The labels of the columns in which a row that is not pending has the value."""
+    pending_columns: tuple[str, ...] = ()
+    """The labels of the columns in which a pending row has the value."""
+    undo_left_ms: int | None = None
+    """How much longer the value's newest entry holds its file. 0 if its window is over, and None without an entry."""
+    awaits_approval: bool = False
+    """True if an entry of the value is beyond `rows_max`, and holds its file until `handler approve`."""
+    is_excepted: bool = False
+    has_tombstone: bool = False
+
+    @property
+    def is_held(self) -> bool:
+        """True if a row, an entry or the option `except` decides what becomes of the file."""
+        return bool(self.columns) or self.undo_left_ms is not None or self.is_excepted
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Excess:
+    """The values of one place that were dropped beyond `rows_max`, and wait for an operator's approval."""
+
+    values: int
+    rows_max: int
+    first_wall_ms: int
+    """When the first of them was dropped, by the database's clock, in milliseconds since 1970."""
+    last_wall_ms: int
+    examples: tuple[str, ...]
+    token: str
+    """Identifies exactly these entries, so that an approval releases no others."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlaceFacts:
+    """One place as one node sees it: declared in its configuration, recorded by the cluster, or both."""
+
+    handler: str
+    name: str
+    location: str
+    """The place as people write it, with a slash at its end."""
+    target: str
+    """The place's target as the cluster stores it, without a slash at its end. Empty if it matches no single store."""
+    is_declared: bool
+    is_recorded: bool
+    problem: str = ""
+    """Why this node would clean nothing in the place, with the remedy. Only the leader asks the database for it."""
+
+    # Only the leader sets the remaining fields.
+    entries: int = 0
+    """The number of entries that hold a file or wait to be handed over, as of the latest count."""
+    excess_values: int = 0
+    """The number of dropped values that wait for `handler approve`."""
+    rows_max: int = 0
+    """The limit that `excess_values` went beyond."""
+    rebuilt_wait_ms: int = 0
+    """How much longer nothing is deleted because the place's tables were created again."""
