@@ -14,6 +14,7 @@ from typing import Self
 
 import msgspec
 
+from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.access.guard import AccessFacts
@@ -253,13 +254,17 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
     handlers_reason: str = ""
     restart: RestartFacts | None = None
     discarding_handlers: tuple[str, ...] = ()
+    row_places: tuple[PlaceFacts, ...] = ()
+    """`NodeStatus.places`: the places whose files are held by rows."""
 
     @classmethod
     def from_status(
         cls, request_id: int, status: NodeStatus, places: tuple[WireAddresses, ...], *, is_second: bool
     ) -> Self:
         copied = {name: getattr(status, name) for name in _SHARED_FIELDS}
-        return cls(request_id, status.role.value, places=places, is_second=is_second, **copied)
+        return cls(
+            request_id, status.role.value, places=places, is_second=is_second, row_places=status.places, **copied
+        )
 
     def to_status(self, node_id: str) -> NodeStatus:
         """Convert this response to a `NodeStatus`. Raise `PeerUnreachable` if this version does not know the role."""
@@ -267,15 +272,19 @@ class StatusResponse(msgspec.Struct, frozen=True, array_like=True, tag="so"):
             role = NodeRole(self.role)
         except ValueError as error:
             raise PeerUnreachable(f"{node_id} answered with a role that this version does not know") from error
-        return NodeStatus(node_id, role, **{name: getattr(self, name) for name in _SHARED_FIELDS})
+        copied = {name: getattr(self, name) for name in _SHARED_FIELDS}
+        return NodeStatus(node_id, role, places=self.row_places, **copied)
 
 
 _SHARED_FIELDS = tuple(
-    each.name for each in fields(NodeStatus) if each.name != "role" and each.name in StatusResponse.__struct_fields__
+    each.name
+    for each in fields(NodeStatus)
+    if each.name not in ("role", "places") and each.name in StatusResponse.__struct_fields__
 )
 """The names of the fields that are copied unchanged between `NodeStatus` and `StatusResponse`.
 
-The role is sent as a string instead, so that a new role does not break the connection to an older node.
+The role is sent as a string instead, so that a new role does not break the connection to an older node. The name
+`places` means something else in each of the two records.
 """
 
 Message = (

@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import msgspec
 
+from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.replication.peers.wire import StatusResponse
@@ -33,6 +34,7 @@ STATUS = NodeStatus(
     clock_speed=0.5,
     failures=(("reach", "n2"),),
     access=AccessFacts("observe", "d", "p", (("grant", "method", 1, 2),), (("raft.tls_certificate", 3),), "t"),
+    places=(PlaceFacts(handler="app", name="p", location="/p/", target="file:/p", is_declared=True, is_recorded=True),),
 )
 FIRST_RELEASE = msgspec.msgpack.encode(
     ("so", 1, "leader", 2, 3, 4, "v", 5, 6, True, "m", False, "n1", ("n3",), PLACES, "a", (("s3", 7),), True)
@@ -62,9 +64,17 @@ def test_the_status_of_the_first_release_is_read() -> None:
         spaces=(),
         clock_speed=1.0,
         failures=(),
+        places=(),
     )
 
 
 def test_first_release_fields_keep_their_positions() -> None:
     expected = msgspec.msgpack.decode(FIRST_RELEASE)
     assert msgspec.msgpack.decode(sent())[: len(expected)] == expected
+
+
+def test_node_that_knows_no_rows_reads_the_status() -> None:
+    fields = [(each.name, each.type) for each in msgspec.structs.fields(StatusResponse)]
+    known = fields[: StatusResponse.__struct_fields__.index("row_places")]
+    of_version_0_7 = msgspec.defstruct("Earlier", known, array_like=True, tag="so")
+    assert msgspec.msgpack.decode(sent(), type=of_version_0_7).places == PLACES
