@@ -31,6 +31,16 @@ class WarningReason(StrEnum):
     ROOT_REUSED = "root_reused"
     CANNOT_RESTART = "cannot_restart"
     """The node is running, but with its current files it could not restart, rejoin the cluster or serve clients."""
+    PLACE_NOT_RECORDED = "place_not_recorded"
+    """A node declares a place whose files are held by rows, but the cluster has not recorded that place yet."""
+    PLACE_NOT_DECLARED = "place_not_declared"
+    """The cluster has recorded a place that the node's configuration lacks, or declares for another location."""
+    PLACE_BLOCKED = "place_blocked"
+    """The node cannot tell which files of a place are held by rows, for example because a trigger is missing."""
+    TABLES_REBUILT = "tables_rebuilt"
+    """The tables of a place were created again, so nothing is deleted there for the undo window."""
+    APPROVAL_NEEDED = "approval_needed"
+    """Rows have dropped more values than `rows_max`, and their files wait for `handler approve`."""
     OTHER = "other"
 
 

@@ -116,6 +116,8 @@ class PlaceFacts:
     is_recorded: bool
     problem: str = ""
     """Why this node would clean nothing in the place, with the remedy. Only the leader asks the database for it."""
+    undo_window_ms: int = 0
+    """The declaration's `undo_window`, or 0 if this node lacks the declaration."""
 
     # Only the leader sets the remaining fields.
     entries: int = 0
@@ -126,3 +128,8 @@ class PlaceFacts:
     """The limit that `excess_values` went beyond."""
     rebuilt_wait_ms: int = 0
     """How much longer nothing is deleted because the place's tables were created again."""
+
+    @property
+    def is_blocked(self) -> bool:
+        """True if this node would clean nothing in the place."""
+        return bool(self.problem or self.rebuilt_wait_ms) or not (self.is_declared and self.is_recorded)
