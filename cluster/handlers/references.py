@@ -40,6 +40,8 @@ class Decision:
     answer: Answer
     holding: Holding
     """What was found, which explains the answer."""
+    problem: str = ""
+    """With BUSY: why a pending row cannot be deleted, such as a foreign key. Empty if a transaction is in the way."""
 
 
 class Drop(NamedTuple):
