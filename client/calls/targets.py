@@ -31,9 +31,12 @@ class Standing(StrEnum):
     TRACKED = "tracked"
     """A resource in any namespace owns the target, a folder above it, or something inside it."""
     KEPT = "kept"
-    """The cluster remembers a keep of the target, of a folder above it, or of something inside it."""
+    """The cluster remembers a keep of the target, of a folder above it, or of something inside it.
+
+    A file that rows hold has this standing, too, unless it is tracked. `Inspection.held_by_rows` tells them apart.
+    """
     INVALID = "invalid"
-    """The cleanup's parameters are invalid, so an acquire would refuse them."""
+    """The cleanup's parameters are invalid, or name a folder in or around a place whose files rows hold."""
 
 
 class TargetStanding(NamedTuple):
@@ -61,6 +64,10 @@ class Inspection(list[TargetStanding]):
     """
     keeps_since_wall_ms: int = 0
     """`keeps_since_ms` in milliseconds since 1970, or 0 if unknown."""
+    in_places: frozenset[str] = frozenset()
+    """The targets in a place whose files rows hold. The node has asked the database about each of them."""
+    held_by_rows: frozenset[str] = frozenset()
+    """Those of them that a row, a row in its undo window, or the option `except` holds."""
 
 
 _STANDINGS = {resource_pb2.Standing.Value(f"STANDING_{each.name}"): each for each in Standing}
@@ -127,6 +134,8 @@ def _append_target_results(inspection: Inspection, response: resource_pb2.Inspec
         )
     standings = map(_STANDINGS.__getitem__, response.standings)
     inspection += map(TargetStanding._make, zip(response.targets, standings, response.problems, strict=True))
+    inspection.in_places |= {response.targets[position] for position in response.in_places}
+    inspection.held_by_rows |= {response.targets[position] for position in response.held_by_rows}
     inspection.keeps_remembered &= response.keeps_remembered
     if response.keeps_since_ms > inspection.keeps_since_ms:
         inspection.keeps_since_ms = response.keeps_since_ms

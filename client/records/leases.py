@@ -403,6 +403,8 @@ class Resource:
 
     The resource is then not cleaned until an operator decides.
     """
+    only_protects: bool = False
+    """True if the resource only protects `target`, a file that rows hold. It then has no `cleanup`."""
 
 
 @dataclass(frozen=True, slots=True)

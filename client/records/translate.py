@@ -24,7 +24,7 @@ from garbagetruck.client.errors import FieldViolation, InvalidArgument, invalid
 from garbagetruck.client.records import overview
 from garbagetruck.client.records.cleanup_text import parse_cleanup_text
 from garbagetruck.client.records.history import HistoryRow
-from garbagetruck.client.records.story import Story
+from garbagetruck.client.records.story import FileRows, Story
 from garbagetruck.v1 import (
     cleanup_pb2,
     cleanup_spec_pb2,
@@ -167,6 +167,7 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (records.ExpectedEnd, "in_ms"): _build_optional_field_reader("in_ms"),
     (HistoryRow, "removed_bytes"): _build_optional_field_reader("removed_bytes"),
     (Space, "trash_bytes"): _build_optional_field_reader("trash_bytes"),
+    (FileRows, "undo_left_ms"): _build_optional_field_reader("undo_left_ms"),
     (Story, "clock_ms"): attrgetter("header.clock_ms"),
 }
 """The functions that compute a field from the whole message, by (record type, field name)."""

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.base.targets import is_from_current_folder, is_location
-from garbagetruck.cluster.api import errors, places
+from garbagetruck.cluster.api import errors, places, rows
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.machine import Machine
@@ -124,6 +124,15 @@ def _iter_findings(call: Call, machine: Machine, target: str) -> Iterator[Findin
         yield Finding(target, owner.namespace, owner, ownership.is_part)
 
 
+def find_subjects_of_rows(call: Call, machine: Machine, text: str) -> list[rows.Subject]:
+    """Return what this absolute path, URL or target means in or around a place, if the caller may scan it."""
+    references = call.node.references
+    if not (references.list_places() and is_location(text)):
+        return []
+    targets = filter(call.rights.effective_grant.may_scan, resolve_targets(call, text))
+    return rows.find_subjects(references, machine, targets)
+
+
 def find_deletion(call: Call, machine: Machine, text: str) -> Finding | None:
     """Return the latest cleanup on record, in the call's namespace, that removed the thing at this path or URL.
 
@@ -154,7 +163,13 @@ def reword_not_found(call: Call, machine: Machine, name: str, refused: Refused) 
     is_owned = found is not None and found.owner is not None and is_location(name)
     if not is_owned and _is_name_permanent(call, machine, name):
         return replace(refused, message=f"{name!r} {PERMANENT}", metadata=(("kept", "yes"),))
-    return refused if found is None else refuse_with_finding(call, name, found)
+    if found is not None:
+        return refuse_with_finding(call, name, found)
+    for subject in find_subjects_of_rows(call, machine, name):
+        if not subject.is_folder and subject.tracking is rows.Tracking.UNTRACKED:
+            decides = f"rows decide about the files of {subject.place.location}, and no command overrules them"
+            return replace(refused, message=f"{refused.message}; {decides}", metadata=(("advice", "resource explain"),))
+    return refused
 
 
 def _is_name_permanent(call: Call, machine: Machine, name: str) -> bool:

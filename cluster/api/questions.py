@@ -1,13 +1,17 @@
 """Says whether a resource's cleanup asks somebody before it deletes, and whom.
 
 The state machine predicts only when a cleanup starts. Whether it then deletes can depend on an answer, as with the
-`keep_if` of an `sql` handler. Only a node's configuration shows that, so the API adds it to each prediction.
+`keep_if` of an `sql` handler, or with a file that rows may hold. Only a node knows that, so the API adds it to each
+prediction.
 """
 
 from typing import NamedTuple
 
-from garbagetruck.cluster.gateway import CleanupResolver
+from garbagetruck.cluster.api import rows
+from garbagetruck.cluster.api.call import Backend
 from garbagetruck.cluster.machine.model import Resource, Tombstone
+
+DATABASE = "the database"
 
 
 class Question(NamedTuple):
@@ -17,21 +21,31 @@ class Question(NamedTuple):
     """Who is asked, in words such as "the database"."""
     later_step: int = 0
     """The number of the cleanup that asks, counted from 1, if other cleanups delete before it. Otherwise 0."""
+    known_answer: str = ""
+    """A clause that says why nothing will be deleted, if that is certain without asking."""
 
     def describe(self) -> str:
         """Return a clause that can follow a prediction of the resource's cleanup."""
+        if self.known_answer:
+            return f"but {self.known_answer}"
         if self.later_step:
             return f"{self.whom} is asked before cleanup {self.later_step}, so a part may stay"
         return f"{self.whom} is asked first, so it may stay"
 
 
-def find_question(handlers: CleanupResolver, record: Resource | Tombstone | None) -> Question | None:
+def find_question(node: Backend, record: Resource | Tombstone | None) -> Question | None:
     """Return the next question that the resource's cleanups will ask, or None if this node knows of none."""
     if not isinstance(record, Resource):
         return None
     remaining = record.cleanups_left
+    # Rows decide before the first cleanup, whichever cleanup has the target in their place.
+    for cleanup in remaining:
+        if place := rows.find_place_of_folder(node.references, cleanup):
+            return Question(DATABASE, known_answer=rows.describe_folder(place))
+    if any(node.references.find_place_of(each.target) for each in remaining):
+        return Question(DATABASE)
     done = len(record.cleanups) - len(remaining)
     for position, cleanup in enumerate(remaining):
-        if whom := handlers.who_is_asked(cleanup):
+        if whom := node.cleanups.who_is_asked(cleanup):
             return Question(whom, later_step=done + position + 1 if position else 0)
     return None

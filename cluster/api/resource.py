@@ -1,13 +1,14 @@
 """ResourceService: reads, explains and forgets resources, and places and removes holds."""
 
 import dataclasses
+from collections.abc import Sequence
 
 import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cluster.access.grants import OPERATE, READ
-from garbagetruck.cluster.api import errors, owners, pages, translate
+from garbagetruck.cluster.api import errors, owners, pages, rows, translate
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.questions import find_question
@@ -37,7 +38,7 @@ async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> 
     if resource is None:
         raise errors.from_refusal(owners.build_not_found_refusal(call, view.machine, request.resource))
     leases = _lease_messages(resource, view) if isinstance(resource, Resource) else []
-    question = find_question(call.node.cleanups, resource)
+    question = find_question(call.node, resource)
     message = translate.resource_message(resource, view, leases, _missing_handler_obstacle(resource, missing), question)
     return resource_pb2.GetResourceResponse(resource=message)
 
@@ -70,7 +71,7 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
             view,
             [translate.lease_message(each) for each in leases],
             _missing_handler_obstacle(resource, missing),
-            find_question(call.node.cleanups, resource),
+            find_question(call.node, resource),
         )
 
     resources, after = await pages.read_page(
@@ -155,15 +156,55 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
         found = owners.find_deletion(call, view.machine, name) or found
     # A relative path is only a guess, and a request is never answered for another namespace.
     meant = found if found is not None and found.namespace == call.namespace and is_location(name) else None
+    subjects = _find_subjects_of_rows(call, view, name, story, meant)
     if story is None and meant is not None:
-        return _explain_target(call, request, view, missing_handlers, meant)
-    call.rights.require_access(READ, call.namespace, name)
-    if story is None:
-        raise _nothing_known_error(call, name, found)
-    response = _explain_story(call, request, view, missing_handlers, story)
-    if found is not None and is_location(name):
-        _add_meaning_as_path(response, call, name, found)
+        response = _explain_target(call, request, view, missing_handlers, meant)
+    elif story is None and found is None and subjects:
+        response = resource_pb2.ExplainResponse(summary=_describe_unseen_tracking(subjects[0]), is_by_target=True)
+    else:
+        call.rights.require_access(READ, call.namespace, name)
+        if story is None:
+            raise _nothing_known_error(call, name, found)
+        response = _explain_story(call, request, view, missing_handlers, story)
+        if found is not None and is_location(name):
+            _add_meaning_as_path(response, call, name, found)
+    if subjects:
+        _add_rows(response, await rows.explain_subjects(call, view, subjects))
     return response
+
+
+def _find_subjects_of_rows(
+    call: Call, view: ReadView, name: str, story: Story | None, meant: owners.Finding | None
+) -> list[rows.Subject]:
+    """Return the targets in or around places that the explanation is about, and of which the caller may know."""
+    record = story.record if story else None
+    if isinstance(record, Resource) and record.cleanups:
+        targets = [each.target for each in record.cleanups_left]
+    elif isinstance(record, Tombstone):
+        targets = [each.target for each in (record.steps.cleanups if record.steps else [record.cleanup])]
+    elif meant is not None:
+        targets = [meant.target]
+    else:
+        return owners.find_subjects_of_rows(call, view.machine, name)
+    return rows.find_subjects(call.node.references, view.machine, targets)
+
+
+def _describe_unseen_tracking(subject: rows.Subject) -> str:
+    """Say what the cluster knows of a file in a place, of which the caller sees no resource and no keep."""
+    if subject.tracking is rows.Tracking.KEPT:
+        return "it was kept"
+    if subject.tracking is rows.Tracking.UNTRACKED:
+        return "no resource tracks it"
+    return "a resource that you may not see tracks it"
+
+
+def _add_rows(response: resource_pb2.ExplainResponse, found: Sequence[resource_pb2.FileRows]) -> None:
+    """Add what the database has said, also to the summary, which is all that an older client shows."""
+    response.rows.extend(found)
+    is_one_of_several = len(found) > 1 or bool(response.resource.steps)
+    for each in found:
+        if each.description not in response.summary:  # A prediction already says that a folder stays.
+            response.summary += f"; {each.target}: {each.description}" if is_one_of_several else f"; {each.description}"
 
 
 def _add_meaning_as_path(response: resource_pb2.ExplainResponse, call: Call, name: str, found: owners.Finding) -> None:
@@ -237,7 +278,7 @@ def _explain_story(
         )
     if (missing := _missing_handler_obstacle(story.record, missing_handlers)) is not None:
         story = dataclasses.replace(story, obstacles=(*story.obstacles, missing))
-    return build_explain_response(story, view, missing, find_question(call.node.cleanups, story.record))
+    return build_explain_response(story, view, missing, find_question(call.node, story.record))
 
 
 async def bound_stories(call: Call, request: resource_pb2.BoundStoriesRequest) -> resource_pb2.BoundStoriesResponse:

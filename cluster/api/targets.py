@@ -1,15 +1,20 @@
 """ResourceService.InspectTargets: returns the canonical targets of cleanups, and whether they are tracked or kept.
 
 Invariants:
-- An item is reported as `INVALID` only if its cleanup's parameters are rejected. Denied access, or an unknown or
-  disabled handler, fails the whole call, so that a caller cannot mistake it for `UNTRACKED`.
+- An item is reported as `INVALID` only if its cleanup's parameters are rejected, or name a folder that no cleanup
+  deletes. Denied access, or an unknown or disabled handler, fails the whole call, so that a caller cannot mistake it
+  for `UNTRACKED`.
+- A target that rows hold is never `UNTRACKED`. It is `KEPT`, which clients of every version take as not to be deleted.
+  If the database cannot be asked, the whole call fails.
+- The database is asked after the state was read. A resource is forgotten only after its row is committed, so a file
+  that passes from its lease to its row is seen in one of them.
 - A caller learns no more than it could learn by acquiring the target, or by listing the whole cluster.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from garbagetruck.base.batching import batched
-from garbagetruck.cluster.api import access, pages
+from garbagetruck.cluster.api import access, errors, pages, rows
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_text
@@ -17,6 +22,7 @@ from garbagetruck.cluster.api.rights import Rights
 from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.machine.standings import Standing
 from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX
+from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import cleanup_spec_pb2, resource_pb2
 
 STANDINGS = {each: resource_pb2.Standing.Value(f"STANDING_{each.name}") for each in Standing}
@@ -29,6 +35,8 @@ async def inspect_targets(
     machine = (await call.read()).machine  # Later slices may see a newer state, but never an older one.
     response = resource_pb2.InspectTargetsResponse()
     size_bytes = 0
+    has_places = not request.names_only and bool(call.node.references.list_places())
+    files_in_places: dict[int, str] = {}
     for batch in batched(request.items, ITEMS_PER_SLICE):
         await call.node.budget.wait("lists")
         found = [_resolve_cleanup_or_error_message(call, each) for each in batch]
@@ -44,13 +52,63 @@ async def inspect_targets(
         response.problems.extend(problems)
         response.standings.extend(resource_pb2.STANDING_INVALID if each else next(standings) for each in problems)
         size_bytes += len("".join(targets + problems).encode())
+        if has_places:
+            first = len(response.targets) - len(found)
+            cleanups = {position: each for position, each in enumerate(found, first) if isinstance(each, CleanupSpec)}
+            files_in_places |= _find_files_in_places(call, cleanups)
+            size_bytes += _refuse_folders_of_places(call, cleanups, response)
         if size_bytes > pages.RESPONSE_BYTES_MAX:
             break
+    if files_in_places:
+        await _add_what_rows_hold(call, files_in_places, response)
     keeps = machine.get_keep_statistics()  # Read this last, because old keeps may have been evicted during the call.
     response.keeps_remembered = keeps.remembered
     response.keeps_since_ms = keeps.complete_since_ms
     response.keeps_since_wall_ms = keeps.complete_since_ms and machine.time_of_day(keeps.complete_since_ms)
     return response
+
+
+def _find_files_in_places(call: Call, cleanups: Mapping[int, CleanupSpec]) -> dict[int, str]:
+    """Return the targets of those cleanups that delete a file in a place, by their position in the request."""
+    references = call.node.references
+    return {
+        position: each.target
+        for position, each in cleanups.items()
+        if references.find_place_of(each.target) and not rows.find_place_of_folder(references, each)
+    }
+
+
+def _refuse_folders_of_places(
+    call: Call, cleanups: Mapping[int, CleanupSpec], response: resource_pb2.InspectTargetsResponse
+) -> int:
+    """Mark the untracked folders in or around a place as `INVALID`. Return the bytes that this adds to the response."""
+    size_bytes = 0
+    for position, each in cleanups.items():
+        place = rows.find_place_of_folder(call.node.references, each)
+        if place and response.standings[position] == resource_pb2.STANDING_UNTRACKED:
+            response.standings[position] = resource_pb2.STANDING_INVALID
+            response.targets[position] = ""
+            response.problems[position] = rows.describe_folder(place)
+            size_bytes += len(response.problems[position].encode())
+    return size_bytes
+
+
+async def _add_what_rows_hold(
+    call: Call, files: Mapping[int, str], response: resource_pb2.InspectTargetsResponse
+) -> None:
+    """Ask the database about all of a request's files in places at once. `files` has their targets by position."""
+    try:
+        holdings = await rows.look_up(call, list(files.values()))
+    except RowsUnavailable as error:
+        message = f"rows hold the files of a place, but the database cannot say which: {error}"
+        raise errors.from_reason(
+            "HANDLER_DISABLED", message, retry_after_ms=errors.HANDLER_RETRY_MS, handler=error.handler
+        ) from error
+    response.in_places.extend(files)
+    response.held_by_rows.extend(position for position, target in files.items() if holdings[target].is_held)
+    for position in response.held_by_rows:
+        if response.standings[position] == resource_pb2.STANDING_UNTRACKED:
+            response.standings[position] = resource_pb2.STANDING_KEPT
 
 
 def _resolve_cleanup_or_error_message(call: Call, spec: cleanup_spec_pb2.CleanupSpec) -> CleanupSpec | str:

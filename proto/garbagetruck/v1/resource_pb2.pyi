@@ -80,9 +80,13 @@ class _StandingEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Standing.Val
     STANDING_TRACKED: _Standing.ValueType  # 2
     """A resource owns it, a folder above it, or something within it."""
     STANDING_KEPT: _Standing.ValueType  # 3
-    """The cluster remembers a keep of it, of a folder above it, or of something within it."""
+    """The cluster remembers a keep of it, of a folder above it, or of something within it. Or rows hold it, which
+    InspectTargetsResponse.held_by_rows tells apart.
+    """
     STANDING_INVALID: _Standing.ValueType  # 4
-    """An acquire would refuse the cleanup's parameters, so there is no target."""
+    """An acquire would refuse the cleanup's parameters, so there is no target. Or it is an untracked folder in or around a
+    place whose files rows hold, which no cleanup deletes.
+    """
 
 class Standing(_Standing, metaclass=_StandingEnumTypeWrapper):
     """What the cluster knows of a target. The first that fits applies, in the order INVALID, TRACKED, KEPT, UNTRACKED."""
@@ -94,9 +98,13 @@ STANDING_UNTRACKED: Standing.ValueType  # 1
 STANDING_TRACKED: Standing.ValueType  # 2
 """A resource owns it, a folder above it, or something within it."""
 STANDING_KEPT: Standing.ValueType  # 3
-"""The cluster remembers a keep of it, of a folder above it, or of something within it."""
+"""The cluster remembers a keep of it, of a folder above it, or of something within it. Or rows hold it, which
+InspectTargetsResponse.held_by_rows tells apart.
+"""
 STANDING_INVALID: Standing.ValueType  # 4
-"""An acquire would refuse the cleanup's parameters, so there is no target."""
+"""An acquire would refuse the cleanup's parameters, so there is no target. Or it is an untracked folder in or around a
+place whose files rows hold, which no cleanup deletes.
+"""
 Global___Standing: _TypeAlias = Standing  # noqa: Y015
 
 @_typing.final
@@ -157,6 +165,7 @@ class Resource(_message.Message):
     TRASH_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
     EXPECTED_END_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
+    ONLY_PROTECTS_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     name: _builtins.str
@@ -166,7 +175,8 @@ class Resource(_message.Message):
     state: Global___ResourceState.ValueType
     """Its state."""
     target: _builtins.str
-    """What the cleanup would touch, in the handler's canonical form "scheme:/segment/segment". Empty without a cleanup.
+    """What the cleanup would touch, in the handler's canonical form "scheme:/segment/segment". Empty without a cleanup,
+    unless `only_protects`.
     No other resource of the cluster has the same target, one above or one below.
     """
     fencing_token: _builtins.int
@@ -211,6 +221,10 @@ class Resource(_message.Message):
     """
     in_doubt: _builtins.bool
     """A restore may have lost its keep, so it is not cleaned until an operator says so. Since version 0.6."""
+    only_protects: _builtins.bool
+    """It only protects `target`, a file that rows hold. It has no `cleanup`, and is forgotten after its last lease and
+    hold. Since version 0.8.
+    """
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """Its cleanup. Absent: it has none, and is forgotten after its last lease."""
@@ -280,10 +294,11 @@ class Resource(_message.Message):
         trash_until_wall_ms: _builtins.int = ...,
         expected_end: Global___ExpectedEnd | None = ...,
         in_doubt: _builtins.bool = ...,
+        only_protects: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "cleanup", b"cleanup", "expected_end", b"expected_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "in_doubt", b"in_doubt", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "in_doubt", b"in_doubt", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "only_protects", b"only_protects", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -825,7 +840,8 @@ class ExplainRequest(_message.Message):
     """How fresh the answer has to be."""
     resource: _builtins.str
     """The resource's name, 1 to 1,024 bytes. If nothing is known of that name, it may also be the absolute path, the
-    file:// or s3:// URL, or the target of a thing that the namespace tracks, has cleaned or keeps. Since version 0.8.
+    file:// or s3:// URL, or the target of a thing that the namespace tracks, has cleaned or keeps, or of a file
+    in a place whose files rows hold. Since version 0.8.
     """
     generation: _builtins.int
     """Which generation: only the latest is remembered. 0: whichever that is."""
@@ -862,6 +878,7 @@ class ExplainResponse(_message.Message):
     KEPT_WALL_MS_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     IS_BY_TARGET_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
     summary: _builtins.str
     """One sentence for people."""
     embargo_until_ms: _builtins.int
@@ -900,6 +917,12 @@ class ExplainResponse(_message.Message):
     def ended_leases(self) -> _containers.RepeatedCompositeFieldContainer[_lease_pb2.Lease]:
         """The leases of this generation that ended, the latest last, as far back as ended leases are remembered, 50 at most."""
 
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileRows]:
+        """What a database says of each of the thing's targets that is in or around a place whose files rows hold. `summary`
+        says it, too. Since version 0.8.
+        """
+
     def __init__(
         self,
         *,
@@ -914,14 +937,99 @@ class ExplainResponse(_message.Message):
         kept_wall_ms: _builtins.int = ...,
         owner: _builtins.str = ...,
         is_by_target: _builtins.bool = ...,
+        rows: _abc.Iterable[Global___FileRows] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "resource", b"resource"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["embargo_until_ms", b"embargo_until_ms", "ended_leases", b"ended_leases", "header", b"header", "history", b"history", "is_by_target", b"is_by_target", "kept", b"kept", "kept_wall_ms", b"kept_wall_ms", "obstacles", b"obstacles", "owner", b"owner", "resource", b"resource", "summary", b"summary"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["embargo_until_ms", b"embargo_until_ms", "ended_leases", b"ended_leases", "header", b"header", "history", b"history", "is_by_target", b"is_by_target", "kept", b"kept", "kept_wall_ms", b"kept_wall_ms", "obstacles", b"obstacles", "owner", b"owner", "resource", b"resource", "rows", b"rows", "summary", b"summary"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ExplainResponse: _TypeAlias = ExplainResponse  # noqa: Y015
+
+@_typing.final
+class FileRows(_message.Message):
+    """The rows that refer to one file in a place. The database is asked during the call."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TARGET_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    IS_FOLDER_FIELD_NUMBER: _builtins.int
+    IS_HELD_FIELD_NUMBER: _builtins.int
+    COLUMNS_FIELD_NUMBER: _builtins.int
+    PENDING_COLUMNS_FIELD_NUMBER: _builtins.int
+    UNDO_LEFT_MS_FIELD_NUMBER: _builtins.int
+    UNDO_UNTIL_WALL_MS_FIELD_NUMBER: _builtins.int
+    AWAITS_APPROVAL_FIELD_NUMBER: _builtins.int
+    IS_EXCEPTED_FIELD_NUMBER: _builtins.int
+    HAS_TOMBSTONE_FIELD_NUMBER: _builtins.int
+    target: _builtins.str
+    """The file's canonical target."""
+    place: _builtins.str
+    """The folder or the bucket's prefix whose files the rows hold, with a slash at its end."""
+    handler: _builtins.str
+    """The `sql` handler that declares the place."""
+    name: _builtins.str
+    """The name of that declaration."""
+    description: _builtins.str
+    """What holds the file and what becomes of it, as a clause for people."""
+    problem: _builtins.str
+    """Why the database could not be asked. If it is set, the fields after `is_folder` say nothing."""
+    is_folder: _builtins.bool
+    """It is a folder in or around the place. Such a folder is never deleted, and the database is not asked."""
+    is_held: _builtins.bool
+    """A row, a deleted or changed row, or the option `except` holds the file, so a cleanup would not delete it now."""
+    undo_left_ms: _builtins.int
+    """How much longer a deleted or changed row holds it, in milliseconds. 0: its undo window is over. Absent: no such row."""
+    undo_until_wall_ms: _builtins.int
+    """When that undo window ends, in milliseconds since 1970. For people only. 0: it is over, or not known."""
+    awaits_approval: _builtins.bool
+    """More rows went than `rows_max` allows, so its row holds it until an operator approves."""
+    is_excepted: _builtins.bool
+    """The option `except` covers it, so it is never deleted."""
+    has_tombstone: _builtins.bool
+    """Its deletion was decided within about a day, and no row can refer to it until that day is over."""
+    @_builtins.property
+    def columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The columns in which a row that is not pending refers to it, such as "photos.key"."""
+
+    @_builtins.property
+    def pending_columns(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The columns in which a pending row names it. Such a row holds nothing."""
+
+    def __init__(
+        self,
+        *,
+        target: _builtins.str = ...,
+        place: _builtins.str = ...,
+        handler: _builtins.str = ...,
+        name: _builtins.str = ...,
+        description: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        is_folder: _builtins.bool = ...,
+        is_held: _builtins.bool = ...,
+        columns: _abc.Iterable[_builtins.str] | None = ...,
+        pending_columns: _abc.Iterable[_builtins.str] | None = ...,
+        undo_left_ms: _builtins.int | None = ...,
+        undo_until_wall_ms: _builtins.int = ...,
+        awaits_approval: _builtins.bool = ...,
+        is_excepted: _builtins.bool = ...,
+        has_tombstone: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_undo_left_ms", b"_undo_left_ms", "undo_left_ms", b"undo_left_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_undo_left_ms", b"_undo_left_ms", "awaits_approval", b"awaits_approval", "columns", b"columns", "description", b"description", "handler", b"handler", "has_tombstone", b"has_tombstone", "is_excepted", b"is_excepted", "is_folder", b"is_folder", "is_held", b"is_held", "name", b"name", "pending_columns", b"pending_columns", "place", b"place", "problem", b"problem", "target", b"target", "undo_left_ms", b"undo_left_ms", "undo_until_wall_ms", b"undo_until_wall_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__undo_left_ms: _TypeAlias = _typing.Literal["undo_left_ms"]  # noqa: Y015
+    _WhichOneofArgType__undo_left_ms: _TypeAlias = _typing.Literal["_undo_left_ms", b"_undo_left_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__undo_left_ms) -> _WhichOneofReturnType__undo_left_ms | None: ...
+
+Global___FileRows: _TypeAlias = FileRows  # noqa: Y015
 
 @_typing.final
 class BoundStoriesRequest(_message.Message):
@@ -1016,6 +1124,8 @@ class InspectTargetsResponse(_message.Message):
     KEEPS_REMEMBERED_FIELD_NUMBER: _builtins.int
     KEEPS_SINCE_MS_FIELD_NUMBER: _builtins.int
     KEEPS_SINCE_WALL_MS_FIELD_NUMBER: _builtins.int
+    IN_PLACES_FIELD_NUMBER: _builtins.int
+    HELD_BY_ROWS_FIELD_NUMBER: _builtins.int
     keeps_remembered: _builtins.bool
     """Whether keeps are remembered. If not, a kept target is UNTRACKED."""
     keeps_since_ms: _builtins.int
@@ -1038,6 +1148,14 @@ class InspectTargetsResponse(_message.Message):
     def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Why the standing is INVALID, for people; else empty."""
 
+    @_builtins.property
+    def in_places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The positions of the targets in a place whose files rows hold, so that the database was asked. Since version 0.8."""
+
+    @_builtins.property
+    def held_by_rows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those of these positions whose target a row, a deleted or changed row, or the option `except` holds."""
+
     def __init__(
         self,
         *,
@@ -1048,10 +1166,12 @@ class InspectTargetsResponse(_message.Message):
         keeps_remembered: _builtins.bool = ...,
         keeps_since_ms: _builtins.int = ...,
         keeps_since_wall_ms: _builtins.int = ...,
+        in_places: _abc.Iterable[_builtins.int] | None = ...,
+        held_by_rows: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "keeps_remembered", b"keeps_remembered", "keeps_since_ms", b"keeps_since_ms", "keeps_since_wall_ms", b"keeps_since_wall_ms", "problems", b"problems", "standings", b"standings", "targets", b"targets"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "held_by_rows", b"held_by_rows", "in_places", b"in_places", "keeps_remembered", b"keeps_remembered", "keeps_since_ms", b"keeps_since_ms", "keeps_since_wall_ms", b"keeps_since_wall_ms", "problems", b"problems", "standings", b"standings", "targets", b"targets"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
