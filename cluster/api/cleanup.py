@@ -369,7 +369,7 @@ def _pending_cleanup_message(
     If the cleanup has failed and its target has moved, include the new target.
     """
     obstacle = _find_obstacle_if_overdue(view, missing, resource)
-    question = find_question(call.node, resource)
+    question = find_question(call.node.cleanups, call.node.references, resource)
     message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource), question)
     if resource.cleanup is not None and resource.last_error:
         target = _resolve_current_target(call, resource.cleanup)
@@ -421,7 +421,7 @@ def _build_preview_row(
     If something blocks the cleanup for a limited time, such as the wait after a restore, the due time is postponed.
     """
     obstacle = _find_obstacle(view, missing, resource, until_ms)
-    question = find_question(call.node, resource)
+    question = find_question(call.node.cleanups, call.node.references, resource)
     message = translate.cleanup_message(resource, view, obstacle, missing.obstacle(resource), question)
     if resource.state is ResourceState.LIVE:
         message.due_ms = view.machine.expected_end_from_leases(resource).until_ms

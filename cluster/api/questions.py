@@ -7,9 +7,10 @@ prediction.
 
 from typing import NamedTuple
 
-from garbagetruck.cluster.api import rows
-from garbagetruck.cluster.api.call import Backend
+from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
+from garbagetruck.cluster.gateway import CleanupResolver
 from garbagetruck.cluster.machine.model import Resource, Tombstone
+from garbagetruck.cluster.references import References
 
 DATABASE = "the database"
 
@@ -33,19 +34,23 @@ class Question(NamedTuple):
         return f"{self.whom} is asked first, so it may stay"
 
 
-def find_question(node: Backend, record: Resource | Tombstone | None) -> Question | None:
+def find_question(
+    handlers: CleanupResolver,
+    references: References,
+    record: Resource | Tombstone | None,
+) -> Question | None:
     """Return the next question that the resource's cleanups will ask, or None if this node knows of none."""
     if not isinstance(record, Resource):
         return None
     remaining = record.cleanups_left
     # Rows decide before the first cleanup, whichever cleanup has the target in their place.
     for cleanup in remaining:
-        if place := rows.find_place_of_folder(node.references, cleanup):
-            return Question(DATABASE, known_answer=rows.describe_folder(place))
-    if any(node.references.find_place_of(each.target) for each in remaining):
+        if place := find_place_of_folder(references, cleanup):
+            return Question(DATABASE, known_answer=describe_folder(place))
+    if any(references.find_place_of(each.target) for each in remaining):
         return Question(DATABASE)
     done = len(record.cleanups) - len(remaining)
     for position, cleanup in enumerate(remaining):
-        if whom := node.cleanups.who_is_asked(cleanup):
+        if whom := handlers.who_is_asked(cleanup):
             return Question(whom, later_step=done + position + 1 if position else 0)
     return None

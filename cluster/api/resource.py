@@ -38,7 +38,7 @@ async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> 
     if resource is None:
         raise errors.from_refusal(owners.build_not_found_refusal(call, view.machine, request.resource))
     leases = _lease_messages(resource, view) if isinstance(resource, Resource) else []
-    question = find_question(call.node, resource)
+    question = find_question(call.node.cleanups, call.node.references, resource)
     message = translate.resource_message(resource, view, leases, _missing_handler_obstacle(resource, missing), question)
     return resource_pb2.GetResourceResponse(resource=message)
 
@@ -71,7 +71,7 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
             view,
             [translate.lease_message(each) for each in leases],
             _missing_handler_obstacle(resource, missing),
-            find_question(call.node, resource),
+            find_question(call.node.cleanups, call.node.references, resource),
         )
 
     resources, after = await pages.read_page(
@@ -278,7 +278,9 @@ def _explain_story(
         )
     if (missing := _missing_handler_obstacle(story.record, missing_handlers)) is not None:
         story = dataclasses.replace(story, obstacles=(*story.obstacles, missing))
-    return build_explain_response(story, view, missing, find_question(call.node, story.record))
+    return build_explain_response(
+        story, view, missing, find_question(call.node.cleanups, call.node.references, story.record)
+    )
 
 
 async def bound_stories(call: Call, request: resource_pb2.BoundStoriesRequest) -> resource_pb2.BoundStoriesResponse:

@@ -15,9 +15,9 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.references import Holding, PlaceFacts
 from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.references import References, RowsUnavailable
 from garbagetruck.v1 import resource_pb2
 
@@ -51,14 +51,6 @@ class Subject:
 def find_place_for(references: References, target: str) -> PlaceFacts | None:
     """Return the place that contains the target, or else one that the target contains."""
     return references.find_place_of(target) or references.find_place_within(target)
-
-
-def find_place_of_folder(references: References, cleanup: CleanupSpec) -> PlaceFacts | None:
-    """Return the place that the cleanup's target is in or around, if the cleanup itself shows that it is a folder."""
-    if place := references.find_place_within(cleanup.target):
-        return place
-    is_prefix = cleanup.target.startswith("s3:") and "prefix" in dict(cleanup.parameters)
-    return references.find_place_of(cleanup.target) if is_prefix else None
 
 
 def find_subjects(references: References, machine: Machine, targets: Iterable[str]) -> list[Subject]:
@@ -135,10 +127,6 @@ async def _explain_subject(call: Call, subject: Subject, now_wall_ms: int) -> re
 
 
 # -- Words -------------------------------------------------------------------------------------------------------------
-
-
-def describe_folder(place: PlaceFacts) -> str:
-    return f"rows hold the files of {place.location}, so no folder in or around that place is deleted"
 
 
 def describe_file(subject: Subject, holding: Holding, undo_until_wall_ms: int) -> str:

@@ -18,6 +18,7 @@ from garbagetruck.cluster.api import access, errors, pages, rows
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_text
+from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.api.rights import Rights
 from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.machine.standings import Standing
@@ -74,7 +75,7 @@ def _find_files_in_places(call: Call, cleanups: Mapping[int, CleanupSpec]) -> di
     return {
         position: each.target
         for position, each in cleanups.items()
-        if references.find_place_of(each.target) and not rows.find_place_of_folder(references, each)
+        if references.find_place_of(each.target) and not find_place_of_folder(references, each)
     }
 
 
@@ -84,11 +85,11 @@ def _refuse_folders_of_places(
     """Mark the untracked folders in or around a place as `INVALID`. Return the bytes that this adds to the response."""
     size_bytes = 0
     for position, each in cleanups.items():
-        place = rows.find_place_of_folder(call.node.references, each)
+        place = find_place_of_folder(call.node.references, each)
         if place and response.standings[position] == resource_pb2.STANDING_UNTRACKED:
             response.standings[position] = resource_pb2.STANDING_INVALID
             response.targets[position] = ""
-            response.problems[position] = rows.describe_folder(place)
+            response.problems[position] = describe_folder(place)
             size_bytes += len(response.problems[position].encode())
     return size_bytes
 

@@ -1,0 +1,17 @@
+"""Recognizes the folders in or around a place whose files rows hold. No cleanup deletes such a folder (I19)."""
+
+from garbagetruck.base.references import PlaceFacts
+from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.references import References
+
+
+def find_place_of_folder(references: References, cleanup: CleanupSpec) -> PlaceFacts | None:
+    """Return the place that the cleanup's target is in or around, if the cleanup itself shows that it is a folder."""
+    if place := references.find_place_within(cleanup.target):
+        return place
+    is_prefix = cleanup.target.startswith("s3:") and "prefix" in dict(cleanup.parameters)
+    return references.find_place_of(cleanup.target) if is_prefix else None
+
+
+def describe_folder(place: PlaceFacts) -> str:
+    return f"rows hold the files of {place.location}, so no folder in or around that place is deleted"
