@@ -8,7 +8,7 @@ loop.
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from enum import Enum
+from enum import Enum, auto
 from typing import Any, Protocol
 
 import msgspec
@@ -108,6 +108,16 @@ class Gateway(Protocol):
 # -- Handlers, members, status and metrics -----------------------------------------------------------------------------
 
 
+class Presence(Enum):
+    """What a store has at a target."""
+
+    FILE = auto()
+    """A file or an object."""
+    FOLDER = auto()
+    ABSENT = auto()
+    UNKNOWN = auto()
+
+
 class CleanupResolver(Protocol):
     """The API's view of the registered handlers."""
 
@@ -172,6 +182,13 @@ class CleanupResolver(Protocol):
         """Return whether the target exists in the handler's store, or None if the handler cannot determine that."""
         del handler, parameters
         return None
+
+    async def inspect_target(self, handler: str, parameters: Mapping[str, str]) -> Presence:
+        """Return what the handler's store has at the target. Unlike `target_exists`, this recognizes a local folder."""
+        is_there = await self.target_exists(handler, parameters)
+        if is_there is None:
+            return Presence.UNKNOWN
+        return Presence.FILE if is_there else Presence.ABSENT
 
 
 class WorkerRefused(Exception):

@@ -42,9 +42,10 @@ from garbagetruck.cluster.config.checks import Problem
 from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
-from garbagetruck.cluster.gateway import CleanupResolver
+from garbagetruck.cluster.gateway import CleanupResolver, Presence
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
 from garbagetruck.cluster.handlers.file import Markers
+from garbagetruck.cluster.handlers.file.walk import is_folder_identity
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     InvalidParametersError,
@@ -165,11 +166,19 @@ class RegistryResolver(CleanupResolver):
 
     @override
     async def target_exists(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
+        presence = await self.inspect_target(handler, parameters)
+        return None if presence is Presence.UNKNOWN else presence is not Presence.ABSENT
+
+    @override
+    async def inspect_target(self, handler: str, parameters: Mapping[str, str]) -> Presence:
         registered = self._registry.find(handler)
         if registered is not None and handler not in self._registry.disabled:
             with suppress(ObservationError, InvalidParametersError, NotYet, Keep, WrongStore):
-                return await registered.handler.observe(parameters) != ABSENT
-        return None
+                identity = await registered.handler.observe(parameters)
+                if identity == ABSENT:
+                    return Presence.ABSENT
+                return Presence.FOLDER if is_folder_identity(identity) else Presence.FILE
+        return Presence.UNKNOWN
 
 
 def collect_disk_usage(registry: HandlerRegistry) -> tuple[Space, ...]:

@@ -118,6 +118,8 @@ class PlaceFacts:
     """Why this node would clean nothing in the place, with the remedy. Only the leader asks the database for it."""
     undo_window_ms: int = 0
     """The declaration's `undo_window`, or 0 if this node lacks the declaration."""
+    namespace: str = ""
+    """The declaration's `namespace`, or empty if this node lacks the declaration."""
 
     # Only the leader sets the remaining fields.
     entries: int = 0

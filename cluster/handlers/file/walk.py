@@ -172,6 +172,11 @@ def is_file_identity(identity: str) -> bool:
     return identity.endswith(":file")
 
 
+def is_folder_identity(identity: str) -> bool:
+    """Return True if an identity string describes a directory."""
+    return identity.endswith(":directory")
+
+
 def is_same_after_rename(before: os.stat_result, after: os.stat_result) -> bool:
     """Return True if two statuses describe the same unmodified file. This ignores the ctime, which a rename changes."""
     return _UNCHANGED_BY_RENAME(before) == _UNCHANGED_BY_RENAME(after) and stat.S_IFMT(before.st_mode) == stat.S_IFMT(
