@@ -33,6 +33,7 @@ from garbagetruck.cluster.machine import (
     keeps,
     leases,
     obstacles,
+    places,
     quarantine,
     resources,
     row_batches,
@@ -171,12 +172,16 @@ def apply_report(state: State, operation: ReportCleanup) -> CleanupReported | Re
     breakers.end_trial(state, resource, result, of_target=operation.of_target)
     if operation.lifts_embargo:
         resources.lift_embargo(state, resource, current_claim.token)
-    if state.batch_progress.rows and (reported := _apply_batch_report(state, operation, resource, current_claim)):
-        return reported
-    if result in GONE_OUTCOMES:
+    if state.batch_progress.rows and (between := _apply_batch_report(state, operation, resource, current_claim)):
+        reported = between
+    elif result in GONE_OUTCOMES:
         _shorten_embargo(state, resource, current_claim)
-        return _apply_target_gone_report(state, operation, resource, current_claim)
-    return _apply_report_without_deletion(state, operation, resource, current_claim)
+        reported = _apply_target_gone_report(state, operation, resource, current_claim)
+    else:
+        reported = _apply_report_without_deletion(state, operation, resource, current_claim)
+    if state.kept.rows and places.finish_keep_after_claim(state, resource.key):
+        return _NO_CLEANUP_LEFT
+    return reported
 
 
 def _apply_report_without_deletion(
@@ -200,6 +205,8 @@ def _apply_report_without_deletion(
         # The handler has decided to keep the resource. That overrides any operator's decision ("done" or "abandoned")
         # that was waiting for this attempt to end.
         state.pending_verdicts.discard(resource.key)
+        if operation.is_referenced:
+            return _apply_reference_report(state, resource, current_claim, error)
         return _keep_whole_resource(state, resource, error)
     if untouched and resource.key not in state.pending_verdicts:
         resource = transitions.mark_nothing_deleted(state, resource)
@@ -380,6 +387,8 @@ def _attempt_deleted_nothing(report: ReportCleanup) -> bool:
     """Return True if the report guarantees that its attempt deleted nothing, and cannot take effect later."""
     if report.batches is not None:
         return report.batches.is_untouched
+    if report.is_referenced and report.result is ReportResult.KEEP:
+        return True
     if report.result is ReportResult.NOT_ATTEMPTED:
         # Reports in the old format, without details, also use NOT_ATTEMPTED for an attempt that made progress.
         return report.detailed
@@ -526,6 +535,7 @@ def expire_claim(state: State, resource: Resource) -> None:
     else:
         resource = _record_possible_deletion(state, resource, current_claim, unanswered=True)
         _mark_for_auto_retry(state, _retry_or_dead_letter(state, resource, current_claim, error))
+    places.finish_keep_after_claim(state, resource.key)
 
 
 def cancel_claim_after_restore(state: State, resource: Resource) -> None:
@@ -557,6 +567,9 @@ def cancel_claim_after_restore(state: State, resource: Resource) -> None:
             resource,
             sentences.describe_cancelled_claim_with_verdict(current_claim, pending.actor, pending.verdict),
         )
+    if resource.key in state.kept.rows:
+        resources.record_late_attempt(state, resource, current_claim)
+        places.finish_keep_after_claim(state, resource.key)
 
 
 def _record_target_gone(
@@ -828,12 +841,14 @@ def _make_dead_letter(state: State, resource: Resource, error: Sentence) -> Reso
 def skip_kept_cleanup(state: State, operation: KeepCleanup, resource: Resource) -> CleanupReported | Refused:
     """End a due cleanup without deleting anything.
 
-    There are three possible causes: the target was made permanent, the handler asks to keep the whole resource, or the
-    cluster was restored from a backup and the cleanup had already been done before the restore.
+    There are four possible causes: the target was made permanent, a row refers to it, the handler asks to keep the
+    whole resource, or the cluster was restored from a backup and the cleanup had already been done before the restore.
     """
     if refusal := _refuse_if_resource_changed(state, operation, resource) or _refuse_if_held(resource):
         return refusal
     assert resource.cleanup is not None, "a resource that is due must have a cleanup"
+    if operation.is_referenced:
+        return _leave_to_rows(state, resource, _truncate_error(operation.because))
     if operation.whole:
         return _keep_whole_resource(state, resource, _truncate_error(operation.because))
     if resource.interrupted is None:
@@ -853,9 +868,7 @@ def _keep_whole_resource(state: State, resource: Resource, because: str) -> Clea
     If a part of the resource was already deleted, make the cleanup a dead letter instead, for an operator to decide.
     """
     assert resource.cleanup is not None, "a resource that its handler asks to keep must have a cleanup"
-    answer = state.answers.get(resource.key)
-    has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
-    if has_begun or not set(resources.finished_step_outcomes(resource)) <= _DELETED_NOTHING:
+    if _is_partly_deleted(state, resource):
         dead_letter = _make_dead_letter(state, resource, sentences.describe_keep_after_partial_deletion(because))
         return CleanupReported(dead_letter.state, 0)
     keeps.remember(state, resource)
@@ -863,6 +876,40 @@ def _keep_whole_resource(state: State, resource: Resource, because: str) -> Clea
         _update_outcome_counters(state, resource, KEPT)
     detail = sentences.describe_kept_by_handler(resource.cleanup.handler, because)
     resources.forget_kept_resource(state, resource, detail, Why(Cause.KEPT, reason=because))
+    return _NO_CLEANUP_LEFT
+
+
+def _is_partly_deleted(state: State, resource: Resource) -> bool:
+    """Return True if an earlier cleanup of the resource has deleted its target, or the current one has begun to."""
+    answer = state.answers.get(resource.key)
+    has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
+    return has_begun or not set(resources.finished_step_outcomes(resource)) <= _DELETED_NOTHING
+
+
+# -- References (I19) --------------------------------------------------------------------------------------------------
+
+
+def _apply_reference_report(state: State, resource: Resource, current_claim: Claim, because: str) -> CleanupReported:
+    """Apply the report that an attempt deleted nothing, because a row refers to one of the resource's targets."""
+    if resource.key in state.kept.rows or resource.holds:
+        # The keep or the hold came during the claim, and must go on protecting the file if the row is dropped.
+        untouched = transitions.mark_nothing_deleted(state, resource)
+        detail = sentences.describe_referenced(because)
+        changed = _schedule_retry(state, untouched, current_claim, detail, failed=False)
+        return CleanupReported(changed.state, changed.due_ms)
+    return _leave_to_rows(state, resource, because)
+
+
+def _leave_to_rows(state: State, resource: Resource, because: str) -> CleanupReported:
+    """End all remaining cleanups of a resource, because a row refers to one of its targets.
+
+    If a part of the resource is known to be deleted, make the cleanup a dead letter instead, so that an operator learns
+    of it. An attempt that failed or got no answer is no such knowledge: every change of the leader can leave one.
+    """
+    if _is_partly_deleted(state, resource):
+        dead_letter = _make_dead_letter(state, resource, sentences.describe_reference_after_partial_deletion(because))
+        return CleanupReported(dead_letter.state, 0)
+    places.forget_referenced(state, resource, because)
     return _NO_CLEANUP_LEFT
 
 

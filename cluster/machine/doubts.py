@@ -2,7 +2,8 @@
 
 A restore loses the latest writes, which may have included a *keep* that made a resource permanent (I14, I18).
 
-- Every resource in the backup is in doubt. So is every resource that a holder from before the restore creates again.
+- Every resource in the backup is in doubt. So is every resource that a holder from before the restore creates again,
+  and every orphan of a dropped row.
 - The end of a lease does not resolve the doubt, because another holder may have kept the resource.
 - A keep, or an erasure (`cleanup now`), resolves the doubt for one resource. If a new lease cancels the erasure, the
   resource is in doubt again. An operator can resolve the doubt for a whole namespace.
@@ -51,6 +52,17 @@ def mark_in_doubt_if_recreated(state: State, resource: Resource, lost_generation
     doubt = state.doubts.get(resource.namespace) or Doubt(resource.namespace, token, token)
     state.doubts.put(doubt.namespace, replace(doubt, generation_max=token))
     return transitions.mark_in_doubt(state, resource, doubt.token)
+
+
+def mark_in_doubt_if_untracked(state: State, orphan: Resource) -> None:
+    """Put a new orphan in doubt if its namespace's restored resources are: its file may be older than the restore.
+
+    The backup has no resource for a file that only rows held, but a keep of that file may be lost like any other.
+    """
+    doubt = state.doubts.get(orphan.namespace)
+    if doubt is not None and doubt.before_incarnation:
+        state.doubts.put(doubt.namespace, replace(doubt, generation_max=orphan.generation))
+        update_index(state, transitions.mark_in_doubt(state, orphan, doubt.token))
 
 
 def approve_cleanup_if_in_doubt(state: State, resource: Resource) -> Resource:

@@ -74,6 +74,7 @@ class Ending(msgspec.Struct, frozen=True, array_like=True, gc=False):
 RELEASED = Why(Cause.RELEASED)
 EXPIRED = Why(Cause.EXPIRED)
 KEPT = Why(Cause.KEPT)
+DROPPED = Why(Cause.DROPPED)
 
 
 def cause_of_cleanup(resource: Resource) -> Why:

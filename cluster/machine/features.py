@@ -52,8 +52,8 @@ NAMES: Mapping[int, str] = MappingProxyType(
         " whose keep a restore may have lost",
         12: "deleting rows in batches, recognizing planned shutdowns of holders, closing silent sessions, handling"
         " absent worker hosts, and detecting roots that an earlier cluster has used",
-        13: "brakes that hold whatever lost a renewed lease, comebacks after the close of a silent session, and"
-        " handlers' notes on every finished cleanup",
+        13: "rows that hold files, brakes that hold whatever lost a renewed lease, comebacks after the close of a"
+        " silent session, and handlers' notes on every finished cleanup",
     }
 )
 """A human-readable summary of what each feature level added."""
@@ -389,6 +389,8 @@ class Features:
 
     That is so even after a scale-in, and in every namespace that the cluster-wide brake covers: see `scale_ins`.
     """
+    references = Since(13)
+    """The rows of a database can hold files: see `places`, `dropped_rows` and `protections`."""
 
 
 @lru_cache(maxsize=16)

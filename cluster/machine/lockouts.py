@@ -445,8 +445,8 @@ def _find_unprotected_resource(state: State, lease: Lease | EndedLease, hold_id:
 
 
 def _needs_hold(state: State, resource: Resource, hold_id: str) -> bool:
-    """Return True if the resource is going to be cleaned, is not claimed yet, and does not have this hold already."""
-    if resource.claim or not state.will_be_cleaned(resource):
+    """Return True if the resource may lose its target, is not claimed yet, and does not have this hold already."""
+    if resource.claim or not state.may_lose_target(resource):
         return False
     return all(each.id != hold_id for each in resource.holds)
 

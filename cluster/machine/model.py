@@ -148,6 +148,10 @@ class Cause(StrEnum):
     """An operator declared the cleanup done or abandoned."""
     DISCARDED = "discarded"
     FORGOTTEN = "forgotten"
+    REFERENCED = "referenced"
+    """A row of a database refers to the file, so the resource was forgotten. Added in feature level 13."""
+    DROPPED = "dropped"
+    """A row that referred to the file was deleted or changed, and its undo window is over. Added in level 13."""
 
 
 class ReportResult(IntEnum):
@@ -886,6 +890,11 @@ class Resource(Record, frozen=True):
 
     Added in feature level 13 (a version of the cluster's data format).
     """
+    only_protects: bool = False
+    """True if the resource owns its target only to protect it, so that its cleanup never runs: see `protections`.
+
+    Added in feature level 13 (a version of the cluster's data format).
+    """
 
     @override
     def fields_to_write(self) -> Sequence[object]:
@@ -1580,6 +1589,25 @@ class HandlerStores(Record, frozen=True):
     handler: str
     stores: tuple[StoreRecord, ...] = ()
     revision: int = 0
+
+
+class RecordedPlace(Record, frozen=True):
+    """A folder, or a prefix in a bucket, whose files are held by the rows of a database: see `places`.
+
+    Added in feature level 13 (a version of the cluster's data format).
+    """
+
+    target: str
+    handler: str
+    """The `sql` handler that declares the place."""
+    name: str
+    """The name of the declaration in that handler."""
+    location: str
+    """The place as people write it."""
+    tables: str = ""
+    """The identity of the database's tables that the leader last noted. Empty if it has noted none."""
+    rebuilt_ms: int = 0
+    """When the leader last found that the tables had been created again. 0 if it never did, or if they are trusted."""
 
 
 class Breaker(Record, frozen=True):

@@ -300,6 +300,8 @@ def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obsta
         yield from _find_keep_obstacles(state, resource)
     for hold in resource.holds:
         yield _build_hold_obstacle(state, resource, hold)
+    if resource.only_protects:
+        return
     yield from _find_namespace_wide_obstacles(state, resource)
     if resource.cleanup is not None and resource.cleanup.handler in state.breakers:
         why = f"the breaker of handler {resource.cleanup.handler!r} is open, because its attempts keep failing"
@@ -389,6 +391,8 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
     """Yield the obstacles that follow from the resource's own state, such as its leases, its grace or its claim."""
     if resource.cleanup is None:
         yield Obstacle(Wait.NO_CLEANUP, "no cleanup is registered")
+    elif resource.only_protects:
+        yield Obstacle(Wait.NO_CLEANUP, "its leases only protect it, and rows decide when it is deleted")
     if resource.ends is not None and resource.ends.relied_until_ms >= max(1, state.clock_ms):
         why = "somebody else released a lease on which its holder may still rely"
         yield Obstacle(Wait.RELEASED, why, resource.ends.relied_until_ms)

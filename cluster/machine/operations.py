@@ -221,6 +221,8 @@ class AcquireLease(Entry, frozen=True):
 
     Until the cluster has enabled the feature `Features.scratch_graces`, this flag is set only after a recent restore.
     """
+    only_protects: bool = False
+    """If True, `cleanup` only names the target that the lease protects, and must not run: see `protections`."""
 
 
 class RenewLeases(Entry, frozen=True):
@@ -500,6 +502,8 @@ class ReportCleanup(Entry, frozen=True):
 
     None for any other cleanup.
     """
+    is_referenced: bool = False
+    """True if the result is `KEEP` because a row refers to one of the resource's targets. `error` then says which."""
 
 
 class PostponeCleanup(Entry, frozen=True):
@@ -530,6 +534,8 @@ class KeepCleanup(Entry, frozen=True):
     was already done before a restore.
     """
     because: str = ""
+    is_referenced: bool = False
+    """True if a row refers to one of the resource's targets. The whole resource is then forgotten, but not kept."""
 
 
 class OperatorVerdict(StrEnum):
@@ -579,6 +585,48 @@ class PendingVerdict(Record, frozen=True):
     verdict: OperatorVerdict
     actor: str
     reason: str
+
+
+# -- Places whose files are held by rows -------------------------------------------------------------------------------
+
+
+class RecordPlace(Entry, frozen=True):
+    """Record that rows hold the files within `target`. This is idempotent and only protects, so any node may submit it.
+
+    It is refused if the target is recorded for another declaration.
+    """
+
+    target: str
+    handler: str
+    name: str
+    location: str
+
+
+class NoteTables(Entry, frozen=True):
+    """Note the identity of a place's tables. If another identity was noted before, the tables count as rebuilt now."""
+
+    target: str
+    tables: str
+
+
+class TrustTables(OnCluster, frozen=True):
+    """End the wait that follows a rebuild of a place's tables. The next identity that is noted counts as the first."""
+
+    target: str
+
+
+class EndPlace(OnCluster, frozen=True):
+    """Remove the record of a place, and keep every resource that would be cleaned in or around it."""
+
+    target: str
+
+
+class OrphanDropped(Entry, frozen=True):
+    """Make an orphan of a file in a place, because a row has dropped its value and the undo window is over."""
+
+    namespace: str
+    resource: str
+    cleanup: CleanupSpec
 
 
 # -- Pauses, brakes and settings ---------------------------------------------------------------------------------------
@@ -788,16 +836,18 @@ OfCluster = (
     | BoundStories
     | SetLimits
     | DeleteNamespace
+    | TrustTables
+    | EndPlace
 )
 """An operator's operations on the whole cluster, or on a namespace that may not exist yet."""
 
 ClientOperation = NamespaceOperation | OfCluster
 """The operations that a node may submit on behalf of a client. All of them have `entered_ms` and `namespace`."""
 
-ForwardedOperation = ClientOperation | RegisterMember | ReportDigest
+ForwardedOperation = ClientOperation | RegisterMember | ReportDigest | RecordPlace
 """The operations that any node may forward to the leader.
 
-These are the clients' operations, and the node's reports of its own member record and of its state's hash.
+These are the clients' operations, and the node's reports of its member record, its state's hash and its places.
 """
 
 LeadersOperation = (
@@ -818,6 +868,8 @@ LeadersOperation = (
     | NoteReusedRoot
     | NoteAbsentHost
     | DiscardAbsent
+    | NoteTables
+    | OrphanDropped
 )
 """The operations that only the leader proposes, without a request from a client."""
 

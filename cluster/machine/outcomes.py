@@ -198,6 +198,22 @@ class CleanupReported(Wire, frozen=True, tag=41):
     due_ms: int
 
 
+class DroppedOrphaned(Wire, frozen=True, tag=42):
+    """The outcome of `OrphanDropped` if the file is now an orphan of this generation."""
+
+    generation: int
+
+
+class DroppedKept(Wire, frozen=True, tag=43):
+    """The outcome of `OrphanDropped` if the file stays because it is kept. The history has a row that says so."""
+
+
+class PlaceEnded(Wire, frozen=True, tag=44):
+    """The outcome of `EndPlace`. `kept` is the number of resources that it made permanent."""
+
+    kept: int
+
+
 class Acknowledged(Wire, frozen=True, tag=50):
     """The outcome of an operation that succeeded. `revision` is that of the changed record, or 0 if it has none."""
 
@@ -222,6 +238,9 @@ Outcome = (
     | ResourceChanged
     | CleanupClaimed
     | CleanupReported
+    | DroppedOrphaned
+    | DroppedKept
+    | PlaceEnded
     | Acknowledged
     | MemberChanged
 )

@@ -68,6 +68,7 @@ from garbagetruck.cluster.machine.model import (
     MemberRecord,
     MemberRole,
     Namespace,
+    RecordedPlace,
     Removed,
     Resource,
     ResourceKey,
@@ -808,8 +809,28 @@ class Queries:
         return self._state.resources.get(key) or self._state.tombstones.get(key)
 
     def will_be_cleaned(self, resource: Resource) -> bool:
-        """Return True if the resource has a cleanup, and has not been made permanent."""
+        """Return True if the resource has a cleanup, has not been made permanent, and does not only protect."""
         return self._state.will_be_cleaned(resource)
+
+    def only_protects(self, resource: Resource) -> bool:
+        """Return True if the resource owns its target only to protect it. It is then neither cleaned nor kept."""
+        return resource.only_protects
+
+    def may_lose_target(self, resource: Resource) -> bool:
+        """Return True if the resource's cleanup, or a dropped row, may delete its target after its leases and holds."""
+        return self._state.may_lose_target(resource)
+
+    def recorded_places(self) -> tuple[RecordedPlace, ...]:
+        """Return the places whose files are held by rows, in the order in which they were recorded."""
+        return tuple(self._state.places.rows.values())
+
+    def find_place_of(self, target: str) -> RecordedPlace | None:
+        """Return the nearest recorded place that contains `target`. A place does not contain itself."""
+        return self._state.places.find_around(target)
+
+    def find_place_within(self, target: str) -> RecordedPlace | None:
+        """Return a recorded place that is `target`, or lies within it."""
+        return self._state.places.find_within(target)
 
     def grace_ms(self, resource: Resource) -> int:
         """Return the resource's effective grace: what clients requested, but at least the applicable minimum."""

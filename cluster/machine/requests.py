@@ -23,6 +23,7 @@ from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     ClientOperation,
     DeleteNamespace,
+    EndPlace,
     ForgetResource,
     Mutation,
     OpenSession,
@@ -33,6 +34,7 @@ from garbagetruck.cluster.machine.operations import (
     SetFleetBrake,
     SetNamespace,
     SettleCleanup,
+    TrustTables,
 )
 from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.machine.state import State
@@ -63,6 +65,8 @@ PROTECTION_REMOVING_OPERATIONS = (
     SettleCleanup,
     SetNamespace,
     SetFleetBrake,
+    TrustTables,
+    EndPlace,
 )
 """The operations that can remove a protection against deletion, and so must not be applied after a long delay.
 

@@ -21,6 +21,7 @@ from garbagetruck.cluster.machine import (
     keeps,
     lockouts,
     overdue,
+    protections,
     row_batches,
     scale_ins,
     sentences,
@@ -87,7 +88,9 @@ def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Re
     if operation.unkeep and (refusal := keeps.check_unkeep(state, operation, _requested_cleanups(operation))):
         return refusal
     if resource is None:
-        return _check_new_resource(state, operation, is_back=is_back)
+        if operation.existing and not keeps.is_name_kept(state, *key):
+            return _build_missing_resource_refusal(state, operation)
+        return check_new_resource(state, key, _requested_cleanups(operation), is_back=is_back)
     if not resource.is_intact:
         return being_cleaned_refusal(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
@@ -107,10 +110,11 @@ def _check_requested_cleanups(state: State, operation: AcquireLease, resource: R
     """
     requested = _requested_cleanups(operation)
     present = resource.cleanups
+    if protections.covers_same_target(operation, resource, requested):
+        return _check_targets_not_owned(state, resource, requested)
     if (kept := state.kept.get(resource.key)) is not None:
         if operation.unkeep or any(keeps.is_kept(state, each.target) for each in requested):
-            owned = {each.target for each in present}
-            return _check_targets_available(state, tuple(each for each in requested if each.target not in owned))
+            return _check_targets_not_owned(state, resource, requested)
         return Refused(
             Reason.CLEANUP_CONFLICT,
             f"resource {resource.name!r} became permanent: {kept.holder!r} kept it, so nobody will clean it; "
@@ -140,6 +144,12 @@ def _check_requested_cleanups(state: State, operation: AcquireLease, resource: R
     return Refused(Reason.CLEANUP_CONFLICT, why, "cleanup")
 
 
+def _check_targets_not_owned(state: State, resource: Resource, requested: tuple[CleanupSpec, ...]) -> Refused | None:
+    """Return a refusal if a requested target that the resource does not own yet is unavailable, or else None."""
+    owned = {each.target for each in resource.cleanups}
+    return _check_targets_available(state, tuple(each for each in requested if each.target not in owned))
+
+
 def _normalize_cleanup(cleanup: CleanupSpec) -> CleanupSpec:
     """Drop a file cleanup's `path` and `root` parameters, so that relative and absolute paths compare equal.
 
@@ -153,21 +163,20 @@ def _requested_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:
     return () if operation.cleanup is None else (operation.cleanup, *operation.later)
 
 
-def _check_new_resource(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
-    """Return a refusal if this acquire must not create a new resource, or else None."""
-    if operation.existing and not keeps.is_name_kept(state, operation.namespace, operation.resource):
-        return _build_missing_resource_refusal(state, operation)
-    resource_count = state.resource_totals.get(operation.namespace, 0)
+def check_new_resource(
+    state: State, key: ResourceKey, cleanups: tuple[CleanupSpec, ...], *, is_back: bool
+) -> Refused | None:
+    """Return a refusal if an embargo, the quota or another resource's target forbids this new resource. Else None."""
+    namespace, name = key
+    resource_count = state.resource_totals.get(namespace, 0)
     if state.embargoes.rows:
-        if embargo := _check_name_embargo(state, operation.namespace, operation.resource):
+        if embargo := _check_name_embargo(state, namespace, name):
             return embargo
-        resource_count += state.embargoes.count_without_resource(operation.namespace)
-    limit = state.namespaces.rows[operation.namespace].limits.resources_max
+        resource_count += state.embargoes.count_without_resource(namespace)
+    limit = state.namespaces.rows[namespace].limits.resources_max
     if resource_count >= limit and not is_back:
-        return build_quota_refusal(
-            f"namespace {operation.namespace!r}", "resources_max", limit, "raise it with `namespace set`"
-        )
-    return _check_targets_available(state, _requested_cleanups(operation))
+        return build_quota_refusal(f"namespace {namespace!r}", "resources_max", limit, "raise it with `namespace set`")
+    return _check_targets_available(state, cleanups)
 
 
 def _build_missing_resource_refusal(state: State, operation: AcquireLease) -> Refused:
@@ -271,6 +280,8 @@ def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resourc
             grace_ms = max(grace_ms, state.namespaces.rows[lease.namespace].cleanup.grace_ms_min)
         drawn_in = state.incarnation if operation.is_drawn and not operation.lost_generation else 0
         attached = transitions.create(state, lease, _requested_cleanups(operation), grace_ms, drawn_in)
+        if operation.only_protects:
+            attached = transitions.set_only_protects(state, attached, only_protects=True)
     else:
         attached = _attach_to_existing(state, operation, witnesses.carry_over_wait_for_writes(state, resource), lease)
     if operation.lost_generation:
@@ -291,11 +302,14 @@ def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resourc
 def _attach_to_existing(state: State, operation: AcquireLease, resource: Resource, lease: Lease) -> Resource:
     """Add a lease to an existing resource. If the resource is an orphan, this cancels its pending cleanup.
 
-    The request's cleanups are used only if the resource has none yet, or if it was kept and becomes temporary again.
+    The request's cleanups are used only if the resource has none yet, if it only protected its target so far, or if it
+    was kept and becomes temporary again.
     """
     key = resource.key
     requested = _requested_cleanups(operation)
-    if key in state.kept.rows and (
+    if operation.only_protects or resource.only_protects:
+        requested = protections.choose_new_cleanups(operation, resource, requested)
+    elif key in state.kept.rows and (
         operation.unkeep or not all(keeps.is_kept(state, each.target) for each in requested)
     ):
         state.kept.pop(key)  # Targets that stay permanent are still protected by their own keep records.
@@ -303,7 +317,9 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
     elif resource.cleanup is not None:
         requested = ()
     reads = state.features.lasting_erasures and (operation.existing or operation.cleanup is None)
-    joined = transitions.acquire(state, resource, lease, requested, operation, reads=reads)
+    joined = transitions.acquire(state, resource, lease, requested, operation, reads=reads or operation.only_protects)
+    if requested and (operation.only_protects or resource.only_protects):
+        joined = transitions.set_only_protects(state, joined, only_protects=operation.only_protects)
     if resource.state is not LIVE:
         for table in state.answers, state.blocked:
             table.discard(key)
@@ -322,6 +338,8 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     """
     key = (lease.namespace, lease.resource)
     resource = state.resources[key]
+    if keep and resource.only_protects:
+        resource = transitions.set_only_protects(state, resource, only_protects=False)
     if keep and resource.holds and state.features.lockouts:
         resource = lockouts.remove_keep_refused_hold(state, resource, lease.holder)
     if end.expired:
@@ -331,7 +349,7 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     if keep:
         keeps.remember(state, resource)
     if keep and (resource.holds or not is_last):
-        _mark_permanent(state, resource, lease)
+        mark_permanent(state, resource, lease.holder, lease.id)
     if not is_last:
         transitions.end_lease(state, resource, lease, ends)
     elif (keep or key in state.kept.rows) and not resource.holds:
@@ -341,6 +359,9 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
         )
     elif resource.cleanup is None and not resource.holds:
         forget(state, resource, sentences.describe_no_cleanup())
+    elif resource.only_protects:
+        due_ms = _compute_due_ms(state.clock_ms, state.grace_ms(resource), ends)
+        protections.end_last_lease(state, resource, ends, due_ms)
     else:
         _make_orphan(state, resource, ends, why)
 
@@ -355,14 +376,14 @@ def _merge_lease_end(state: State, resource: Resource, end: LeaseEnds) -> LeaseE
     return LeaseEnds(end.last_holder, before.expired or end.expired, max(before.relied_until_ms, end.relied_until_ms))
 
 
-def _mark_permanent(state: State, resource: Resource, lease: Lease) -> None:
-    """Mark the resource as permanent. Its other leases remain active."""
+def mark_permanent(state: State, resource: Resource, holder: str, lease_id: str = "") -> None:
+    """Mark the resource as permanent. Its leases remain active."""
     key = resource.key
     if key in state.kept.rows:
         return
-    state.kept.put(key, Kept(*key, lease.holder, state.clock_ms))
+    state.kept.put(key, Kept(*key, holder, state.clock_ms))
     doubts.update_index(state, resource)
-    state.emit_and_store_resource_event(EventType.RESOURCE_KEPT, resource, lease_id=lease.id, holder=lease.holder)
+    state.emit_and_store_resource_event(EventType.RESOURCE_KEPT, resource, lease_id=lease_id, holder=holder)
 
 
 def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: Why) -> None:
@@ -425,7 +446,8 @@ def forget(
     if resource.steps is not None:
         kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]
         why = sentences.append_uncleaned_targets(why, (each.target for each in kept or resource.cleanups_left))
-    if resource.cleanup is None:  # This removal is routine, so it is left out of the resource's event history.
+    if resource.cleanup is None or resource.only_protects:
+        # This removal is routine, so it is left out of the resource's event history.
         state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, holder=actor, detail=why)
     else:
         until_ms = max(trash or resource.trash, default=0)
@@ -451,8 +473,10 @@ def forget_kept_resource(
 def record_abandoned_cleanups(state: State, resource: Resource, why: Why, *, holder: str = "") -> None:
     """Record in the history that an operator has abandoned the resource's remaining cleanups.
 
-    If the resource is permanent, the cleanups are recorded as kept instead.
+    If the resource is permanent, the cleanups are recorded as kept instead. One that only protects has none to record.
     """
+    if resource.only_protects:
+        return
     outcome = End.KEPT if resource.key in state.kept.rows else End.ABANDONED
     for ending in endings.build_endings_for_remaining_cleanups(resource, state.clock_ms, outcome, why, holder=holder):
         state.endings.append(row_batches.append_deleted_row_count(state, resource, ending))
@@ -595,7 +619,9 @@ def _forget_orphan_without_holds(state: State, resource: Resource) -> None:
 
     The holds were the only reason for the cluster to remember the resource.
     """
-    if not resource.holds and resource.state is ORPHANED and not state.will_be_cleaned(resource):
+    if resource.only_protects:
+        protections.forget_if_unused(state, resource)
+    elif not resource.holds and resource.state is ORPHANED and not state.will_be_cleaned(resource):
         kept = state.kept.get(resource.key)
         kept_by = None if kept is None else kept.holder
         forget_kept_resource(state, resource, sentences.describe_last_hold_gone(kept_by), endings.KEPT)
@@ -647,7 +673,9 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     why = ""
     advice = ""
     left = resource.cleanups_left
-    if not state.will_be_cleaned(resource):
+    if resource.only_protects:
+        why = "only protects its file, which is deleted only after the last row that refers to it"
+    elif not state.will_be_cleaned(resource):
         why = "has no cleanup, or was kept"
     elif resource.state is not ORPHANED and not state.features.waiting_erasures:
         advice = "cleanup retry"

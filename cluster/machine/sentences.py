@@ -76,6 +76,22 @@ def describe_keep_after_partial_deletion(because: str) -> Sentence:
     return Sentence(f"the handler says to keep it, but a part is deleted already: {because}")
 
 
+def describe_referenced(because: str) -> Sentence:
+    return Sentence(f"rows decide what becomes of it: {because}")
+
+
+def describe_reference_after_partial_deletion(because: str) -> Sentence:
+    return Sentence(f"rows hold it, but a part is deleted already: {because}")
+
+
+def describe_only_protected() -> Sentence:
+    return Sentence("its leases only protected it")
+
+
+def describe_place_ended(actor: str) -> Sentence:
+    return Sentence(f"{describe_kept(actor)}, because its place is no longer declared")
+
+
 def describe_no_cleanup() -> Sentence:
     return Sentence("no cleanup is registered")
 

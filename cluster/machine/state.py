@@ -32,6 +32,7 @@ from garbagetruck.cluster.machine.indexes import (
     TimerKind,
     Timers,
     delay_group,
+    parent_paths,
     queue_of,
 )
 from garbagetruck.cluster.machine.keep_table import KeepTable, ReadingTable
@@ -86,6 +87,7 @@ from garbagetruck.cluster.machine.model import (
     Outcomes,
     Overdue,
     Quarantine,
+    RecordedPlace,
     Removed,
     Resource,
     ResourceKey,
@@ -300,6 +302,24 @@ class OverdueTable(Table[str, Overdue]):
         return record
 
 
+class PlaceTable(Table[str, RecordedPlace]):
+    """The places whose files are held by rows, by target."""
+
+    def __init__(self, digest: DigestSum, number: int) -> None:
+        super().__init__(digest, number, RecordedPlace, lambda each: each.target)
+
+    def find_around(self, target: str) -> RecordedPlace | None:
+        """Return the nearest place that contains `target`. A place does not contain itself."""
+        if not self.rows:
+            return None
+        return next((self.rows[each] for each in parent_paths(target) if each in self.rows), None)
+
+    def find_within(self, target: str) -> RecordedPlace | None:
+        """Return a place that is `target`, or lies within it."""
+        folder = f"{target}/"
+        return next((each for each in self.rows.values() if f"{each.target}/".startswith(folder)), None)
+
+
 IDLE_RENEWERS_MAX = 10_000
 """The base limit on how many idle holders a namespace remembers in `State.renewers`, its renewing holders.
 
@@ -473,6 +493,7 @@ class State:
         """The holders whose session expired while it had no leases, oldest expiry first."""
         self.brake_reviews = Table(digest, 124, BrakeReview, lambda each: each.scope)
         self.absent_hosts = Table(digest, 135, AbsentHost, lambda each: (each.handler, each.host))
+        self.places = PlaceTable(digest, 136)
 
     def tables(self) -> dict[str, BaseTable]:
         """Return all tables by attribute name, in the order in which they were declared."""
@@ -847,14 +868,25 @@ class State:
         """Return True for a temporary file or object that only its creator has leased, once that lease is released.
 
         Return False for a resource from before the latest restore, because the restore may have lost another holder's
-        lease on it.
+        lease on it. Also return False in a place, where the grace is the time in which a row can still be committed.
         """
+        if self.places.rows and any(self.places.find_around(each.target) for each in resource.cleanups):
+            return False
         is_unshared = resource.is_scratch and resource.drawn_in == self.incarnation
         return is_unshared and not resource.leases and were_all_leases_released(resource.ends)
 
     def will_be_cleaned(self, resource: Resource) -> bool:
-        """Return True if the resource has a cleanup and has not been made permanent."""
-        return resource.cleanup is not None and (resource.namespace, resource.name) not in self.kept.rows
+        """Return True if the resource has a cleanup, has not been made permanent, and does not only protect."""
+        if resource.cleanup is None or resource.only_protects:
+            return False
+        return (resource.namespace, resource.name) not in self.kept.rows
+
+    def may_lose_target(self, resource: Resource) -> bool:
+        """Return True if the resource's target may be deleted once its leases and holds have ended.
+
+        That is also so if the resource only protects, because a dropped row may then delete the target.
+        """
+        return resource.only_protects or self.will_be_cleaned(resource)
 
     def add_to_ready_queue(self, resource: Resource) -> None:
         """Add a due resource to the queue of cleanups that can be claimed, unless it has a hold."""
@@ -902,6 +934,8 @@ class State:
                 self.timers.schedule(resource.due_ms, _CLEANUP_DUE, key, resource.namespace)
         elif resource.revival is _AWAITED and resource.cleanup is not None:
             insort(self.awaiting_revival.setdefault(resource.cleanup.handler, []), resource.generation)
+        elif resource.only_protects and resource.due_ms:
+            self.timers.schedule(resource.due_ms, _CLEANUP_DUE, key, resource.namespace)
 
     # -- delays -----------------------------------------------------------------------------------------------
 
@@ -1004,6 +1038,8 @@ class State:
             return None if key in self.blocked.rows else resource.due_ms
         if resource.state is DUE and resource.due_ms > 0:
             return None if resource.holds or resource in self.ready else resource.due_ms
+        if resource.only_protects and resource.due_ms:
+            return resource.due_ms
         return None
 
 

@@ -24,7 +24,9 @@ from garbagetruck.cluster.machine import (
     idle_holders,
     keeps,
     leases,
+    obstacles,
     overdue,
+    protections,
     resources,
     scale_ins,
     sentences,
@@ -131,7 +133,11 @@ def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[
 def _fire_resource_timer(state: State, kind: TimerKind, key: ResourceKey) -> bool:
     """End the grace, claim, hold or embargo whose timer is due. Return True if it was a grace."""
     if kind is _CLEANUP_DUE:
-        resources.make_orphan_due(state, state.resources[key])
+        orphan = state.resources[key]
+        if orphan.only_protects:
+            protections.end_grace(state, orphan, obstacles.find_stops(state, orphan))
+        else:
+            resources.make_orphan_due(state, orphan)
         return True
     if kind is TimerKind.CLAIM:
         cleanups.expire_claim(state, state.resources[key])

@@ -114,6 +114,6 @@ def was_keep_lost_in_restore(state: State, token: int, lease: LeaseView | None, 
     if lease is None:
         # The lease's record may have been evicted. If its resource still awaits a cleanup, the keep was not applied.
         resource = state.resources.get(key)
-        is_unkept = resource is not None and resource.generation <= token and state.will_be_cleaned(resource)
+        is_unkept = resource is not None and resource.generation <= token and state.may_lose_target(resource)
         return token > restore.last_token or is_unkept
     return lease.end_reason != EndReason.KEPT.value or lease.ended_ms >= restore.clock_ms

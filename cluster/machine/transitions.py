@@ -14,6 +14,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import lease_ids
+from garbagetruck.cluster.machine.endings import DROPPED
 from garbagetruck.cluster.machine.model import (
     ALREADY_GONE,
     BYTES_MAX,
@@ -32,6 +33,7 @@ from garbagetruck.cluster.machine.model import (
     LeaseEnds,
     Outcomes,
     Resource,
+    ResourceKey,
     ResourceState,
     Revival,
     Steps,
@@ -49,6 +51,7 @@ Cause = Literal[
     "mark_expired",
     "mark_renewed",
     "mark_moved",
+    "set_only_protects",
     "require_unchanged_period",
     "change_holds",
     "end_grace",
@@ -71,6 +74,7 @@ Cause = Literal[
     "end_doubt",
     "restart_at_first_step",
     "advance_to_next_step",
+    "cancel_cleanups",
     "cleaned",
     "forget",
 ]
@@ -92,6 +96,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "mark_moved": LIVE,
         "require_unchanged_period": LIVE,
         "mark_in_doubt": LIVE,
+        "set_only_protects": LIVE,
         "end_doubt": LIVE,
         "change_holds": LIVE,
         "forget": GONE,
@@ -100,9 +105,11 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "acquire": LIVE,
         "change_holds": ORPHANED,
         "end_grace": ORPHANED,
+        "mark_in_doubt": ORPHANED,
         "end_doubt": ORPHANED,
         "set_grace_end": ORPHANED,
         "mark_due": DUE,
+        "cancel_cleanups": ORPHANED,
         "forget": GONE,
     },
     DUE: {
@@ -118,6 +125,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "retarget": DUE,
         "mark_restored": DUE,
         "restart_at_first_step": DUE,
+        "cancel_cleanups": ORPHANED,
         "advance_to_next_step": DUE,
         "cleaned": GONE,
         "forget": GONE,
@@ -145,12 +153,16 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "retry_now": DUE,
         "retarget": DEAD_LETTER,
         "mark_restored": DEAD_LETTER,
+        "cancel_cleanups": ORPHANED,
         "advance_to_next_step": DUE,
         "cleaned": GONE,
         "forget": GONE,
     },
 }
-"""The valid transitions, as current state -> transition name -> next state. A new resource begins as `LIVE`."""
+"""The valid transitions, as current state -> transition name -> next state.
+
+A new resource begins as `LIVE`, or as `ORPHANED` if a row has dropped its file.
+"""
 
 
 def _apply_transition(state: State, cause: Cause, old: Resource, changed: Resource, *, revisions: int = 1) -> Resource:
@@ -212,6 +224,32 @@ def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_
     return resource
 
 
+def create_orphan(state: State, key: ResourceKey, cleanup: CleanupSpec, why: Why, due_ms: int) -> Resource:
+    """Create a new generation of a resource that has never had a lease, and whose grace ends at `due_ms`."""
+    namespace, name = key
+    generation = state.issue_fencing_token()
+    orphan = Resource(
+        namespace=namespace,
+        name=name,
+        generation=generation,
+        state=ORPHANED,
+        revision=1,
+        cleanup=cleanup,
+        grace_ms=0,
+        labels=(),
+        leases=(),
+        holds=(),
+        fencing_token=generation,
+        created_ms=state.clock_ms,
+        orphaned_ms=state.clock_ms,
+        due_ms=due_ms,
+        ends=LeaseEnds(),  # None would mean that a lease may have expired.
+        why=why,
+    )
+    state.add_resource(orphan)
+    return orphan
+
+
 def acquire(
     state: State,
     resource: Resource,
@@ -245,6 +283,8 @@ def acquire(
     )
     if resource.grace_ended and not reads:
         changed = replace(changed, erased_in=0)
+    if reads and resource.why == DROPPED:
+        changed = replace(changed, why=DROPPED)
     if resource.claims:
         changed = replace(_clear_attempt_results(changed), claims=0, untouched_claims=0, restored=False)
     return _apply_transition(state, "acquire", resource, changed)
@@ -333,6 +373,12 @@ def mark_moved(state: State, resource: Resource, *, kept_as: bool) -> None:
     else:
         changed = replace(resource, moved_away=resource.steps is None, kept_as=kept_as)
     _apply_transition(state, "mark_moved", resource, changed, revisions=0)
+
+
+def set_only_protects(state: State, resource: Resource, *, only_protects: bool) -> Resource:
+    """Set whether a live resource only protects its target. The resource's revision is unchanged."""
+    changed = replace(resource, only_protects=only_protects)
+    return _apply_transition(state, "set_only_protects", resource, changed, revisions=0)
 
 
 def change_holds(
@@ -506,6 +552,12 @@ def advance_to_next_step(
         restored=False,
     )
     return _apply_reschedule(state, "advance_to_next_step", resource, changed)
+
+
+def cancel_cleanups(state: State, resource: Resource) -> None:
+    """Turn a resource that has just been kept into an orphan that never becomes due, and stays only for its holds."""
+    changed = replace(resource, due_ms=0, first_due_ms=0, revival=Revival.NONE)
+    _apply_transition(state, "cancel_cleanups", resource, changed)
 
 
 # -- After a restore ---------------------------------------------------------------------------------------------------

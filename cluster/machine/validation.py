@@ -29,17 +29,21 @@ from garbagetruck.cluster.machine.operations import (
     ClientOperation,
     CloseBreaker,
     CloseSession,
+    EndPlace,
     ForgetResource,
     KeepTarget,
     Mutation,
     NoteRefusal,
     NoteStreamClosed,
+    NoteTables,
     OnCluster,
     OnResource,
     OpenSession,
     OperatorVerdict,
+    OrphanDropped,
     PauseCleanups,
     PlaceHold,
+    RecordPlace,
     ReleaseHolder,
     ReleaseLeases,
     RemoveHold,
@@ -51,6 +55,7 @@ from garbagetruck.cluster.machine.operations import (
     SetLimits,
     SetNamespace,
     SettleCleanup,
+    TrustTables,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 
@@ -91,6 +96,8 @@ ERROR_BYTES_MAX = 1_024
 STORIES_MS_MIN = 60_000
 STORIES_MS_MAX = 3_650 * DAY_MS
 HOLD_MS_MAX = 3_650 * DAY_MS
+TABLES_BYTES_MAX = 65_536
+"""The maximum size of the text that identifies the tables of a place."""
 BRAKE_HOLDERS_MAX = 1_000_000
 NAMESPACE_FORM = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 NAMESPACE_FORM_MESSAGE = "must consist of `[a-z0-9-]`, and begin and end with a letter or a digit"
@@ -131,6 +138,28 @@ def check_operation(operation: ClientOperation, bounds: Bounds) -> Refused | Non
         if operation.namespace != DEFAULT_NAMESPACE:  # The default namespace is the most common, and is always valid.
             whole_cluster = not operation.namespace and isinstance(operation, WHOLE_CLUSTER)
             _check_namespace_name(operation.namespace, empty=whole_cluster)
+    except _InvalidArgument as error:
+        return error.refusal
+    return None
+
+
+def check_place_operation(operation: RecordPlace | NoteTables | OrphanDropped) -> Refused | None:
+    """Return a refusal if a node's own operation on a place has an invalid argument, or else None.
+
+    The arguments come from a configuration file or a database, so they can be as wrong as those of a client.
+    """
+    try:
+        match operation:
+            case RecordPlace():
+                _check_target(operation.target)
+                _check_text("handler", operation.handler, HANDLER_BYTES_MAX)
+                _check_text("name", operation.name, RESOURCE_BYTES_MAX)
+                _check_text("location", operation.location, TARGET_BYTES_MAX)
+            case NoteTables():
+                _check_text("tables", operation.tables, TABLES_BYTES_MAX)
+            case OrphanDropped():
+                _check_text("resource", operation.resource, RESOURCE_BYTES_MAX)
+                _check_cleanup(operation.cleanup)
     except _InvalidArgument as error:
         return error.refusal
     return None
@@ -213,6 +242,8 @@ def _check_mutation(operation: Mutation, _: Bounds) -> None:
         _check_text("resource", operation.resource, RESOURCE_BYTES_MAX)
     if isinstance(operation, PlaceHold):
         _check_range("duration_ms", operation.duration_ms, 0, HOLD_MS_MAX)
+    if isinstance(operation, TrustTables | EndPlace):
+        _check_text("target", operation.target, TARGET_BYTES_MAX)
     _check_mutation_arguments(operation)
     if isinstance(operation, PlaceHold | ForgetResource | PauseCleanups | ResumeCleanups | CloseBreaker):
         _check_text("reason", operation.reason, REASON_BYTES_MAX, empty=True)
@@ -306,10 +337,25 @@ def _check_acquire(operation: AcquireLease, bounds: Bounds) -> None:
         _check_range("generation", operation.generation, 0, TOKEN_LIMIT)
     if operation.lost_generation:
         _check_range("lost_generation", operation.lost_generation, 0, TOKEN_LIMIT)
-    if operation.unkeep and operation.cleanup is None:
+    if operation.unkeep:
+        _check_unkeep(operation)
+    if operation.only_protects:
+        _check_protection(operation)
+
+
+def _check_unkeep(operation: AcquireLease) -> None:
+    if operation.cleanup is None:
         raise _InvalidArgument("unkeep", "requires a cleanup; specify the cleanup whose target was kept")
-    if operation.unkeep and operation.generation:
+    if operation.generation:
         raise _InvalidArgument("unkeep", "is given together with generation; give one of the two")
+
+
+def _check_protection(operation: AcquireLease) -> None:
+    """Validate an acquire whose lease only protects its target."""
+    if operation.cleanup is None or operation.later:
+        raise _InvalidArgument("only_protects", "requires exactly one cleanup, which names the target to protect")
+    if operation.unkeep or operation.is_drawn:
+        raise _InvalidArgument("only_protects", "is for a file that is only read, not for one that is new or unkept")
 
 
 _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {

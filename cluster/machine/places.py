@@ -1,0 +1,127 @@
+"""Records the *places*: folders, and prefixes in buckets, whose files are held by the rows of a database (I19).
+
+The state knows where rows decide, but not which files they hold. The leader asks the database when a cleanup is due.
+
+Invariants:
+- A record only protects: a leader that lacks the place's declaration cleans nothing there. Only an operator ends it.
+- When a place ends, no row can save its files any more. So every resource that would be cleaned there is kept.
+- A file that rows hold leaves no record behind, so the number of such files has no limit.
+"""
+
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine import endings, keeps, resources, sentences, transitions, validation
+from garbagetruck.cluster.machine.endings import End
+from garbagetruck.cluster.machine.model import ALREADY_GONE, Cause, RecordedPlace, Resource, ResourceKey, Why
+from garbagetruck.cluster.machine.operations import EndPlace, NoteTables, RecordPlace, TrustTables
+from garbagetruck.cluster.machine.outcomes import Acknowledged, PlaceEnded, Reason, Refused, build_quota_refusal
+from garbagetruck.cluster.machine.state import State
+
+PLACES_MAX = 1_000
+UNKNOWN_ACTOR = "an operator"
+"""FORMAT: who is recorded as having kept the resources of a place that ended, if the operation names nobody."""
+
+
+def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused:
+    """Record a place. If it is recorded already, only its location can change, as it does when a root moves."""
+    if refusal := validation.check_place_operation(operation):
+        return refusal
+    place = state.places.get(operation.target)
+    if place is None:
+        if len(state.places) >= PLACES_MAX:
+            return build_quota_refusal("the cluster", "places_max", PLACES_MAX, "end a declaration of references")
+        place = RecordedPlace(operation.target, operation.handler, operation.name, operation.location)
+    if (place.handler, place.name) != (operation.handler, operation.name):
+        why = f"{place.location} is recorded for the references {place.name!r} of handler {place.handler!r}"
+        return Refused(Reason.STORES_DIFFER, f"{why}; end those with `handler accept`", "target")
+    state.places.put(place.target, replace(place, location=operation.location))
+    return Acknowledged()
+
+
+def note_tables(state: State, operation: NoteTables) -> Acknowledged | Refused:
+    """Note the identity of a place's tables, and the time if it differs from the one that was noted before."""
+    if refusal := validation.check_place_operation(operation):
+        return refusal
+    place = state.places.get(operation.target)
+    if place is None:
+        return _build_not_recorded_refusal(operation.target)
+    is_rebuilt = place.tables not in ("", operation.tables)
+    rebuilt_ms = max(1, state.clock_ms) if is_rebuilt else place.rebuilt_ms
+    state.places.put(place.target, replace(place, tables=operation.tables, rebuilt_ms=rebuilt_ms))
+    return Acknowledged()
+
+
+def trust_tables(state: State, operation: TrustTables) -> Acknowledged | Refused:
+    """Forget what was noted about a place's tables, because an operator says that they have all of their rows."""
+    place = state.places.get(operation.target)
+    if place is None:
+        return _build_not_recorded_refusal(operation.target)
+    state.places.put(place.target, replace(place, tables="", rebuilt_ms=0))
+    return Acknowledged()
+
+
+def _build_not_recorded_refusal(target: str) -> Refused:
+    return Refused(Reason.STORES_DIFFER, f"{target!r} is not a recorded place; check `status` again", "target")
+
+
+# -- A file that rows hold ---------------------------------------------------------------------------------------------
+
+
+def forget_referenced(state: State, resource: Resource, because: str) -> None:
+    """Forget a resource and its remaining cleanups, because a row refers to one of its targets.
+
+    Only the history, which is outside the state, records this. If an earlier attempt may still take effect, an embargo
+    remains until that is over.
+    """
+    reason = because
+    if resource.if_gone is not ALREADY_GONE:
+        reason = f"{because}; an earlier attempt to delete it ended without a result"
+    why = Why(Cause.REFERENCED, reason=reason)
+    state.endings += endings.build_endings_for_remaining_cleanups(resource, state.clock_ms, End.KEPT, why)
+    resources.forget(state, resource, sentences.describe_referenced(because))
+    state.chronicles.discard(resource.key)
+
+
+# -- The end of a place ------------------------------------------------------------------------------------------------
+
+
+def end_place(state: State, operation: EndPlace) -> PlaceEnded:
+    """Remove a place, and keep the resources that would be cleaned in or around it. Repeating this changes nothing.
+
+    This scans all resources.
+    """
+    if state.places.discard(operation.target) is None:
+        return PlaceEnded(0)
+    owners = resources.find_overlapping_owners(state, operation.target)
+    endangered = [each for each in owners if state.will_be_cleaned(each)]
+    for each in endangered:
+        resources.mark_permanent(state, each, operation.actor or UNKNOWN_ACTOR)
+        if each.claim is None:  # A running attempt cannot be stopped: see `finish_keep_after_claim`.
+            _finish_keep(state, each)
+    return PlaceEnded(len(endangered))
+
+
+def finish_keep_after_claim(state: State, key: ResourceKey) -> bool:
+    """Keep what is left of a resource whose place ended during an attempt. Return True if it was such a resource.
+
+    Call this whenever a claim may have ended.
+    """
+    if key not in state.kept.rows or state.resources[key].claim is not None:
+        return False
+    _finish_keep(state, state.resources[key])
+    return True
+
+
+def _finish_keep(state: State, resource: Resource) -> None:
+    """Remember the targets of a resource that is marked as permanent, and forget it unless it is leased or held."""
+    keeps.remember(state, resource)
+    if resource.leases:
+        return
+    if resource.holds:
+        state.answers.discard(resource.key)
+        state.blocked.discard(resource.key)
+        transitions.cancel_cleanups(state, resource)
+        return
+    actor = state.kept[resource.key].holder
+    why = Why(Cause.KEPT, actor, "its place is no longer declared")
+    resources.forget_kept_resource(state, resource, sentences.describe_place_ended(actor), why)

@@ -1,0 +1,77 @@
+"""The rules for resources that *only protect*: those that a reader creates for a file that only rows hold (I19).
+
+Such a resource owns its target, so that a dropped row has to wait for the reader: see `dropped_rows`.
+
+Invariants:
+- Its cleanup never runs. It never becomes due, and it ends without a fingerprint or a row in the history.
+- A lease that only protects never changes what an existing resource would delete.
+- It becomes an ordinary resource only through a keep, or an acquire that names its cleanup in the ordinary way.
+- It is forgotten when its last lease and hold end, unless a holder may still be reading (I1). That is so if a renewed
+  lease has expired, or somebody else has released a lease. It then stays for as long as an ordinary orphan would be
+  left alone: for its grace, and while a brake applies. Its `due_ms` is the end of that wait, or 0 without one.
+"""
+
+from collections.abc import Collection
+
+from garbagetruck.base.waits import Wait
+from garbagetruck.cluster.machine import sentences, transitions
+from garbagetruck.cluster.machine.model import ORPHANED, CleanupSpec, EventType, Lapse, LeaseEnds, Resource
+from garbagetruck.cluster.machine.operations import AcquireLease
+from garbagetruck.cluster.machine.state import State
+
+BRAKE_CHECK_MS = 60_000
+"""How often a resource that only protects, and stays because of a brake, checks whether the brake still applies."""
+_WAITS_FOR_HOLDERS = frozenset({Wait.BRAKE, Wait.FLEET_BRAKE, Wait.SWEEP})
+
+Cleanups = tuple[CleanupSpec, ...]
+
+
+def covers_same_target(operation: AcquireLease, resource: Resource, requested: Cleanups) -> bool:
+    """Return True if either the request or the resource only protects a target, and the other one has that target.
+
+    Their cleanups then do not conflict, however else they differ.
+    """
+    if operation.only_protects:
+        return _has_target_of(resource.cleanups, requested[0])
+    return resource.only_protects and _has_target_of(requested, resource.cleanups[0])
+
+
+def _has_target_of(cleanups: Cleanups, other: CleanupSpec) -> bool:
+    return any(each.target == other.target for each in cleanups)
+
+
+def choose_new_cleanups(operation: AcquireLease, resource: Resource, requested: Cleanups) -> Cleanups:
+    """Return the cleanups that an acquire gives to an existing resource, if one of the two only protects.
+
+    The result is empty if the resource stays as it is. Otherwise the request decides whether it only protects.
+    """
+    if operation.only_protects:
+        return requested if resource.cleanup is None else ()
+    if requested and not _has_target_of(requested, resource.cleanups[0]):
+        return resource.cleanups  # The root has moved, and the resource goes on with its old target, like any other.
+    return requested
+
+
+def end_last_lease(state: State, resource: Resource, ends: LeaseEnds | None, grace_ends_ms: int) -> None:
+    """End the last lease of a resource that only protects, and forget the resource unless it is still needed."""
+    is_relied_on = ends is not None and ends.relied_until_ms > state.clock_ms
+    due_ms = 0
+    if is_relied_on or resource.lapse > Lapse.TIMER:
+        # Even without a grace, wait for a later batch. By then the brakes have counted the missing holder.
+        due_ms = max(grace_ends_ms, state.clock_ms + 1)
+    orphan = transitions.end_last_lease(state, resource, ends, None, grace_ms=resource.grace_ms, due_ms=due_ms)
+    forget_if_unused(state, orphan)
+
+
+def end_grace(state: State, orphan: Resource, stops: Collection[Wait]) -> None:
+    """End the wait for a holder that may still be reading, or prolong it if one of the `stops` is a brake."""
+    is_braked = not _WAITS_FOR_HOLDERS.isdisjoint(stops)
+    transitions.set_grace_end(state, orphan, state.clock_ms + BRAKE_CHECK_MS if is_braked else 0)
+    forget_if_unused(state, state.resources[orphan.key])
+
+
+def forget_if_unused(state: State, resource: Resource) -> None:
+    """Forget a resource that only protects, if it has no lease and no hold, and waits for no holder."""
+    if resource.state is ORPHANED and not resource.holds and not resource.due_ms:
+        transitions.remove(state, "forget", resource)
+        state.emit(EventType.RESOURCE_FORGOTTEN, *resource.key, detail=sentences.describe_only_protected())
