@@ -127,7 +127,7 @@ def compare_with_record(handler: str, sights: Sights, records: Records) -> Compa
             twin = None  # both handlers were in use before either store was recorded; see `find_duplicate_handlers`
         seen = replace(configured, spelling=_choose_stored_prefix(configured, known, twin))
         stores.append(seen)
-        if known is not None and _is_edited_statement(known, seen):
+        if known is not None and (_is_edited_statement(known, seen) or _is_edited_declaration(known, seen)):
             edited_statements.append(describe_store_change(known, seen))
         elif known is not None and (problem := describe_store_change(known, seen)):
             problems.append(problem)
@@ -184,6 +184,11 @@ def describe_store_change(known: StoreRecord, seen: StoreRecord) -> str:
         return f"{seen.place} is not the same store as before: its id is {seen.id or 'missing'}, and was {known.id}"
     if _is_edited_statement(known, seen):
         return f"{seen.place} has changed, so a cleanup could delete something else"
+    if _is_edited_declaration(known, seen):
+        return (
+            f"{seen.place} has changed in `columns`, `prefix`, `pending` or `except`, so a file that a row refers to"
+            " could be deleted"
+        )
     if seen.options != known.options:
         return f"its options for {seen.place} have changed, so a cleanup could delete something else"
     if seen.prefix != known.prefix:
@@ -192,7 +197,7 @@ def describe_store_change(known: StoreRecord, seen: StoreRecord) -> str:
 
 
 def name_edit(recorded: Stores, stores: Stores) -> str:
-    """Return "statement" or "options" if that is all that has changed in a handler's recorded stores.
+    """Return "statement", "declaration" or "options" if that is all that has changed in a handler's recorded stores.
 
     Return "" if nothing has changed, or if a store may have moved.
     """
@@ -202,6 +207,8 @@ def name_edit(recorded: Stores, stores: Stores) -> str:
     changed = [(known, seen) for known, seen in pairs if describe_store_change(known, seen)]
     if has_new_place or not changed or not all(_differs_only_in_options(*each) for each in changed):
         return ""
+    if all(_is_edited_declaration(*each) for each in changed):
+        return "declaration"
     return "statement" if all(_is_edited_statement(*each) for each in changed) else "options"
 
 
@@ -217,6 +224,13 @@ def _is_edited_statement(known: StoreRecord, seen: StoreRecord) -> bool:
     statement = known.name.removeprefix("statements.")
     is_statement = statement != known.name and known.place == seen.place == f"the statement {statement}"
     return is_statement and seen.options != known.options
+
+
+def _is_edited_declaration(known: StoreRecord, seen: StoreRecord) -> bool:
+    """Return True if both records describe one declaration of an `sql` handler's references, with different options."""
+    name = known.name.removeprefix("references.")
+    is_declaration = name != known.name and known.place == seen.place == f"the declaration {name}"
+    return is_declaration and seen.options != known.options
 
 
 def _was_symlink_repointed(known: StoreRecord, seen: StoreRecord) -> bool:

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from typing_extensions import override
 
+from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.handlers import AttemptError, convert_import_errors
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import (
@@ -74,6 +75,11 @@ class SqlHandler(Handler):
         self._stores = describe_stores(options, catalogue)
         self._run_blocking = run_blocking
         self._connections: Connections | None = None
+
+    @property
+    def declarations(self) -> Sequence[Declaration]:
+        """The places whose files are held by this database's rows, ordered by name."""
+        return self._catalogue.declarations
 
     @override
     def check(self) -> Sequence[str]:
@@ -121,8 +127,13 @@ class SqlHandler(Handler):
         """Raise `AttemptError` unless the database accepts at least one configured statement.
 
         One valid statement is enough, because an invalid statement fails only its own cleanups, and changes nothing.
+        A handler with declarations only needs a database that answers, because each decision verifies its own tables.
         """
         assert self._connections is not None, "the handler must be started first"
+        if self.declarations:
+            async with self._connections.transaction({}, readonly=True) as transaction:
+                await transaction.check_snapshot()
+            return
         problems: list[str] = []
         for statement in self._catalogue.statements.values():
             found = await _find_statement_problems(self._connections, statement)

@@ -43,6 +43,7 @@ from garbagetruck.cluster.handlers.sql.parameters import (
     normalize_value,
     read_sql,
 )
+from garbagetruck.cluster.handlers.sql.references.options import describe_store, read_declarations
 from garbagetruck.storage.postgres.address import Address
 
 CONNECTIONS_MAX = 100
@@ -103,7 +104,9 @@ class SqlOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
 
     dsn: str
     """The libpq connection URI, such as `postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE`."""
-    statements: dict[str, StatementOptions]
+    statements: dict[str, StatementOptions] = {}
+    references: dict[str, object] = {}
+    """The places whose files are held by rows, by name. `references/options.py` parses them."""
     password_file: str = ""
     """A file that contains only the password. It is read for every new connection, so the password can be rotated."""
     database: str = ""
@@ -326,13 +329,14 @@ class Statement:
 
 
 class Catalogue:
-    """The validated statements of one `sql` handler, by name. It performs no I/O."""
+    """The validated statements and declarations of one `sql` handler. It performs no I/O."""
 
     def __init__(self, handler: str, options: SqlOptions) -> None:
-        """Validate all configured statements. Raise `HandlerSettingsError` if one is invalid."""
-        if not 1 <= len(options.statements) <= STATEMENTS_MAX:
+        """Validate all statements and declarations. Raise `HandlerSettingsError` if one is invalid."""
+        is_idle = not options.statements and not options.references
+        if is_idle or len(options.statements) > STATEMENTS_MAX:
             problem = f"there are {len(options.statements)}"
-            remedy = f"register 1 to {STATEMENTS_MAX}"
+            remedy = f"register 1 to {STATEMENTS_MAX}" + (", or declare `references`" if is_idle else "")
             raise HandlerSettingsError(handler, "statements", problem, remedy)
         database = options.database or handler
         check_plain_name(handler, "database", database)
@@ -340,12 +344,16 @@ class Catalogue:
         self.statements = {
             name: _StatementParser(handler, name, each).parse() for name, each in options.statements.items()
         }
+        self.declarations = read_declarations(handler, options.references)
 
     def find_statement(self, given: Mapping[str, str]) -> Statement:
         """Return the statement that a cleanup's parameters select, or raise `InvalidParametersError`.
 
         The `statement` parameter is optional if only one statement is configured.
         """
+        if not self.statements:
+            remedy = "lease the file itself; this handler only tells which files its rows refer to"
+            raise InvalidParametersError(STATEMENT, "cannot be chosen, because the handler has none", remedy)
         known = ", ".join(self.statements)
         if STATEMENT not in given and len(self.statements) == 1:
             return next(iter(self.statements.values()))
@@ -504,7 +512,7 @@ _SCHEMA = re.compile(r'"((?:[^"]|"")*)"|([^\s,]+)')
 
 
 def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, ...]:
-    """Return one `Store` description for the database, and one for each statement.
+    """Return one `Store` description for the database, and one for each statement and declaration.
 
     The statements are included so that the cluster notices a change of their SQL, which decides what a pending cleanup
     deletes.
@@ -521,7 +529,7 @@ def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, .
             unless=normalize_sql(written.unless),
         )
         stores.append(Store(f"statements.{name}", f"the statement {name}", options=texts))
-    return tuple(stores)
+    return (*stores, *map(describe_store, catalogue.declarations))
 
 
 def _describe_database(address: Address, prefix: str) -> Store:
