@@ -89,7 +89,7 @@ def run_with_client(
                 return await work(truck)
             except (errors.ResourceNotFound, errors.CleanupNotFound) as error:
                 # For any other text, the node's guess may be another file than that in the current folder.
-                is_settled = "kept" in error.metadata and is_location(invocation.resource)
+                is_settled = {"kept", "place"} & error.metadata.keys() and is_location(invocation.resource)
                 if locates and not is_settled and (found := await locate_resource(invocation, truck)):
                     print_note(_describe_what_was_meant(*found))
                 raise
@@ -129,7 +129,17 @@ async def locate_resource(invocation: Invocation, truck: Truck) -> tuple[Invocat
                         with suppress(errors.NotFound, errors.PermissionDenied):
                             story = await client.resources.explain(name)
                             found.append((dataclasses.replace(there, resource=name), story))
-    return min(found, key=lambda each: (is_cleaned_or_untracked(each[1]), each[1].is_by_target), default=None)
+    return min(found, key=lambda each: _rank_story(each[1]), default=None)
+
+
+def _rank_story(story: Story) -> tuple[bool, bool, bool]:
+    """Return a key that sorts the story first which says most."""
+    return is_cleaned_or_untracked(story), story.is_by_target, is_only_about_rows(story)
+
+
+def is_only_about_rows(story: Story) -> bool:
+    """Return True if the namespace knows nothing of the explained file, so that only a database has answered."""
+    return bool(story.rows) and story.is_by_target and not (story.owner or story.kept)
 
 
 def is_cleaned_or_untracked(story: Story) -> bool:
@@ -147,6 +157,8 @@ def _describe_what_was_meant(there: Invocation, story: Story) -> str:
     """Return a sentence that says what `locate_resource` has found for a command that takes only a name."""
     if story.kept and story.resource is None:
         return f"{printable(there.resource)} is permanent, because it was kept: nothing cleans it, and a hold does not apply."
+    if story.rows and story.resource is None:
+        return f"{printable(there.resource)}: {printable(story.summary)}."
     if story.is_by_target and story.owner:
         owner = dataclasses.replace(there, resource=story.owner)
         return f"That is a path or URL, not a name. {describe_resource_location(owner, 'knows its resource as')}"

@@ -13,11 +13,11 @@ from typing import Any
 from garbagetruck.base.printing import printable
 from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cli.arguments.flags import Invocation
-from garbagetruck.cli.calling import is_cleaned_or_untracked, locate_resource, run_with_client
+from garbagetruck.cli.calling import is_cleaned_or_untracked, is_only_about_rows, locate_resource, run_with_client
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Fields, print_note
 from garbagetruck.client import Story, Truck
-from garbagetruck.client.errors import GarbageTruckError
+from garbagetruck.client.errors import GarbageTruckError, Refused
 
 
 async def locate_after_error(
@@ -106,6 +106,9 @@ async def print_owner_of_path(invocation: Invocation, truck: Truck) -> bool:
     if (found := await _find_story(invocation, truck)) is None:
         return False
     there, story = found
+    if is_only_about_rows(story):
+        print_note(f"{printable(there.resource)}: {printable(story.summary)}.")
+        return False
     name = story.owner or there.resource
     is_as_typed = (there.namespace, name) == (invocation.namespace, invocation.resource)
     if story.is_by_target or not is_as_typed:
@@ -115,6 +118,19 @@ async def print_owner_of_path(invocation: Invocation, truck: Truck) -> bool:
             f" in namespace {there.namespace}; see {format_inline_command(there, 'resource explain', name)}."
         )
     return True
+
+
+async def warn_that_rows_still_decide(truck: Truck, name: str) -> None:
+    """Before the cluster forgets a resource, warn about each of its files that a deleted row would still delete."""
+    with suppress(Refused):  # the command itself reports a missing resource or permission
+        story = await truck.resources.explain(name)
+        is_permanent = story.resource is None or bool(story.resource.kept_by)
+        for each in () if is_permanent else story.rows:
+            if not (each.is_folder or each.is_excepted):
+                print_note(
+                    f"Warning: rows hold the files of {printable(each.place)}, so {printable(each.target)} is still"
+                    " deleted after its last row has gone. Only a keep or a hold prevents that."
+                )
 
 
 async def _find_story(invocation: Invocation, truck: Truck) -> tuple[Invocation, Story] | None:

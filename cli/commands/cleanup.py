@@ -61,7 +61,7 @@ from garbagetruck.cli.commands.host_names import (
     sort_prefix_matches_first,
 )
 from garbagetruck.cli.exits import Exit
-from garbagetruck.cli.locating import hints_if_empty, print_hints_for_no_match
+from garbagetruck.cli.locating import hints_if_empty, print_hints_for_no_match, warn_that_rows_still_decide
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import TO_ERASE, add_full_commands, format_erasing_advice, format_inline_command
 from garbagetruck.cli.output.events import format_local_or_cluster_time
@@ -75,7 +75,7 @@ from garbagetruck.cli.output.render import (
     print_record,
     print_result,
 )
-from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Truck, Verdict
+from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Story, Truck, Verdict
 from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
 from garbagetruck.client.records.overview import Notice
 from garbagetruck.client.world import user_at_host
@@ -664,8 +664,9 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     trash.
 
     Holds, pauses, brakes and circuit breakers still apply, as does the remaining TTL of a lease that was released on
-    its holder's behalf. A kept resource is not deleted, and `keep_if` may still keep one. A new lease delays the
-    cleanup. If that lease was taken with --cleanup and without --existing, the grace applies again.
+    its holder's behalf. A kept resource is not deleted, and `keep_if` may still keep one. A file that a row holds
+    stays, also during the row's undo window. A new lease delays the cleanup. If that lease was taken with --cleanup and
+    without --existing, the grace applies again.
 
     A file without a lease is deleted even if a program is still writing to it, or still has it locked in a `with`
     block. The command and its dry run warn about the locks that the cluster knows of, but the cluster checks for locks
@@ -680,14 +681,12 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
         print_note(f"Things that were kept are not included, and stay. {TO_ERASE}")
         _apply_verdict_to_matching_cleanups(invocation, Verdict.NOW, reason, who)
         return
-    seen = run_with_client(invocation, lambda truck: _print_warnings_and_fetch_resource(truck, invocation))
+    seen, before = run_with_client(invocation, lambda truck: _print_warnings_and_fetch_resource(truck, invocation))
     with_resource = with_resource_context(invocation, resource, get_record_cleanups(seen))
-    targets = ", ".join(each.target for each in seen.steps) or seen.target or resource
     # The cluster refuses to clean a leased resource, so no warning is needed in that case.
     confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn
-    whom = seen.expected_end and seen.expected_end.asks_first
-    question = f" But {whom} is asked first, so it may stay." if whom else ""
-    confirm(printable(f"{targets} will be {EFFECTS[Verdict.NOW]}, {IN_USE_RISK}.{question}"))
+    why_it_stays = _describe_what_rows_protect(before)
+    confirm(printable(_describe_effect_of_now(seen, why_it_stays)))
 
     async def end_grace(truck: Truck) -> None:
         await truck.cleanups.now(resource, reason=reason, actor=who, generation=seen.generation)
@@ -699,14 +698,35 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
                     "Warning: the resource is not cleaned yet:"
                     f" {add_full_commands(with_resource, each.description, each.advice)}"
                 )
-            if _has_target_in_bucket(seen) and not obstacles:
+            if _has_target_in_bucket(seen) and not (obstacles or why_it_stays):
                 await _print_outcome_in_bucket(truck, invocation, resource)
 
     run_with_client(with_resource, end_grace)
-    if seen.state is ResourceState.DEAD_LETTER:
-        print_note(f"{format_inline_command(invocation, 'cleanup retry', resource)} erases it.")
+    if seen.state is ResourceState.DEAD_LETTER and not why_it_stays:
+        condition = ", unless a row holds it" if before and before.rows else ""
+        print_note(f"{format_inline_command(invocation, 'cleanup retry', resource)} erases it{condition}.")
     fields = {"resource": resource, "verdict": Verdict.NOW.value}
-    print_result(invocation.output, fields, "resource", f"ended the grace of {resource}")
+    outcome = ", but it is not deleted" if why_it_stays else ""
+    print_result(invocation.output, fields, "resource", f"ended the grace of {resource}{outcome}")
+
+
+def _describe_what_rows_protect(story: Story | None) -> str:
+    """Return a clause that says why rows prevent the explained resource's cleanup now, or "" if they do not."""
+    return next((each.description for each in (story.rows if story else ()) if each.is_held or each.is_folder), "")
+
+
+def _describe_effect_of_now(seen: Resource, why_it_stays: str) -> str:
+    targets = ", ".join(each.target for each in seen.steps) or seen.target or seen.name
+    if seen.only_protects:
+        return f"{targets} will not be deleted, because its resource only protects it."
+    effect = f"{EFFECTS[Verdict.NOW]}, {IN_USE_RISK}"
+    if why_it_stays:
+        return (
+            f"No command overrules a row, and {why_it_stays}. Only if that changes first, {targets} will be {effect}."
+        )
+    whom = seen.expected_end and seen.expected_end.asks_first
+    question = f" But {whom} is asked first, so it may stay." if whom else ""
+    return f"{targets} will be {effect}.{question}"
 
 
 def _has_target_in_bucket(record: Resource | PendingCleanup) -> bool:
@@ -732,13 +752,14 @@ def _point_to_old_versions(invocation: Invocation) -> None:
     print_note(f"If old versions remain in a bucket, {format_inline_command(invocation, 'cleanup history')} says so.")
 
 
-async def _print_warnings_and_fetch_resource(truck: Truck, invocation: Invocation) -> Resource:
-    """Print warnings about the resource that `cleanup now` was given, and then fetch the resource.
+async def _print_warnings_and_fetch_resource(truck: Truck, invocation: Invocation) -> tuple[Resource, Story | None]:
+    """Print warnings about the resource that `cleanup now` was given, and return it with its story, if there is one.
 
     There is a warning if its target is in a trash, was kept, may have been kept before a restore, or is locked. The
     warnings come first, because the fetch fails for a kept resource that the cluster has stopped tracking.
     """
     resource = invocation.resource
+    story = None
     with suppress(Refused):  # the `get` call below reports a missing resource or permission
         story = await truck.resources.explain(resource)
         if story.resource and story.resource.trash_until_wall_ms:
@@ -751,7 +772,7 @@ async def _print_warnings_and_fetch_resource(truck: Truck, invocation: Invocatio
         if story.resource and story.resource.in_doubt:
             print_note(f"Warning: {resource} is in doubt: a program may have kept it before the restore.")
         _warn_about_locks([await truck.cleanups.get(resource)])
-    return await truck.resources.get(resource)
+    return await truck.resources.get(resource), story
 
 
 def _warn_about_locks(chosen: Iterable[PendingCleanup]) -> None:
@@ -824,8 +845,17 @@ def retry(
     elif retarget:
         _retry_one_at_new_target(invocation, resource, reason, who)
     else:
-        run_with_client(invocation, lambda truck: truck.cleanups.retry(resource, actor=who))
+        run_with_client(invocation, lambda truck: _retry_one(truck, resource, who))
         print_result(invocation.output, {"resource": resource, "state": "due"}, "resource", f"{resource} is due again")
+
+
+async def _retry_one(truck: Truck, resource: str, actor: str) -> None:
+    story = None
+    with suppress(Refused):  # the retry reports a missing resource or permission
+        story = await truck.resources.explain(resource)
+    await truck.cleanups.retry(resource, actor=actor)
+    if why_it_stays := _describe_what_rows_protect(story):
+        print_note(f"Warning: the retry will not delete it: {printable(why_it_stays)}.")
 
 
 def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str, actor: str) -> None:
@@ -898,7 +928,12 @@ def discard(
         _apply_verdict_to_matching_cleanups(invocation, Verdict.ABANDONED, reason, who)
         return
     invocation.confirm(f"The cluster will forget {resource}, and will never clean it.")
-    run_with_client(invocation, lambda truck: truck.cleanups.discard(resource, reason=reason, actor=who))
+
+    async def discard_one(truck: Truck) -> None:
+        await warn_that_rows_still_decide(truck, resource)
+        await truck.cleanups.discard(resource, reason=reason, actor=who)
+
+    run_with_client(invocation, discard_one)
     print_result(invocation.output, {"resource": resource}, "resource", f"discarded the cleanup of {resource}")
 
 
@@ -931,12 +966,14 @@ def finish_by_hand(  # noqa: PLR0917  # typer reads flags from parameters
     verdict = Verdict.DONE if done else Verdict.ABANDONED
     meant = "you confirm that it is already gone" if done else "it stays as it is"
     invocation.confirm(f"The cluster will never clean the target of {resource}: {meant}.")
-    waits = run_with_client(
-        invocation,
-        lambda truck: truck.cleanups.settle(
-            resource, verdict, reason=reason, actor=actor or user_at_host(), generation=generation
-        ),
-    )
+
+    async def apply_verdict(truck: Truck) -> bool:
+        if abandoned:
+            await warn_that_rows_still_decide(truck, resource)
+        who = actor or user_at_host()
+        return await truck.cleanups.settle(resource, verdict, reason=reason, actor=who, generation=generation)
+
+    waits = run_with_client(invocation, apply_verdict)
     message = f"{resource} is {verdict}"
     if waits:
         message += " as soon as the running attempt can no longer delete anything; until then its name cannot be leased"

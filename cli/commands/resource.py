@@ -34,6 +34,7 @@ from garbagetruck.cli.calling import (
     PAGE_ITEMS_MAX,
     describe_resource_location,
     is_cleaned_or_untracked,
+    is_only_about_rows,
     list_across_namespaces,
     locate_resource,
     print_listing,
@@ -47,6 +48,7 @@ from garbagetruck.cli.locating import (
     locate_after_error,
     print_hints_for_no_match,
     warn_if_name_is_target,
+    warn_that_rows_still_decide,
 )
 from garbagetruck.cli.output import events, shapes
 from garbagetruck.cli.output.advice import (
@@ -341,6 +343,8 @@ def explain(invocation: Invocation, context: typer.Context, resource: NameOrPath
     It shows the resource's leases, cleanup attempts and keeps, what blocks its cleanup, and what operators did. This
     also works for some time after the cleanup. Given a path or a URL, it finds the resource, whatever its name is.
     Unless you name a namespace, it then also looks in the other namespaces that you may see.
+
+    For a file that rows hold, it asks the database which columns refer to the file, or when its undo window ends.
     """
     has_explicit_namespace = getattr(context.get_parameter_source("namespace"), "name", "") != "DEFAULT"
     is_text = invocation.output in {Output.TABLE, Output.WIDE}
@@ -352,6 +356,13 @@ def explain(invocation: Invocation, context: typer.Context, resource: NameOrPath
             found = await locate_after_error(invocation, truck, error)
             if found is None or (has_explicit_namespace and found[0].namespace != invocation.namespace):
                 raise
+            if not is_only_about_rows(found[1]):
+                print_note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
+            return found
+        if is_only_about_rows(story) and not has_explicit_namespace:
+            found = await locate_resource(invocation, truck)
+            if found is None or is_only_about_rows(found[1]):
+                return invocation, story
             print_note(f"This is {printable(found[0].resource)} in namespace {found[0].namespace}.")
             return found
         if (
@@ -404,9 +415,12 @@ def forget(
     The file or other target is not deleted. The command is refused if the resource has a hold, or is being cleaned.
     """
     invocation.confirm(f"The cluster will forget {resource}, and will never clean it.")
-    run_with_client(
-        invocation, lambda truck: truck.resources.forget(resource, reason=reason, generation=generation, force=force)
-    )
+
+    async def forget_resource(truck: Truck) -> None:
+        await warn_that_rows_still_decide(truck, resource)
+        await truck.resources.forget(resource, reason=reason, generation=generation, force=force)
+
+    run_with_client(invocation, forget_resource)
     print_result(invocation.output, {"resource": resource}, "resource", f"forgot {resource}")
 
 
@@ -530,6 +544,8 @@ def _resource_detail_lines(resource: Resource) -> list[str]:
         f"  cleanup {number} {each['handler']} on {each['target']}{shapes.format_step_outcome(each)}"
         for number, each in enumerate(shapes.to_json(resource).get("steps", ()), 1)
     ]
+    if resource.only_protects:
+        cleanup = f"none; it only protects {resource.target}"
     lines = steps or [f"  cleanup   {cleanup}"]
     lines.append(f"  token     {resource.fencing_token} (the resource was created with token {resource.generation})")
     if resource.state is not ResourceState.CLEANED:  # the record of a cleaned resource does not store the grace

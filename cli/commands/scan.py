@@ -29,7 +29,7 @@ from garbagetruck.cli.output.render import fail, format_local_time, print_note
 from garbagetruck.cli.output.shapes import format_utc_or_none
 from garbagetruck.cli.scan import guards, inputs, report
 from garbagetruck.cli.scan.bucket import open_bucket
-from garbagetruck.cli.scan.comparison import Advance, Comparison
+from garbagetruck.cli.scan.comparison import Advance, Comparison, OutsidePlacesError
 from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.guards import Doubt
 from garbagetruck.cli.scan.inputs import Input, Opened, Reading, References
@@ -99,7 +99,8 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     """Find files or objects that nothing refers to. It deletes nothing.
 
     A thing is reported as unexplained if it is old enough, the cluster neither tracks nor keeps it, and your references
-    do not mention it. References that match nothing are reported as missing. See `garbagetruck docs scan`.
+    do not mention it. References that match nothing are reported as missing. Where rows hold the files, the cluster
+    asks their database, so you need no references. See `garbagetruck docs scan`.
     """
     started_s = time.time()
     references = references or []
@@ -112,7 +113,7 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
     if argv and "--" not in context.meta["typed"][1]:
         raise typer.BadParameter(f"{argv[0]!r} is not the value of any flag; if it is a command, write it after --")
     if import_file:
-        _check_import_file(import_file, [*references, listing], has_references=bool(references or argv))
+        _check_import_file(import_file, [*references, listing])
     with treat_termination_as_interrupt(), _exit_on_scan_error(), ExitStack() as stack:
         used = list(inputs.open_references(references, argv or (), format, column or [], stack))
         started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
@@ -125,8 +126,8 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         else:
             store = ListedStore(listed.start_parsing(Input(listing, stack).file).rows, prefix)
         comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
-        with listed.convert_to_scan_errors(), _progress_bar("things") as advance:
-            run_with_client(invocation, partial(comparison.read_store, advance=advance))
+        with listed.convert_to_scan_errors():
+            _read_store(invocation, comparison, only_places=bool(import_file) and not used)
         trials = _compare_with_references(invocation, comparison, used, stack)
         _report_and_write_import_file(invocation, comparison, used, trials, import_file, allow or ())
 
@@ -162,13 +163,9 @@ def _check_placeholders(placeholders: set[str], *, is_bucket: bool) -> None:
         )
 
 
-def _check_import_file(file: str, read: list[str], *, has_references: bool) -> None:
+def _check_import_file(file: str, read: list[str]) -> None:
     path = Path(file)
-    if not has_references:
-        problem = (
-            f"needs references, because things that the cluster does not track may still be in use; {GIVE_REFERENCES}"
-        )
-    elif file == "-" or (os.path.lexists(path) and (path.is_symlink() or not path.is_file())):
+    if file == "-" or (os.path.lexists(path) and (path.is_symlink() or not path.is_file())):
         problem = f"{file} is not a regular file; specify another path"
     elif os.path.realpath(file) in [os.path.realpath(each) for each in read if each]:
         problem = f"{file} is an input of this scan; specify another file"
@@ -183,6 +180,22 @@ def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack)
     if prefix:
         raise typer.BadParameter("write a bucket's prefix into --bucket, as in s3://media/tmp/", param_hint="--prefix")
     return Objects(stack.enter_context(open_bucket(address, endpoint_url=endpoint_url)))
+
+
+def _read_store(invocation: Invocation, comparison: Comparison, *, only_places: bool) -> None:
+    """Read the store. With `only_places`, raise a usage error unless all of it lies in places whose files rows hold."""
+    try:
+        with _progress_bar("things") as advance:
+            run_with_client(invocation, partial(comparison.read_store, advance=advance, only_places=only_places))
+    except OutsidePlacesError:
+        problem = "needs references, because things that the cluster does not track may still be in use"
+        otherwise = "or scan only a place whose files rows hold"
+        raise typer.BadParameter(f"{problem}; {GIVE_REFERENCES}, {otherwise}", param_hint="--import-file") from None
+
+
+def _has_only_places(inventory: Inventory) -> bool:
+    """Return True if the database has been asked about everything that the scan has found."""
+    return bool(inventory.things) and all(each.is_in_place for each in inventory.things.values())
 
 
 def _compare_with_references(
@@ -250,7 +263,8 @@ def _report_and_write_import_file(
 
     Exit without writing the file if the result is unreliable for a reason that --allow does not cover.
     """
-    doubts = guards.find_reasons_to_distrust_scan(comparison.inventory) if used else {}
+    has_references = bool(used) or _has_only_places(comparison.inventory)
+    doubts = guards.find_reasons_to_distrust_scan(comparison.inventory) if has_references else {}
     if any(each.file and each.file.modified_s is None for each in used):
         doubts[Doubt.PIPE] = "references from a pipe may be incomplete if its writer failed; write the command after --"
     if problem := comparison.describe_uncertainty():
@@ -290,7 +304,10 @@ def _generate_scan_result_notes(comparison: Comparison, used: list[References]) 
     kinds = {each.kind for each in inventory.things.values()}
     if isinstance(comparison.store, Folder) and ThingClass.YOUNG in kinds and ThingClass.UNEXPLAINED not in kinds:
         yield "Note: a file also counts as young if it was recently copied, moved, linked, or given a new owner or mode"
-    if not used:
+    if in_places := sum(each.is_in_place for each in inventory.things.values()):
+        held = sum(each.is_held_by_rows for each in inventory.things.values())
+        yield f"Note: the database was asked about {counted(in_places, 'thing')} in places, and rows hold {held:,}"
+    if not (used or _has_only_places(inventory)):
         yield f"Note: without references, the things reported as unexplained may still be in use; {GIVE_REFERENCES}"
     if inventory.refused:
         reference, refusal = next(iter(inventory.refused.items()))

@@ -127,6 +127,9 @@ def restore(invocation: Chosen, root: RootFolder, paths: Paths = None) -> None:
 
     Nothing is overwritten. If the filters match several versions of a path, the newest comes back. The cluster does
     not track a restored thing until it is leased again.
+
+    If rows held the file, a tombstone in their database keeps rows from referring to it for up to a day after its
+    deletion. `resource explain PATH` shows that, and `garbagetruck docs undo` says how to lift it.
     """
     selection = invocation.build_selection(paths)
     dry_run = invocation.dry_run

@@ -209,6 +209,8 @@ def _suggest_diagnostic_command(error: errors.GarbageTruckError, invocation: Inv
         return f"check the current settings with {command} before you retry"
     if error.reason == "RESOURCE_NOT_FOUND" and {"kept", "owner"} & error.metadata.keys():
         return ""  # the message says what the name stands for
+    if error.reason == "RESOURCE_NOT_FOUND" and "place" in error.metadata and invocation.resource:
+        return f"{format_inline_command(invocation, 'resource explain', invocation.resource)} says what holds it"
     if error.reason in REMEDY_OF_RESOURCE and invocation.resource:
         command = format_inline_command(invocation, "resource get", invocation.resource)
         return f"{command} {REMEDY_OF_RESOURCE[error.reason]}"

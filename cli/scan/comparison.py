@@ -2,7 +2,7 @@
 
 A *reference* is a name that the application still uses, such as a path in its database. The steps are:
 
-1. List the store, and ask the cluster which things it tracks or has kept.
+1. List the store, and ask the cluster which things it tracks or has kept, and which are held by rows.
 2. Read the references, and match them to the things.
 3. Check the store again for things that changed in the meantime.
 4. Search the raw text of the references for the names of the remaining things.
@@ -14,6 +14,7 @@ step 1, its reference is already in every list that is read afterwards.
 
 import asyncio
 import json
+import os
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator
 from contextlib import aclosing
@@ -43,6 +44,11 @@ Advance = Callable[[int], None]
 PAGE_ROWS_MAX = 1_000
 KINDS = {Standing.TRACKED: ThingClass.TRACKED, Standing.KEPT: ThingClass.KEPT}
 IN_USE = (ThingClass.TRACKED, ThingClass.KEPT, ThingClass.REFERENCED)
+FOLDER_IN_PLACE = "a folder in a place whose files rows hold"
+
+
+class OutsidePlacesError(Exception):
+    """Raised if a scan that relies on the rows of places alone finds a thing outside them, or finds no place."""
 
 
 class Comparison:
@@ -83,8 +89,11 @@ class Comparison:
         a resource, and a restore from backup may have lost the record that it was kept.
         """
 
-    async def read_store(self, truck: Truck, advance: Advance) -> None:
-        """List the store, ask the cluster about each thing's target, and add the things to the inventory."""
+    async def read_store(self, truck: Truck, advance: Advance, *, only_places: bool = False) -> None:
+        """List the store, ask the cluster about each thing's target, and add the things to the inventory.
+
+        With `only_places`, raise `OutsidePlacesError` as soon as the rows cannot stand in for a list of references.
+        """
         await self._add_host_to_template(truck)
 
         async def inspect_page_of_targets(page: list[Row | Skipped]) -> Inspection:
@@ -96,10 +105,14 @@ class Comparison:
                 if answers and answers.keeps_since_ms >= self.keeps.keeps_since_ms:
                     self.keeps = answers
                 for row, found in zip((each for each in page if isinstance(each, Row)), answers, strict=True):
-                    self._add_row_to_inventory(row, found)
+                    if only_places and found.target and found.target not in answers.in_places:
+                        raise OutsidePlacesError(row.name)
+                    self._add_row_to_inventory(row, found, answers)
                 advance(len(page))
         if self.example is None:
             await self._validate_cleanup_with_dummy_name(truck)
+            if only_places and not self.keeps.in_places:
+                raise OutsidePlacesError
         if isinstance(self.store, ListedStore):
             self.inventory.skip_things_that_contain_others()
 
@@ -122,7 +135,7 @@ class Comparison:
         answers = await truck.inspect_targets(list(map(self._template.fill, links)))
         self._known_links += [row.name for row, found in zip(links, answers, strict=True) if found.standing in KINDS]
 
-    def _add_row_to_inventory(self, row: Row, found: TargetStanding) -> None:
+    def _add_row_to_inventory(self, row: Row, found: TargetStanding, answers: Inspection) -> None:
         if found.standing is Standing.INVALID:
             self.inventory.record_skipped_entry(row.name, found.problem, row.size)
             self._refusal = self._refusal or f"{row.name!r}: {found.problem}"
@@ -132,11 +145,25 @@ class Comparison:
             self._find_target_prefix(row, found.target)
         key = self._inventory_key_for_scanned_row(row, found.target)
         kind = KINDS.get(found.standing, self.inventory.classify_by_age(row.modified_s))
+        is_in_place = found.target in answers.in_places
+        is_held = found.target in answers.held_by_rows
+        if is_held and kind is ThingClass.KEPT:
+            kind = ThingClass.REFERENCED
+        if is_in_place and kind is ThingClass.UNEXPLAINED and self._is_listed_folder(row, found.target):
+            self.inventory.record_skipped_entry(row.name, FOLDER_IN_PLACE, row.size)
+            return
         if kind is ThingClass.UNEXPLAINED and len(self._name.fill(row).encode(errors="replace")) > RESOURCE_BYTES_MAX:
             self.inventory.record_skipped_entry(row.name, "too long for a resource's name", row.size)
             return
         line = self._format_import_line(row) if self._needs_fields and kind is ThingClass.UNEXPLAINED else b""
-        self.inventory.add(key, Thing(row.name, row.size, kind, import_line=line))
+        thing = Thing(row.name, row.size, kind, import_line=line, is_in_place=is_in_place, is_held_by_rows=is_held)
+        self.inventory.add(key, thing)
+
+    def _is_listed_folder(self, row: Row, target: str) -> bool:
+        """Return True if this machine can tell that a listing's entry is a folder. Other stores list no folders."""
+        if not (isinstance(self.store, ListedStore) and target.startswith("file:")):
+            return False
+        return row.name.endswith("/") or os.path.isdir(target.removeprefix("file:"))  # noqa: PTH112
 
     async def _validate_cleanup_with_dummy_name(self, truck: Truck) -> None:
         """Ask the cluster about a made-up name, to tell an empty store from a wrong --cleanup.
@@ -325,6 +352,9 @@ class Comparison:
 
         def is_used(target: str, in_doubt: bool) -> bool:
             key = self._inventory_key_for_reference(target)
+            thing = self.inventory.things.get(key)
+            if thing is not None and thing.is_held_by_rows and not in_doubt:
+                return False  # Its cleanup will leave it to its rows.
             if key in used:
                 return True
             return in_doubt and (key in above or not unlisted.isdisjoint((key, *parent_folders(key))))

@@ -51,6 +51,9 @@ class Thing(msgspec.Struct, gc=False):
     """The number (from 1) of the last list of references that named exactly this file, or 0 if no list did."""
     import_line: bytes = b""
     """The thing's line for the import file. It is stored only if it cannot be rebuilt from the name alone."""
+    is_in_place: bool = False
+    """True if the thing lies in a place whose files rows hold, so that the cluster has asked the database about it."""
+    is_held_by_rows: bool = False
 
     def mark_used(self, kind: ThingClass = ThingClass.REFERENCED) -> None:
         self.kind = min(self.kind, kind)
@@ -147,6 +150,7 @@ class Inventory:
         """
         known = self.things.setdefault(key, thing)
         known.kind = min(known.kind, thing.kind)
+        known.is_held_by_rows |= thing.is_held_by_rows
 
     def record_skipped_entry(self, name: str, why: str, size: int | None = None) -> None:
         self.skipped.add(printable(f"{name}: {why}"), size)

@@ -37,6 +37,8 @@ def build_report_fields(inventory: Inventory) -> dict[str, object]:
         "skipped": asdict(inventory.skipped),
         "prefixes": _group_by_prefix(inventory.things.values()),
         "unknown_sizes": sum(each.size is None for each in inventory.things.values()),
+        "in_places": sum(each.is_in_place for each in inventory.things.values()),
+        "held_by_rows": sum(each.is_held_by_rows for each in inventory.things.values()),
         "references": {
             "count": sum(each.count for each in inventory.lists),
             "outside": inventory.outside,

@@ -167,8 +167,9 @@ def reword_not_found(call: Call, machine: Machine, name: str, refused: Refused) 
         return refuse_with_finding(call, name, found)
     for subject in find_subjects_of_rows(call, machine, name):
         if not subject.is_folder and subject.tracking is rows.Tracking.UNTRACKED:
-            decides = f"rows decide about the files of {subject.place.location}, and no command overrules them"
-            return replace(refused, message=f"{refused.message}; {decides}", metadata=(("advice", "resource explain"),))
+            place = subject.place.location
+            message = f"{refused.message}; rows decide about the files of {place}, and no command overrules a row"
+            return replace(refused, message=message, metadata=(("place", place),))
     return refused
 
 

@@ -186,7 +186,9 @@ def _find_subjects_of_rows(
         targets = [meant.target]
     else:
         return owners.find_subjects_of_rows(call, view.machine, name)
-    return rows.find_subjects(call.node.references, view.machine, targets)
+    subjects = rows.find_subjects(call.node.references, view.machine, targets)
+    was_cleaned = isinstance(record or (meant and meant.owner), Tombstone)
+    return [dataclasses.replace(each, was_cleaned=was_cleaned) for each in subjects]
 
 
 def _describe_unseen_tracking(subject: rows.Subject) -> str:

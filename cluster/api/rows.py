@@ -43,6 +43,8 @@ class Subject:
     place: PlaceFacts
     tracking: Tracking
     is_folder: bool
+    was_cleaned: bool = False
+    """True if the explanation already says how the file's cleanup has ended."""
 
 
 # -- Finding and asking ------------------------------------------------------------------------------------------------
@@ -169,7 +171,9 @@ def _describe_file_without_holder(subject: Subject, holding: Holding) -> str:
     if subject.tracking is Tracking.TO_BE_CLEANED:
         outcome = ", and is deleted with it" if pending else " now"
         return rows + outcome + _describe_wait(subject.place)
-    return f"{rows}; if it exists, nobody will delete it, and `scan` finds it"
+    if subject.tracking is Tracking.UNTRACKED and not subject.was_cleaned:
+        return f"{rows}; if it exists, nobody will delete it, and `scan` finds it"
+    return rows if subject.was_cleaned else f"{rows}; if it exists, it stays"
 
 
 def _describe_wait(place: PlaceFacts) -> str:

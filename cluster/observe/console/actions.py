@@ -314,12 +314,14 @@ async def plan_remove_hold(visit: Visit) -> Plan:
     found, fields, back, seen = await _fetch_selected_resource(visit)
     others = sum(each.id != visit.get("hold") for each in found.holds)
     effects = [f"Afterwards {counted(found.lease_count, 'lease')} and {counted(others, 'hold')} protect the resource."]
-    if not (others or found.lease_count or found.kept_by):
+    if not (others or found.lease_count or found.kept_by or found.only_protects):
         effects.append(
             f"As soon as its grace is over, which may be now, its cleanup deletes {_format_remaining_targets(found)}."
         )
         effects.append("Targets that were kept are not deleted.")
         effects += _describe_questions([found])
+    elif found.only_protects and not (others or found.lease_count):
+        effects.append(f"If its last row has gone, {found.target} is deleted once the undo window is over.")
     run = _make_api_call_runner(
         visit, "The hold is removed", "ResourceService.Unhold", hold_id=visit.get("hold"), **fields
     )
@@ -333,6 +335,9 @@ async def plan_forget(visit: Visit) -> Plan:
         OFFERS["forget"].effect,
         f"This leaves {_format_remaining_targets(found)} behind, and nobody will clean it.",
     ]
+    story = await visit.call_or_none("ResourceService.Explain", **fields)
+    if story and not found.kept_by and any(not (each.is_folder or each.is_excepted) for each in story.rows):
+        effects[1] = f"Rows decide about {_format_remaining_targets(found)}: it is deleted after its last row has gone."
     if found.lease_count:
         effects.append(f"The resource is in use: this ends {counted(found.lease_count, 'lease')}.")
     options = {"generation": found.generation, "force": found.lease_count > 0, "reason": visit.get("reason")}

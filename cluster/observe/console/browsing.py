@@ -120,15 +120,19 @@ async def _look_up_exact_name(
 async def _look_up_path(visit: Visit, namespaces: ListPart, path: str) -> list[tuple[str, Any]]:
     """Return (namespace, `Explain` response) for each namespace that knows this path or URL under another name.
 
-    Only the first `EXACT_LOOKUP_NAMESPACES_MAX` namespaces are searched.
+    Only the first `EXACT_LOOKUP_NAMESPACES_MAX` namespaces are searched. If only rows know the file, every namespace
+    gives the same answer, which is returned once, with "" for its namespace.
     """
     found = []
+    from_rows = []
     for name, _ in namespaces.rows[:EXACT_LOOKUP_NAMESPACES_MAX]:
         if visit.is_allowed("read", name, path):
             story = await visit.call_or_none("ResourceService.Explain", namespace=name, resource=path)
-            if story and (story.is_by_target or story.owner):
+            if story and story.rows and story.is_by_target and not (story.owner or story.kept):
+                from_rows = [("", story)]
+            elif story and (story.is_by_target or story.owner or (story.rows and not story.resource.state)):
                 found.append((name, story))
-    return found
+    return found or from_rows
 
 
 async def namespaces(visit: Visit) -> Context:

@@ -1,0 +1,267 @@
+"""What `explain`, predictions, operators' commands, the console and `scan` say of a file in a place."""
+
+import asyncio
+import json
+from contextlib import nullcontext
+
+import pytest
+
+from garbagetruck.base.references import Holding, PlaceFacts
+from garbagetruck.base.units import DAY_MS
+from garbagetruck.cluster.api import rows
+from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.references import NoReferences, RowsUnavailable
+from garbagetruck.v1 import resource_pb2
+from tests.unit.api.callers import Caller, file, grant
+from tests.unit.api.stand import closed, refusal, stand
+from tests.unit.cli.running import as_printed, fields, output_of
+from tests.unit.observe.site import add_namespace, served
+
+PLACE = PlaceFacts(
+    handler="app", name="photos", location="/srv/p/", target="file:/srv/p", is_declared=True, is_recorded=True
+)
+HOLDINGS = {
+    "row": Holding(columns=("photos.key", "avatars.key")),
+    "undo": Holding(undo_left_ms=2 * DAY_MS),
+    "over": Holding(undo_left_ms=0),
+    "excess": Holding(undo_left_ms=0, awaits_approval=True),
+    "default": Holding(is_excepted=True),
+    "pending": Holding(pending_columns=("photos.key",)),
+    "gone": Holding(has_tombstone=True),
+}
+HELD = ["default", "excess", "over", "row", "undo"]
+ASKED = "the database is asked first"
+
+
+class OnePlace(NoReferences):
+    """The place `/srv/p/`, whose database has `HOLDINGS`."""
+
+    def __init__(self):
+        self.problem = ""
+        self.hangs = False
+        self.questions = []
+
+    def list_places(self):
+        return [PLACE]
+
+    def find_place_of(self, target):
+        return PLACE if target.startswith(f"{PLACE.target}/") else None
+
+    def find_place_within(self, target):
+        return PLACE if f"{PLACE.target}/".startswith(f"{target}/") else None
+
+    async def look_up(self, targets):
+        self.questions.append(targets)
+        if self.hangs:
+            await asyncio.Event().wait()
+        if self.problem:
+            raise RowsUnavailable("app", self.problem)
+        return {each: HOLDINGS.get(each.removeprefix(f"{PLACE.target}/"), Holding()) for each in targets}
+
+
+@pytest.fixture
+async def site(monkeypatch):
+    # Commands run in a thread here, which cannot handle signals.
+    monkeypatch.setattr("garbagetruck.cli.commands.scan.treat_termination_as_interrupt", nullcontext)
+    async with served() as built:
+        built.place = built.api.backend.references = OnePlace()
+        yield built
+
+
+async def orphan(site, name, *paths):
+    await site.lease(name, *paths, grace_ms=600_000, release=True)
+
+
+# -- Explaining --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("name", "words", "typed"),
+    [
+        ("row", "refers to it in photos.key and avatars.key", {"columns": ["photos.key", "avatars.key"]}),
+        ("undo", "its undo window lasts for 2d more", {"undo_left_ms": 2 * DAY_MS}),
+        ("over", "its undo window is over, so it is cleaned", {"undo_left_ms": 0}),
+        ("excess", "until `handler approve app`", {"awaits_approval": True}),
+        ("default", "`except`", {"is_excepted": True}),
+        ("pending", "only a pending row names it", {"pending_columns": ["photos.key"]}),
+        ("gone", "it was deleted, and a tombstone", {"has_tombstone": True}),
+        ("stray", "nobody will delete it", {"undo_left_ms": None, "problem": None}),
+    ],
+)
+async def test_explain_says_what_holds_an_untracked_file(site, name, words, typed):
+    story = await fields(site.api, f"resource explain /srv/p/{name}")
+    (said,) = story["rows"]
+    assert words in story["summary"]
+    assert said.items() >= (typed | {"is_held": name in HELD, "place": "/srv/p/"}).items()
+    assert words in (await site.get(f"/resources?q=/srv/p/{name}")).text
+
+
+async def test_a_file_outside_places_is_explained_as_before(site):
+    await orphan(site, "other", "srv/photo")
+    assert "rows" not in await fields(site.api, "resource explain /srv/photo")
+    await output_of(site.api, "resource explain /srv/px", 4)
+    assert not site.place.questions
+
+
+async def test_explain_says_why_the_database_cannot_be_asked(site, monkeypatch):
+    site.place.problem = "the connection was refused"
+    story = await fields(site.api, "resource explain /srv/p/row")
+    assert story["rows"][0]["problem"] == "the connection was refused"
+    assert "cannot be asked: the connection was refused" in story["summary"]
+    site.place.hangs = True
+    monkeypatch.setattr(rows, "TIMEOUT_SHARE", 0.001)
+    assert "has not answered within" in await output_of(site.api, "resource explain /srv/p/row")
+
+
+async def test_a_tracked_file_has_its_rows_by_name_and_by_path(site):
+    await orphan(site, "photo", "srv/p/row")
+    await orphan(site, "draft", "srv/p/pending")
+    for text in "photo", "/srv/p/row":
+        assert "a row refers to it" in await output_of(site.api, f"resource explain {text}")
+    assert "and is deleted with it" in await output_of(site.api, "resource explain draft")
+    page = await site.get("/r/default/photo")
+    assert "Rows decide when it goes" in page.text
+    assert "photos.key" in page.text
+
+
+async def test_a_kept_file_outlives_its_row(site):
+    lease = await site.lease("photo", "srv/p/undo")
+    await Caller(site.api.channel)("Release", lease_id=lease.id, keep_resource=True)
+    said = await output_of(site.api, "resource explain /srv/p/undo")
+    assert "a kept file outlives its row" in said
+    assert "undo window" not in said
+
+
+async def test_a_deletion_in_another_namespace_is_still_found(site):
+    await add_namespace(site, "media")
+    await site.lease("old", "srv/p/stray", namespace="media", release=True)
+    site.wait(2_001)
+    due = site.machine.resource("media", "old")
+    (claim,) = site.api.gateway.apply(ClaimCleanup("media", "old", due.generation, due.revision, "n1", 5_000, "id"))
+    site.api.gateway.apply(ReportCleanup("media", "old", claim.token, ReportResult.DONE))
+    said = await output_of(site.api, "resource explain /srv/p/stray")
+    assert "it was the target of resource 'old'" in said
+    assert "nobody will delete it" not in said
+    assert (await site.get("/resources?q=/srv/p/stray")).text.count("That is a path") == 1
+    assert (await site.get("/resources?q=/srv/p/row")).text.count("That is a path") == 1
+
+
+async def test_only_a_caller_who_may_know_the_file_learns_of_its_rows(tmp_path):
+    grants = (
+        grant("ann", "admin", ["*"], cleanups=["*"])
+        + grant("owner", "client", ["default"], cleanups=["file:/srv/p/"], resources=["own/"])
+        + grant("stranger", "client", ["default"], cleanups=["file:/elsewhere/"])
+    )
+    async with stand(access=closed(tmp_path, grants)) as api:
+        place = api.backend.references = OnePlace()
+        ann, owner, stranger = (Caller(api.channel, each) for each in ("ann", "owner", "stranger"))
+        for method in "Explain", "GetResource":
+            told = await refusal(stranger.start(method, resource="/srv/p/row"))
+            assert told.reason == "RESOURCE_NOT_FOUND"
+            assert "rows" not in told.message
+        assert not place.questions
+        assert (await owner("Explain", resource="/srv/p/row")).rows[0].columns
+        await ann.acquire("secret", cleanup=file("srv/p/stray"))
+        summary = (await owner("Explain", resource="/srv/p/stray")).summary
+        assert "that you may not see" in summary
+        assert "secret" not in summary
+        assert "nobody will delete" not in summary
+
+
+# -- Predictions and commands ------------------------------------------------------------------------------------------
+
+
+async def test_the_database_is_asked_before_the_first_of_several_cleanups(site):
+    await orphan(site, "both", "thumbnail", "srv/p/stray")
+    await orphan(site, "plain", "srv/plain")
+    assert (await fields(site.api, "resource get both"))["expected_end"]["asks_first"] == "the database"
+    assert f"1 cleaned within 1h, 0 held back; 1 may stay, because {ASKED}" in await output_of(
+        site.api, "cleanup preview"
+    )
+    assert (await site.get("/resources")).text.count(ASKED) == 1
+
+
+async def test_a_folder_around_a_place_is_not_said_to_go(site):
+    await orphan(site, "all", "srv")
+    for line in "resource explain all", "cleanup now all --reason x --yes":
+        assert "no folder in or around that place is deleted" in await output_of(site.api, line)
+    assert not site.place.questions
+
+
+@pytest.mark.parametrize("name", HELD)
+async def test_cleanup_now_does_not_promise_to_overrule_a_row(site, name):
+    await orphan(site, "photo", f"srv/p/{name}")
+    said = await output_of(site.api, "cleanup now photo --reason x --yes")
+    assert "No command overrules a row" in said
+    assert "but it is not deleted" in said
+
+
+@pytest.mark.parametrize("line", ["cleanup now {} --reason x --yes", "cleanup retry {}", "resource get {}"])
+async def test_a_command_on_an_untracked_file_points_to_its_rows(site, line):
+    said = await output_of(site.api, line.format("/srv/p/row"), 4)
+    assert "no command overrules a row" in said
+    assert "/srv/p/row` says what holds it" in said
+
+
+async def test_forgetting_is_not_said_to_protect_a_file(site):
+    await orphan(site, "photo", "srv/p/row")
+    said = await output_of(site.api, "resource forget photo --reason x --yes")
+    assert "is still deleted after its last row has gone" in said
+
+
+# -- Scanning ----------------------------------------------------------------------------------------------------------
+
+
+async def inspect(site, *paths):
+    request = resource_pb2.InspectTargetsRequest(items=[file(each) for each in paths])
+    return await site.api.resources.InspectTargets(request)
+
+
+async def test_an_older_scan_takes_what_rows_hold_as_kept(site):
+    answer = await inspect(site, *(f"srv/p/{each}" for each in HELD), "srv/p/pending", "srv/other", "srv", "srv/p")
+    names = [resource_pb2.Standing.Name(each).removeprefix("STANDING_") for each in answer.standings]
+    assert names == ["KEPT"] * len(HELD) + ["UNTRACKED"] * 2 + ["INVALID"] * 2
+
+
+async def test_a_request_asks_the_database_once(site):
+    await inspect(site, *(f"srv/p/{each}" for each in range(1_000)))
+    assert list(map(len, site.place.questions)) == [1_000]
+
+
+async def scan(site, folder, paths, flags="", exits=0):
+    (folder / "all.csv").write_text("name,modified\n" + "".join(f"{each},2001-01-01T00:00:00Z\n" for each in paths))
+    listing = f"--listing {folder}/all.csv --listing-column name --cleanup file:path={{name}}"
+    line = f"garbagetruck scan {listing} --import-file {folder}/found {flags} -o json"
+    return await as_printed(f"{line} --endpoints 127.0.0.1:{site.api.port}", exits)
+
+
+async def test_a_scan_of_a_place_needs_no_references(site, tmp_path):
+    report = json.loads((await scan(site, tmp_path, [f"srv/p/{each}" for each in (*HELD, "stray")])).stdout)
+    assert (report["referenced"]["count"], report["held_by_rows"], report["in_places"]) == (5, 5, 6)
+    assert [json.loads(each)["resource"] for each in (tmp_path / "found").read_text().splitlines()] == ["srv/p/stray"]
+
+
+async def test_a_scan_beyond_a_place_needs_references(site, tmp_path):
+    assert "needs references" in (await scan(site, tmp_path, ["srv/p/row", "srv/other"], exits=2)).stderr
+    assert not (tmp_path / "found").exists()
+
+
+async def test_a_scan_distrusts_a_place_in_which_rows_hold_little(site, tmp_path):
+    assert "--allow majority" in (await scan(site, tmp_path, ["srv/p/a", "srv/p/b", "srv/p/row"], exits=5)).stderr
+
+
+async def test_a_scan_fails_if_the_database_cannot_be_asked(site, tmp_path):
+    site.place.problem = "the connection was refused"
+    ran = await scan(site, tmp_path, ["srv/p/stray"], "--timeout 1s", exits=None)
+    assert ran.exit_code
+    assert "the connection was refused" in ran.stderr
+    assert not (tmp_path / "found").exists()
+
+
+async def test_a_file_that_a_row_holds_is_not_on_trial(site, tmp_path):
+    await orphan(site, "held", "srv/p/row")
+    await orphan(site, "loose", "srv/p/stray")
+    (tmp_path / "used").write_text("srv/p/row\nsrv/p/stray\n")
+    ran = await scan(site, tmp_path, ["srv/p/row", "srv/p/stray"], f"--references {tmp_path}/used")
+    assert [each["resource"] for each in json.loads(ran.stdout)["on_trial"]] == ["loose"]
