@@ -223,6 +223,8 @@ class SyncCleanups(SyncWrapper[Cleanups]):
     """Close a handler's circuit breaker. See `Cleanups.close_breaker`."""
     accept_stores = make_blocking(Cleanups.accept_stores)
     """Let handlers delete in their changed folders or buckets. See `Cleanups.accept_stores`."""
+    approve = make_blocking(Cleanups.approve)
+    """Show or approve what waits for an operator in a handler's places. See `Cleanups.approve`."""
     set_fleet_brake = make_blocking(Cleanups.set_fleet_brake)
     """Configure the cluster-wide brake on cleanups. See `Cleanups.set_fleet_brake`."""
 

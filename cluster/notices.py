@@ -167,18 +167,21 @@ def list_overdue_cleanups(
     Rows that deserve a warning come first, and then those with the longest wait. Rows beyond `OVERDUE_ROWS_MAX` are
     merged into one row for each reason, with an empty namespace.
 
-    `leader` is the leader's status, which is the only source of information about missing handlers and workers. `sees`
-    selects the namespaces that the reader may see.
+    `leader` is the leader's status, which is the only source of information about missing handlers and workers, and
+    about blocked places. `sees` selects the namespaces that the reader may see.
     """
     missing: dict[str, Wait] = {}
+    blocked_places: tuple[str, ...] = ()
     if leader is not None:
+        if leader.places:
+            blocked_places = tuple(each.target for each in leader.places if each.target and each.is_blocked)
         missing |= {handler: Wait.NO_WORKER for handler, _ in leader.absent_workers}
         missing |= {handler: Wait.HANDLER_DISABLED for handler, _ in leader.disabled_handlers}
         missing |= {handler: Wait.UNKNOWN_HANDLER for handler, _ in leader.unknown_handlers}
     discarding = None if leader is None else leader.discarding_handlers
-    stuck_since_ms = machine.stuck_since_ms(missing, discarding)
+    stuck_since_ms = machine.stuck_since_ms(missing, discarding, blocked_places)
     rows = []
-    for (name, reason), since_ms in machine.due_since_ms(missing).items():
+    for (name, reason), since_ms in machine.due_since_ms(missing, blocked_places).items():
         if sees(name):
             stuck_ms = clock_ms - stuck_since_ms.get((name, reason), clock_ms)
             rows.append(Overdue(name, reason, max(0, clock_ms - since_ms), max(0, stuck_ms)))
@@ -199,13 +202,14 @@ def held_back_notices(
     absent_workers: Iterable[tuple[str, int]] = (),
     *,
     discarding: Collection[str] = (),
+    of_places: Collection[Notice] = (),
     may_name: Callable[[str], bool] = lambda _: False,
 ) -> Iterator[Notice]:
     """Yield a notice for everything that holds cleanups back, except the holds that users place on single resources.
 
     Each of `disabled_handlers` is (handler, reason, the command that resumes its cleanups or ""). `discarding` names
-    the handlers that discard the cleanups of absent hosts. `may_name` returns whether the reader may see the names of
-    the resources in a namespace.
+    the handlers that discard the cleanups of absent hosts. `of_places` has the notices about places whose files are
+    held by rows. `may_name` returns whether the reader may see the names of the resources in a namespace.
     """
     yield from _build_pause_notices(machine, clock_ms)
     yield from _build_lost_keep_notices(machine, may_name)
@@ -231,7 +235,11 @@ def held_back_notices(
         )
     for handler, number in absent_workers:
         yield _build_missing_worker_notice(handler, number, discards=handler in discarding)
+    yield from of_places
     yield from _build_unfinished_cleanup_notices(machine)
+    # A blocked place postpones its cleanups too. Those do not go on by themselves, and no handler has put them off.
+    if not any(each.kind == Wait.PLACE for each in of_places):
+        yield from _build_postponed_notices(machine)
 
 
 def build_missing_target_notices(machine: Queries, *, with_names: bool) -> Iterator[Notice]:
@@ -651,7 +659,7 @@ def _build_open_breaker_notices(machine: Queries, clock_ms: int) -> Iterator[Not
 
 
 def _build_unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
-    """Yield notices about single cleanups that cannot finish, such as dead letters and postponed cleanups."""
+    """Yield notices about single cleanups that cannot finish, such as dead letters."""
     for name in (each.name for each in machine.namespaces()):
         usage = machine.usage(name)
         yield from _build_refused_holder_notices(machine, name, usage)
@@ -663,6 +671,9 @@ def _build_unfinished_cleanup_notices(machine: Queries) -> Iterator[Notice]:
             yield Notice(Wait.CONTAINS_KEPT, text, _command("cleanup preview", "-n", name), namespace=name)
         if usage.dead_letters:
             yield _build_dead_letter_notice(machine, name, usage.dead_letters)
+
+
+def _build_postponed_notices(machine: Queries) -> Iterator[Notice]:
     summary = machine.summary()
     if summary.postponed:
         text = f'handlers say "not yet" to {counted(summary.postponed, "cleanup")}'

@@ -1,7 +1,6 @@
-"""`garbagetruck handler`: show the leader's handlers and their workers, and accept stores that have moved."""
+"""`garbagetruck handler`: show the leader's handlers, accept stores that have moved, and approve deletions."""
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -10,6 +9,7 @@ from garbagetruck.base.commands import flag_words
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command
 from garbagetruck.cli.calling import run_with_client
+from garbagetruck.cli.commands import handler_places
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, Fields, print_data, print_list, print_note, print_rows
 from garbagetruck.cli.output.shapes import to_json
@@ -31,6 +31,8 @@ def _describe_handler_problem(row: Fields) -> str | None:
         return f"disabled: {row['disabled_because']}"
     if row["breaker_open"]:
         return "breaker open"
+    if any(each["blocked_because"] for each in row["places"]):
+        return "a place is blocked"
     if row["absent_host_count"]:
         return f"no worker on {counted(row['absent_host_count'], 'host')}"
     return "no worker" if row["waiting_for_worker"] else None
@@ -77,6 +79,7 @@ def list_(invocation: Invocation) -> None:
     elif invocation.output in {Output.TABLE, Output.WIDE}:
         _print_detail_table(invocation.output, rows, "workers", "worker_count", WORKER_COLUMNS)
         _print_detail_table(invocation.output, rows, "absent_hosts", "absent_host_count", ABSENT_COLUMNS)
+        handler_places.print_places(invocation, rows)
         for row in rows:
             if row["waiting_for_worker"]:
                 list_command = format_inline_command(
@@ -97,13 +100,17 @@ def accept_moved_stores(
 
     The cluster records the locations and statements that the nodes have now. Existing resources are cleaned with them,
     and kept things stay protected at a new location. All voters that are up must see the same.
+
+    If a declaration of references was removed, the command names its place, ends it, and keeps what is tracked there.
     """
-    run_with_client(invocation, lambda truck: _print_changes(truck, handlers))
+    ending = run_with_client(invocation, lambda truck: _print_changes(truck, handlers))
     invocation.confirm(
         f"The cleanups of {', '.join(handlers)} will delete as they are configured now, even for existing resources."
     )
-    accepted = run_with_client(invocation, lambda truck: truck.cleanups.accept_stores(*handlers))
+    accepted = run_with_client(invocation, lambda truck: truck.cleanups.accept_stores(*handlers, end_places=ending))
     print_list(invocation.output, "handlers", [*map(to_json, accepted)], ACCEPTED_COLUMNS, "name")
+    for line in (line for each in accepted for line in handler_places.describe_accepted_places(each)):
+        print_note(line)
     for place in (place for each in accepted for place in each.keeps_lost):
         print_note(
             f"Warning: the cluster no longer knows what was kept in {place}. If you moved kept things from there to"
@@ -111,12 +118,35 @@ def accept_moved_stores(
         )
 
 
-async def _print_changes(truck: Truck, names: Sequence[str]) -> None:
-    """Print why each of these handlers is disabled, which tells what `handler accept` is about to accept."""
-    with suppress(GarbageTruckError):  # only notes depend on this read
-        for each in await truck.handlers():
-            if each.name in names and each.disabled_because:
-                print_note(f"{each.name}: {each.disabled_because}")
+async def _print_changes(truck: Truck, names: Sequence[str]) -> list[str]:
+    """Print what `handler accept` is about to accept, and return the targets of the places that it said will end."""
+    try:
+        handlers = await truck.handlers()
+    except GarbageTruckError:
+        return []  # The cluster refuses to end a place that was not shown.
+    ending = []
+    for each in (each for each in handlers if each.name in names):
+        if each.disabled_because:
+            print_note(f"{each.name}: {each.disabled_because}")
+        for place in each.places:
+            if place.removed:
+                print_note(handler_places.describe_ending(place))
+                ending.append(place.target)
+            elif place.rebuilt_wait_ms:
+                print_note(handler_places.describe_wait_at_stake(place))
+    return ending
+
+
+@command(app, "approve", MUTATION, CONFIRMATION, examples=["garbagetruck handler approve app"])
+def approve(
+    invocation: Invocation, handler: Annotated[str, typer.Argument(metavar="HANDLER", help="Name of an sql handler.")]
+) -> None:
+    """Confirm that many rows were deleted on purpose, so that their files may go.
+
+    The command shows the values that rows have dropped beyond rows_max, and any wait after tables were created again.
+    It approves only what it has shown. Each file still stays for its undo window.
+    """
+    handler_places.approve_places(invocation, handler)
 
 
 async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:

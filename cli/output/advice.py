@@ -38,6 +38,7 @@ NEEDS_CONFIRMATION = (
     "cleanup now",
     "cleanup close-breaker",
     "handler accept",
+    "handler approve",
 )
 """The suggested commands that may ask for confirmation."""
 NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")

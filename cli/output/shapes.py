@@ -125,6 +125,7 @@ SHAPES: Mapping[type, Shape] = {
     client.HistoryGap: Shape(moment=_format_with_milliseconds),
     client.Namespace: Shape(renamed={"name": "namespace"}, null_if_empty="pause_reason"),
     client.Handler: Shape(null_if_empty="name kind disabled_because"),
+    client.HandlerPlace: Shape(null_if_empty="target blocked_because"),
     client.Worker: Shape(null_if_empty="name host grant"),
     client.ClusterStatus: Shape(
         renamed={"leader_id": "leader"},

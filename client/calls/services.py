@@ -32,6 +32,7 @@ from garbagetruck.client.records.overview import (
     Identity,
     Limits,
     Namespace,
+    PlaceApproval,
 )
 from garbagetruck.client.records.story import Story
 from garbagetruck.client.records.translate import (
@@ -908,13 +909,16 @@ class Cleanups(Service):
             reason=reason,
         )
 
-    async def accept_stores(self, *handlers: str, timeout: float | None = None) -> tuple[AcceptedStores, ...]:
+    async def accept_stores(
+        self, *handlers: str, end_places: Sequence[str] = (), timeout: float | None = None
+    ) -> tuple[AcceptedStores, ...]:
         """Confirm that the data of these handlers has moved to the stores that are now configured for them.
 
         The cluster records the new stores, and cleans existing resources there.
 
         Args:
             *handlers: The handlers' names.
+            end_places: The targets of the places that may be ended, which `Truck.handlers` shows as `removed`.
             timeout: The timeout in seconds, retries included. None uses the client's default.
 
         Returns:
@@ -922,11 +926,43 @@ class Cleanups(Service):
 
         Raises:
             StoresDiffer: No majority of the voting nodes answered, or those that answered see different stores.
+                Or a place would be ended that `end_places` does not name.
         """
         answer = await self._caller.mutate(
-            lambda stubs: stubs.cleanup.AcceptStores, timeout, cleanup_pb2.AcceptStoresRequest, handlers=handlers
+            lambda stubs: stubs.cleanup.AcceptStores,
+            timeout,
+            cleanup_pb2.AcceptStoresRequest,
+            handlers=handlers,
+            end_places=end_places,
         )
         return records_from_messages(AcceptedStores, answer.message.handlers)
+
+    async def approve(
+        self, handler: str, shown: Sequence[PlaceApproval] | None = None, *, timeout: float | None = None
+    ) -> tuple[PlaceApproval, ...]:
+        """Show what waits for an operator in a handler's places, or approve what an earlier call has shown.
+
+        Args:
+            handler: The handler's name.
+            shown: Results of an earlier call, which are approved. With None, the call changes nothing.
+            timeout: The timeout in seconds, retries included. None uses the client's default.
+
+        Returns:
+            Without `shown`, what waits. With it, the `values` and `rebuilt_ms` that this call has approved.
+        """
+        send = self._caller.read if shown is None else self._caller.mutate
+        approvals = [
+            cleanup_pb2.Approval(name=each.name, token=each.token, rebuilt_ms=each.rebuilt_ms) for each in shown or ()
+        ]
+        answer = await send(
+            lambda stubs: stubs.cleanup.Approve,
+            timeout,
+            cleanup_pb2.ApproveRequest,
+            handler=handler,
+            dry_run=shown is None,
+            approvals=approvals,
+        )
+        return records_from_messages(PlaceApproval, answer.message.places)
 
     async def set_fleet_brake(
         self,

@@ -13,16 +13,14 @@ from garbagetruck.cluster.api.call import STALE, Call, expect_outcome, require
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.api.pages import next_page_token, page_size, parse_name_page_token
 from garbagetruck.cluster.api.status import cluster_status
-from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.errors import StorageAway
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord, UnknownSnapshot, Verified
 from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
-from garbagetruck.cluster.machine.operations import AddMember, RecordStores, RemoveMember, SetLimits
+from garbagetruck.cluster.machine.operations import AddMember, RemoveMember, SetLimits
 from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged
-from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
 from garbagetruck.cluster.status import NodeStatus
-from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2
+from garbagetruck.v1 import cluster_pb2, header_pb2
 
 PEER_TIMEOUT_S = 1.0
 """The timeout for fetching another node's status, unless the caller's deadline is nearer.
@@ -48,7 +46,7 @@ def snapshot_message(record: SnapshotRecord) -> cluster_pb2.Snapshot:
 async def get_status(call: Call, _request: cluster_pb2.GetStatusRequest) -> cluster_pb2.GetStatusResponse:
     view = await call.read(STALE)
     members = view.machine.members()
-    statuses = await _fetch_all_statuses(call, members, check=True)
+    statuses = await fetch_all_statuses(call, members, check=True)
     view = await call.read(STALE)
     return cluster_pb2.GetStatusResponse(status=cluster_status(call, view, members, statuses))
 
@@ -76,27 +74,6 @@ async def remove_member(call: Call, request: cluster_pb2.RemoveMemberRequest) ->
     await _require_quorum_after_removal(call, request.member_id, view.machine.members())
     outcome = expect_outcome((await call.commit((operation,)))[0], MemberChanged)
     return cluster_pb2.RemoveMemberResponse(member=member_message(outcome.member))
-
-
-async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) -> cleanup_pb2.AcceptStoresResponse:
-    """Record the stores that the nodes currently see as the correct stores of the named handlers.
-
-    This method belongs to CleanupService. It is in this module because it queries all members.
-    """
-    call.check_item_count("handlers", len(request.handlers))
-    machine = (await call.read()).machine
-    if refusal := machine.check_feature_level((RecordStores(0, "", "", ()),)):
-        raise errors.from_refusal(refusal)
-    members = machine.members()
-    statuses = await _fetch_all_statuses(call, members)
-    known = {name: None for status in statuses.values() for name, _ in status.stores}
-    if (unknown := next((each for each in request.handlers if each not in known), None)) is not None:
-        raise errors.unknown_handler(unknown[:HANDLER_BYTES_MAX], tuple(known), field="handlers")
-    report = StoreReport(members, statuses, "")
-    found = [report.build_accepted_stores_record(each, machine.stores()) for each in dict.fromkeys(request.handlers)]
-    if rows := tuple(row for row, accepted_stores in found if accepted_stores.changed):
-        await call.submit(RecordStores(call.entered_ms, "", call.resolve_actor_name(), rows), Acknowledged)
-    return cleanup_pb2.AcceptStoresResponse(handlers=[accepted_stores for _, accepted_stores in found])
 
 
 async def transfer_leadership(
@@ -200,7 +177,7 @@ async def _require_quorum_after_removal(call: Call, member_id: str, members: tup
     remaining = [member for member in voters if member.id != member_id]
     if not remaining or len(remaining) == len(voters):
         return
-    statuses = await _fetch_all_statuses(call, members)
+    statuses = await fetch_all_statuses(call, members)
     reachable = [member.id for member in remaining if member.id in statuses]
     if len(reachable) <= len(remaining) // 2:
         silent = ", ".join(member.id for member in remaining if member.id not in statuses)
@@ -213,7 +190,7 @@ async def _require_quorum_after_removal(call: Call, member_id: str, members: tup
         )
 
 
-async def _fetch_all_statuses(
+async def fetch_all_statuses(
     call: Call, members: tuple[MemberRecord, ...], *, check: bool = False
 ) -> dict[str, NodeStatus]:
     """Fetch the status of all members concurrently, and return it by node id. Members that time out are left out.

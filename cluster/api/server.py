@@ -30,7 +30,9 @@ from garbagetruck.cluster.access.certificates import Certificates
 from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, WORK, Mode, token_proof
 from garbagetruck.cluster.access.guard import Access, Credentials
 from garbagetruck.cluster.api import (
+    acceptance,
     access,
+    approvals,
     audit,
     cleanup,
     cluster,
@@ -120,7 +122,8 @@ METHODS: Mapping[str, Row] = {
     "CleanupService.SetFleetBrake": (cleanup.set_fleet_brake, ADMINISTERS_CLUSTER),
     "CleanupService.Preview": (cleanup.preview, READS),
     "CleanupService.ListHandlers": (worker.list_handlers, ANY_GRANT),
-    "CleanupService.AcceptStores": (cluster.accept_stores, ADMINISTERS_CLUSTER),
+    "CleanupService.AcceptStores": (acceptance.accept_stores, ADMINISTERS_CLUSTER),
+    "CleanupService.Approve": (approvals.approve, ADMINISTERS_CLUSTER),
     "WorkerService.Poll": (worker.poll, Right((WORK,), Scope.ANYWHERE, waits=True)),
     "WorkerService.Begin": (worker.begin, WORKS),
     "WorkerService.Answer": (worker.answer, WORKS),

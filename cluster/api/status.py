@@ -13,6 +13,7 @@ from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
+from garbagetruck.cluster.api.place_report import PlaceProblem, PlaceReport
 from garbagetruck.cluster.api.restarts import restart_warnings
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
@@ -54,12 +55,15 @@ def cluster_status(
     report = StoreReport(members, statuses, header.leader_id)
     disabled = dict(report.warnings(view.machine.stores()))
     warnings.extend(disabled)
+    of_places = PlaceReport(view.machine, members, statuses, header.leader_id).list_problems()
+    warnings.extend(each.to_warning() for each in of_places if each.is_fault)
     warnings.extend(access_warnings(statuses.values()))
     warnings.extend(feature_level_warnings(members, view.machine.feature_level))
     differences = notices.digest_mismatch_warnings(view.machine.latest_digest_mismatch(), statuses)
     warnings.extend(differences)
     keeps = dict(notices.warn_about_keep_retention(view.machine, view.clock_ms)) if header.cluster_id else {}
     advised = {each.warning: advice for each, advice in disabled.items()} | differences | keeps
+    advised |= {each.text: each.advice for each in of_places}
     status = cluster_pb2.ClusterStatus(
         cluster_id=header.cluster_id,
         healthy=not warnings,
@@ -76,7 +80,7 @@ def cluster_status(
         quorum=build_message(cluster_pb2.Quorum, _compute_quorum_status(members, statuses, header.leader_id)),
     )
     add_counts_and_limits(status, view.machine, view.clock_ms)
-    add_notices(status.cleanup, view, statuses.get(header.leader_id), report, call.rights.effective_grant)
+    add_notices(status.cleanup, view, statuses.get(header.leader_id), report, of_places, call.rights.effective_grant)
     status.cleanup.unknown_handlers.extend(unknown_handlers(statuses.values()))
     add_removed_bytes(
         status.cleanup,
@@ -87,6 +91,7 @@ def cluster_status(
     restarts = list(restart_warnings(statuses, call.node.access.wall_ms()))
     warnings.extend(restarts)
     _mark_unsafe_to_stop(status.quorum, restarts, with_cause=call.rights.may_see(""))
+    warnings.extend(each.to_warning() for each in of_places if not each.is_fault)
     warnings.extend(handler_warnings(statuses.values()))
     warnings.extend(_reused_root_warnings(view.machine))
     warnings.extend(report.duplicate_handler_warnings())
@@ -354,6 +359,7 @@ def add_notices(
     view: ReadView,
     leader: NodeStatus | None,
     report: StoreReport,
+    of_places: Sequence[PlaceProblem],
     effective_grant: Grant,
 ) -> None:
     """Add the notices about delayed and ineffective cleanups to the status.
@@ -373,6 +379,7 @@ def add_notices(
         disabled,
         absent,
         discarding=leader.discarding_handlers if leader else (),
+        of_places=[each.to_notice() for each in of_places if each.holds_back],
         may_name=lambda name: effective_grant.can(READ) and effective_grant.covers(name),
     )
     for messages, found, sees in (

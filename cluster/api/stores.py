@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from garbagetruck.base.commands import argument_words, decode_words, encode_words, format_inline
 from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.cluster.api import errors
-from garbagetruck.cluster.machine.model import HandlerStores, MemberRecord, MemberRole
+from garbagetruck.cluster.machine.model import HandlerStores, MemberRecord, MemberRole, StoreRecord
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.store_comparison import (
@@ -20,6 +20,9 @@ from garbagetruck.cluster.store_comparison import (
     name_edit,
 )
 from garbagetruck.v1 import cleanup_pb2
+
+DECLARATION = "references."
+"""How the name of a declaration's store begins."""
 
 
 class StoreReport:
@@ -99,18 +102,22 @@ class StoreReport:
             message = (
                 f"the voting nodes that responded {problem} stores of the handler {handler!r}: {listing}; see `status`"
             )
-            raise errors.from_refusal(
-                Refused(Reason.STORES_DIFFER, message, "handlers", metadata=(("advice", "status"),))
-            )
+            raise build_disagreement_error(message)
         before = records[handler].stores if handler in records else ()
         changed = not {*stores} <= {*before}
         spellings = {each.spelling for each in stores}
-        return build_updated_record(handler, records, stores, only=changed), cleanup_pb2.AcceptedStores(
+        row = build_updated_record(handler, records, stores, only=changed)
+        remaining = tuple(each for each in row.stores if each in stores or not is_declaration(each))
+        return HandlerStores(handler, remaining, row.revision), cleanup_pb2.AcceptedStores(
             name=handler,
-            changed=changed,
+            changed=changed or remaining != row.stores,
             places=_store_locations(stores),
             keeps_lost=[each.place for each in before if changed and each.prefix and each.spelling not in spellings],
         )
+
+    def lacks_handler(self, handler: str) -> bool:
+        """Return True if a majority of the voters answered, and no node that answered has the handler."""
+        return self._has_majority and not any(handler in dict(each.stores) for each in self._statuses.values())
 
     def _describe_choice(self, handler: str, records: Records) -> str:
         """Say when to undo the change of a handler's stores, and when to accept it. The command must follow."""
@@ -138,6 +145,15 @@ class StoreReport:
         """
         is_disabled = (handler in dict(self._statuses[voter].disabled_handlers) for voter in self._voters)
         return bool(self._agreed_stores(handler)) and all(is_disabled)
+
+
+def build_disagreement_error(message: str) -> errors.CallError:
+    return errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "handlers", metadata=(("advice", "status"),)))
+
+
+def is_declaration(store: StoreRecord) -> bool:
+    """Return True if the store stands for one declaration of an `sql` handler's references."""
+    return store.name.startswith(DECLARATION) and not store.prefix
 
 
 def _store_locations(stores: Stores) -> list[str]:

@@ -14,6 +14,8 @@ from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.cluster.access.grants import READ
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call, require
+from garbagetruck.cluster.api.cluster import fetch_all_statuses
+from garbagetruck.cluster.api.place_report import PlaceReport
 from garbagetruck.cluster.gateway import WorkerRefused
 from garbagetruck.cluster.machine.model import worker_prefix
 from garbagetruck.cluster.machine.outcomes import NO_RETRY
@@ -78,12 +80,26 @@ async def answer(call: Call, request: worker_pb2.AnswerRequest) -> worker_pb2.An
 async def list_handlers(call: Call, request: cleanup_pb2.ListHandlersRequest) -> cleanup_pb2.ListHandlersResponse:
     response: cleanup_pb2.ListHandlersResponse = await _forward_to_leader(call, request)
     effective_grant = call.rights.effective_grant
-    usable = [
-        each for each in response.handlers if not effective_grant.handlers or each.name in effective_grant.handlers
-    ]
-    if not (effective_grant.can(READ) and effective_grant.covers("")):
+    sees_all = effective_grant.can(READ) and effective_grant.covers("")
+    handlers = await _add_places(call, response.handlers) if sees_all else response.handlers
+    usable = [each for each in handlers if not effective_grant.handlers or each.name in effective_grant.handlers]
+    if not sees_all:
         usable = [cleanup_pb2.Handler(name=each.name, kind=each.kind, per_host=each.per_host) for each in usable]
     return cleanup_pb2.ListHandlersResponse(handlers=usable)
+
+
+async def _add_places(call: Call, handlers: Iterable[cleanup_pb2.Handler]) -> Iterable[cleanup_pb2.Handler]:
+    """Return the handlers with their places. A handler that the leader lacks is added if it has a place."""
+    if not call.node.references.list_places():
+        return handlers
+    members = call.node.machine.members()
+    statuses = await fetch_all_statuses(call, members)
+    machine = (await call.read()).machine
+    report = PlaceReport(machine, members, statuses, call.node.gateway.header().leader_id)
+    by_name = {each.name: each for each in handlers}
+    for name, place in report.build_place_messages():
+        by_name.setdefault(name, cleanup_pb2.Handler(name=name)).places.append(place)
+    return [by_name[name] for name in sorted(by_name)]
 
 
 async def _forward_to_leader(call: Call, request: Message) -> Any:

@@ -157,7 +157,7 @@ FORMS = (
     # Places whose files are held by rows
     Form(163, 13, op.RecordPlace, "location"),
     Form(164, 13, op.NoteTables, "tables"),
-    Form(165, 13, op.TrustTables, "target"),
+    Form(165, 13, op.TrustTables, "rebuilt_ms"),
     Form(166, 13, op.EndPlace, "target"),
     Form(167, 13, op.OrphanDropped, "cleanup"),
     # Pauses, brakes and settings

@@ -31,16 +31,19 @@ RETRY_LAG_MS_MAX = 60_000
 """How long a retry may be overdue before its host is assumed to have no worker."""
 
 
-def oldest_due_times(state: State, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
+def oldest_due_times(
+    state: State, missing: Mapping[str, Wait], blocked_places: tuple[str, ...]
+) -> dict[tuple[str, Wait], int]:
     """Return, for each (namespace, reason for waiting), the time at which the longest-waiting cleanup became due.
 
-    `missing` maps each handler that cannot run to the reason why.
+    `missing` maps each handler that cannot run to the reason why. `blocked_places` has the targets of the places in
+    which the leader cleans nothing.
     """
-    return _earliest_time_by_wait_reason(state, _oldest_waiting_cleanup_per_group(state), missing)
+    return _earliest_time_by_wait_reason(state, _oldest_waiting_cleanup_per_group(state), missing, blocked_places)
 
 
 def oldest_stuck_times(
-    state: State, missing: Mapping[str, Wait], discarding: Container[str] | None
+    state: State, missing: Mapping[str, Wait], discarding: Container[str] | None, blocked_places: tuple[str, ...]
 ) -> dict[tuple[str, Wait], int]:
     """Return, for each (namespace, reason for waiting), since when the oldest stuck cleanup has been waiting.
 
@@ -64,20 +67,31 @@ def oldest_stuck_times(
             )
         if is_stuck:
             stuck.append((resource, own_reason, max(due_ms, _brake_or_restore_wait_end_ms(state, resource))))
-    return _earliest_time_by_wait_reason(state, stuck, missing)
+    return _earliest_time_by_wait_reason(state, stuck, missing, blocked_places)
 
 
 def _earliest_time_by_wait_reason(
-    state: State, candidates: Iterable[tuple[Resource, Wait, int]], missing: Mapping[str, Wait]
+    state: State,
+    candidates: Iterable[tuple[Resource, Wait, int]],
+    missing: Mapping[str, Wait],
+    blocked_places: tuple[str, ...],
 ) -> dict[tuple[str, Wait], int]:
     """Return the earliest time among the candidates for each (namespace, reason for waiting)."""
     found: dict[tuple[str, Wait], int] = {}
     for resource, own_reason, since_ms in candidates:
-        key = resource.namespace, _effective_wait_reason(state, resource, own_reason, missing)
+        reason = _effective_wait_reason(state, resource, own_reason, missing)
+        if blocked_places and reason is Wait.NOT_YET and _is_in_place(resource, blocked_places):
+            reason = Wait.PLACE
+        key = resource.namespace, reason
         # Skip times in the future, which occur while the grace period after a hold is still running.
         if since_ms <= found.get(key, state.clock_ms):
             found[key] = since_ms
     return found
+
+
+def _is_in_place(resource: Resource, places: tuple[str, ...]) -> bool:
+    """Return True if one of the resource's cleanups would delete within one of these places."""
+    return any(each.target.startswith(f"{place}/") for each in resource.cleanups for place in places)
 
 
 def _wait_ends_without_operator(

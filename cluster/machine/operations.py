@@ -613,6 +613,8 @@ class TrustTables(OnCluster, frozen=True):
     """End the wait that follows a rebuild of a place's tables. The next identity that is noted counts as the first."""
 
     target: str
+    rebuilt_ms: int = 0
+    """If set, end only the wait that began at this time, and go on noticing every later rebuild."""
 
 
 class EndPlace(OnCluster, frozen=True):

@@ -52,11 +52,17 @@ def note_tables(state: State, operation: NoteTables) -> Acknowledged | Refused:
 
 
 def trust_tables(state: State, operation: TrustTables) -> Acknowledged | Refused:
-    """Forget what was noted about a place's tables, because an operator says that they have all of their rows."""
+    """End the wait after a rebuild of a place's tables, because an operator says that they have all of their rows."""
     place = state.places.get(operation.target)
     if place is None:
         return _build_not_recorded_refusal(operation.target)
-    state.places.put(place.target, replace(place, tables="", rebuilt_ms=0))
+    if not operation.rebuilt_ms:
+        state.places.put(place.target, replace(place, tables="", rebuilt_ms=0))
+    elif place.rebuilt_ms in (0, operation.rebuilt_ms):
+        state.places.put(place.target, replace(place, rebuilt_ms=0))
+    else:
+        why = f"the tables of {place.location} were created once more, so the wait goes on; check `status` again"
+        return Refused(Reason.STORES_DIFFER, why, "rebuilt_ms")
     return Acknowledged()
 
 
@@ -92,13 +98,17 @@ def end_place(state: State, operation: EndPlace) -> PlaceEnded:
     """
     if state.places.discard(operation.target) is None:
         return PlaceEnded(0)
-    owners = resources.find_overlapping_owners(state, operation.target)
-    endangered = [each for each in owners if state.will_be_cleaned(each)]
+    endangered = list_endangered_resources(state, operation.target)
     for each in endangered:
         resources.mark_permanent(state, each, operation.actor or UNKNOWN_ACTOR)
         if each.claim is None:  # A running attempt cannot be stopped: see `finish_keep_after_claim`.
             _finish_keep(state, each)
     return PlaceEnded(len(endangered))
+
+
+def list_endangered_resources(state: State, target: str) -> list[Resource]:
+    """Return the resources that would be cleaned in or around a place. This scans all resources."""
+    return [each for each in resources.find_overlapping_owners(state, target) if state.will_be_cleaned(each)]
 
 
 def finish_keep_after_claim(state: State, key: ResourceKey) -> bool:

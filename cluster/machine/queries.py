@@ -34,6 +34,7 @@ from garbagetruck.cluster.machine import (
     membership,
     obstacles,
     overdue,
+    places,
     quarantine,
     scale_ins,
     sweep,
@@ -824,6 +825,10 @@ class Queries:
         """Return the places whose files are held by rows, in the order in which they were recorded."""
         return tuple(self._state.places.rows.values())
 
+    def count_resources_of_place(self, target: str) -> int:
+        """Return how many resources the end of this place would keep. This scans all resources."""
+        return len(places.list_endangered_resources(self._state, target))
+
     def find_place_of(self, target: str) -> RecordedPlace | None:
         """Return the nearest recorded place that contains `target`. A place does not contain itself."""
         return self._state.places.find_around(target)
@@ -1160,21 +1165,24 @@ class Queries:
         """
         return any(self._state.ready.hosts()) or next(_claimable_namespaces(self._state), None) is not None
 
-    def due_since_ms(self, missing: Mapping[str, Wait]) -> dict[tuple[str, Wait], int]:
+    def due_since_ms(
+        self, missing: Mapping[str, Wait], blocked_places: tuple[str, ...] = ()
+    ) -> dict[tuple[str, Wait], int]:
         """Return when the oldest unfinished cleanup first fell due, by (namespace, reason for the delay).
 
-        `missing` maps each handler that cannot run to the reason.
+        `missing` maps each handler that cannot run to the reason. `blocked_places` has the targets of the places in
+        which the leader cleans nothing.
         """
-        return lateness.oldest_due_times(self._state, missing)
+        return lateness.oldest_due_times(self._state, missing, blocked_places)
 
     def stuck_since_ms(
-        self, missing: Mapping[str, Wait], discarding: Container[str] | None
+        self, missing: Mapping[str, Wait], discarding: Container[str] | None, blocked_places: tuple[str, ...] = ()
     ) -> dict[tuple[str, Wait], int]:
         """Return since when the oldest stuck cleanup has been waiting, by (namespace, reason for the delay).
 
         A cleanup is stuck if its delay is not intended, and will not end by itself. See `lateness` for the parameters.
         """
-        return lateness.oldest_stuck_times(self._state, missing, discarding)
+        return lateness.oldest_stuck_times(self._state, missing, discarding, blocked_places)
 
     def oldest_claimable_age_ms(self, clock_ms: int) -> int:
         """Return how long the oldest cleanup that could be claimed now has been due, or 0 if there is none.

@@ -68,6 +68,8 @@ class Wait(StrEnum):
     HOLD = "hold", EndedBy.PERSON, "waits for a hold to end"
     HOLDER_REFUSED = "holder_refused", EndedBy.PERSON
     DEAD_LETTER = "dead_letter", EndedBy.PERSON, "waits for an operator"
+    PLACE = "place", EndedBy.PERSON, "waits for its place"
+    APPROVAL = "approval", EndedBy.PERSON, "waits for an approval"
     KEPT = "kept", EndedBy.PERSON, "never: it is kept"
     CONTAINS_KEPT = "contains_kept", EndedBy.PERSON, "contains something kept"
     NO_CLEANUP = "no_cleanup", EndedBy.HOLDER, "has no cleanup"

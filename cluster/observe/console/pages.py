@@ -75,6 +75,8 @@ NOTICES = {
         "Some orphans stay, because they contain something kept",
         "Nothing inside these orphans is deleted. Either erase each orphan completely, or forget it.",
     ),
+    Wait.PLACE: ("Nothing is deleted in a place", "Its files stay until the cluster can tell which of them rows hold."),
+    Wait.APPROVAL: ("Many rows were deleted", "Their files stay until somebody approves."),
     Wait.NOT_YET: ("Some cleanups are postponed", ""),
     "finds_nothing": (
         "Cleanups find nothing to delete",
@@ -84,6 +86,7 @@ NOTICES = {
 """The (title, advice) to show for each `CleanupNotice.kind`. The advice explains the effect on data, and what to do."""
 BRAKE_WAITS = ended_by(EndedBy.BRAKE)
 HANDLER_WAITS = ended_by(EndedBy.HANDLER)
+PLACE_WAITS = (Wait.PLACE, Wait.APPROVAL)
 ALSO_WARNINGS = (Wait.UNKNOWN_HANDLER, Wait.HANDLER_DISABLED)
 """The kinds of cleanup notice that the cluster's status also reports as warnings."""
 ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "Close the breaker")}
@@ -191,7 +194,9 @@ WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE
 def list_all_problems(status: Any) -> list[Problem]:
     """Return the cluster's warnings and cleanup notices from a `ClusterStatus`, the most severe first."""
     notices = [each for each in list_cleanup_problems(status.cleanup) if each.kind not in ALSO_WARNINGS]
-    return sorted(list_cluster_problems(status) + notices, key=_severity_sort_key)
+    noticed = {each.description for each in notices}
+    warnings = [each for each in list_cluster_problems(status) if each.description not in noticed]
+    return sorted(warnings + notices, key=_severity_sort_key)
 
 
 def list_cluster_problems(status: Any) -> list[Problem]:
@@ -223,7 +228,7 @@ def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
             words = decode_words(each.go_on)
             session_ids = " ".join(words[words.index("-n") + 2 :])
             button = build_url("/do/close-silent", ns=each.namespace, sessions=session_ids), "End the wait…"
-        elif each.kind in HANDLER_WAITS:
+        elif each.kind in HANDLER_WAITS or each.kind in PLACE_WAITS:
             button = build_url("/handlers", name=each.handler), "Show the handler"
         elif each.kind == "finds_nothing":
             button = build_url("/history", ns=each.namespace), "Show the targets"
@@ -246,6 +251,8 @@ def _iter_notice_commands(notice: Any) -> Iterator[tuple[str, str]]:
         yield "Once nobody needs the waiting resources, end the wait with", _format_command(notice.go_on)
     if notice.kind == Wait.SILENT and notice.go_on:
         yield "The command for that is", _format_command(notice.go_on)
+    if notice.kind in PLACE_WAITS and notice.go_on:
+        yield "In full:", _format_command(notice.go_on)
 
 
 def _format_command(field: str) -> str:
@@ -411,6 +418,8 @@ def _describe_handler_status(handler: Any) -> tuple[str, str]:
         (handler.disabled_because, "disabled", "warn"),
         (any(each.contested for each in handler.workers), "host id used twice", "warn"),
         (handler.breaker_open, "breaker open", "warn"),
+        (any(each.blocked_because for each in handler.places), "a place is blocked", "warn"),
+        (any(each.awaiting_approval for each in handler.places), "needs an approval", "warn"),
         (handler.kind == "worker" and not handler.worker_count, "no worker", "warn" if handler.waiting else "note"),
         (handler.waiting_for_worker, "lacks workers", "warn"),
     )

@@ -1206,6 +1206,7 @@ class Handler(_message.Message):
     WORKERS_FIELD_NUMBER: _builtins.int
     ABSENT_HOST_COUNT_FIELD_NUMBER: _builtins.int
     ABSENT_HOSTS_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name, as leases give it."""
     kind: _builtins.str
@@ -1234,6 +1235,10 @@ class Handler(_message.Message):
     def absent_hosts(self) -> _containers.RepeatedCompositeFieldContainer[Global___AbsentHost]:
         """The 100 of them with the most cleanups."""
 
+    @_builtins.property
+    def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___HandlerPlace]:
+        """The places whose files are held by the rows of its database, by name."""
+
     def __init__(
         self,
         *,
@@ -1249,14 +1254,69 @@ class Handler(_message.Message):
         workers: _abc.Iterable[Global___Worker] | None = ...,
         absent_host_count: _builtins.int = ...,
         absent_hosts: _abc.Iterable[Global___AbsentHost] | None = ...,
+        places: _abc.Iterable[Global___HandlerPlace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_host_count", b"absent_host_count", "absent_hosts", b"absent_hosts", "breaker_open", b"breaker_open", "disabled_because", b"disabled_because", "kind", b"kind", "name", b"name", "per_host", b"per_host", "running", b"running", "waiting", b"waiting", "waiting_for_worker", b"waiting_for_worker", "worker_count", b"worker_count", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent_host_count", b"absent_host_count", "absent_hosts", b"absent_hosts", "breaker_open", b"breaker_open", "disabled_because", b"disabled_because", "kind", b"kind", "name", b"name", "per_host", b"per_host", "places", b"places", "running", b"running", "waiting", b"waiting", "waiting_for_worker", b"waiting_for_worker", "worker_count", b"worker_count", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Handler: _TypeAlias = Handler  # noqa: Y015
+
+@_typing.final
+class HandlerPlace(_message.Message):
+    """A folder, or a prefix in a bucket, whose files are held by rows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LOCATION_FIELD_NUMBER: _builtins.int
+    TARGET_FIELD_NUMBER: _builtins.int
+    BLOCKED_BECAUSE_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
+    REBUILT_WAIT_MS_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    RESOURCES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of its declaration."""
+    location: _builtins.str
+    """Its path or URL."""
+    target: _builtins.str
+    """Its target. Empty: it matches no single store."""
+    blocked_because: _builtins.str
+    """Why nothing is deleted there, for people. Empty: cleanups go on."""
+    entries: _builtins.int
+    """How many entries of dropped values hold a file, or wait to become an orphan."""
+    awaiting_approval: _builtins.int
+    """How many dropped values wait for Approve."""
+    rebuilt_wait_ms: _builtins.int
+    """How much longer nothing is deleted because its tables were created again, in milliseconds."""
+    removed: _builtins.bool
+    """A majority of the voters answers, and no node that answers declares it any more. AcceptStores would end it."""
+    resources: _builtins.int
+    """Only with `removed`: how many resources are tracked in or around it. Ending the place keeps them all."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        location: _builtins.str = ...,
+        target: _builtins.str = ...,
+        blocked_because: _builtins.str = ...,
+        entries: _builtins.int = ...,
+        awaiting_approval: _builtins.int = ...,
+        rebuilt_wait_ms: _builtins.int = ...,
+        removed: _builtins.bool = ...,
+        resources: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "blocked_because", b"blocked_because", "entries", b"entries", "location", b"location", "name", b"name", "rebuilt_wait_ms", b"rebuilt_wait_ms", "removed", b"removed", "resources", b"resources", "target", b"target"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HandlerPlace: _TypeAlias = HandlerPlace  # noqa: Y015
 
 @_typing.final
 class Worker(_message.Message):
@@ -1348,21 +1408,27 @@ class AcceptStoresRequest(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     HANDLERS_FIELD_NUMBER: _builtins.int
+    END_PLACES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """Makes a repetition harmless; see header.proto."""
     @_builtins.property
     def handlers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Their names; at least one."""
 
+    @_builtins.property
+    def end_places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The targets of the places that may be ended: those that ListHandlers shows as `removed`."""
+
     def __init__(
         self,
         *,
         request_id: _builtins.str = ...,
         handlers: _abc.Iterable[_builtins.str] | None = ...,
+        end_places: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["handlers", b"handlers", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["end_places", b"end_places", "handlers", b"handlers", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1408,6 +1474,8 @@ class AcceptedStores(_message.Message):
     CHANGED_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
     KEEPS_LOST_FIELD_NUMBER: _builtins.int
+    ENDED_FIELD_NUMBER: _builtins.int
+    TABLES_TRUSTED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     changed: _builtins.bool
@@ -1420,6 +1488,14 @@ class AcceptedStores(_message.Message):
     def keeps_lost(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The former places whose keeps protect nothing in the new ones. Empty: all keeps go on."""
 
+    @_builtins.property
+    def ended(self) -> _containers.RepeatedCompositeFieldContainer[Global___EndedPlace]:
+        """The places that this call has ended."""
+
+    @_builtins.property
+    def tables_trusted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of the declarations whose present tables this call has accepted, even if they were created again."""
+
     def __init__(
         self,
         *,
@@ -1427,11 +1503,205 @@ class AcceptedStores(_message.Message):
         changed: _builtins.bool = ...,
         places: _abc.Iterable[_builtins.str] | None = ...,
         keeps_lost: _abc.Iterable[_builtins.str] | None = ...,
+        ended: _abc.Iterable[Global___EndedPlace] | None = ...,
+        tables_trusted: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "keeps_lost", b"keeps_lost", "name", b"name", "places", b"places"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "ended", b"ended", "keeps_lost", b"keeps_lost", "name", b"name", "places", b"places", "tables_trusted", b"tables_trusted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AcceptedStores: _TypeAlias = AcceptedStores  # noqa: Y015
+
+@_typing.final
+class EndedPlace(_message.Message):
+    """A place whose files are no longer held by rows."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LOCATION_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of its former declaration."""
+    location: _builtins.str
+    """Its path or URL."""
+    kept: _builtins.int
+    """How many resources were tracked in or around it, and are now kept."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        location: _builtins.str = ...,
+        kept: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept", "location", b"location", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EndedPlace: _TypeAlias = EndedPlace  # noqa: Y015
+
+@_typing.final
+class ApproveRequest(_message.Message):
+    """What to show or to approve."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    HANDLER_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    APPROVALS_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """Approving is idempotent and not remembered; an id only says that the caller will retry."""
+    handler: _builtins.str
+    """The handler's name."""
+    dry_run: _builtins.bool
+    """Only show what waits. `approvals` must then be empty."""
+    @_builtins.property
+    def approvals(self) -> _containers.RepeatedCompositeFieldContainer[Global___Approval]:
+        """What a dry run has shown, and is to be approved; at least one without `dry_run`."""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        handler: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        approvals: _abc.Iterable[Global___Approval] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["approvals", b"approvals", "dry_run", b"dry_run", "handler", b"handler", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ApproveRequest: _TypeAlias = ApproveRequest  # noqa: Y015
+
+@_typing.final
+class Approval(_message.Message):
+    """Identifies exactly what a dry run has shown of one place."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    REBUILT_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the declaration."""
+    token: _builtins.str
+    """As in PlaceApproval. Empty: no dropped values are approved."""
+    rebuilt_ms: _builtins.int
+    """As in PlaceApproval. 0: no wait is ended."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        token: _builtins.str = ...,
+        rebuilt_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "rebuilt_ms", b"rebuilt_ms", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Approval: _TypeAlias = Approval  # noqa: Y015
+
+@_typing.final
+class ApproveResponse(_message.Message):
+    """What waits, or was approved."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _header_pb2.ResponseHeader:
+        """The response's header."""
+
+    @_builtins.property
+    def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlaceApproval]:
+        """In a dry run, one for each place in which something waits. Otherwise one for each of `approvals`, with only its
+        name, location and `undo_window_ms`, and the `values` and `rebuilt_ms` that this call has approved.
+        """
+
+    def __init__(
+        self,
+        *,
+        header: _header_pb2.ResponseHeader | None = ...,
+        places: _abc.Iterable[Global___PlaceApproval] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "places", b"places"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ApproveResponse: _TypeAlias = ApproveResponse  # noqa: Y015
+
+@_typing.final
+class PlaceApproval(_message.Message):
+    """What waits for an approval in one place."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    LOCATION_FIELD_NUMBER: _builtins.int
+    UNDO_WINDOW_MS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    ROWS_MAX_FIELD_NUMBER: _builtins.int
+    FIRST_WALL_MS_FIELD_NUMBER: _builtins.int
+    LAST_WALL_MS_FIELD_NUMBER: _builtins.int
+    EXAMPLES_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    REBUILT_MS_FIELD_NUMBER: _builtins.int
+    REBUILT_WAIT_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The name of the declaration."""
+    location: _builtins.str
+    """The place's path or URL."""
+    undo_window_ms: _builtins.int
+    """How long a dropped value holds its file, in milliseconds. An approval does not shorten that."""
+    values: _builtins.int
+    """How many values were dropped beyond `rows_max`. No row holds them."""
+    rows_max: _builtins.int
+    """The limit that they went beyond."""
+    first_wall_ms: _builtins.int
+    """When the first of them was dropped, by the database's clock, in milliseconds since 1970. 0: there is none."""
+    last_wall_ms: _builtins.int
+    """Likewise the last."""
+    token: _builtins.str
+    """Identifies exactly these values' entries. Empty: there are none."""
+    rebuilt_ms: _builtins.int
+    """When the leader found that the tables were created again, in cluster time. 0: nothing waits for that reason."""
+    rebuilt_wait_ms: _builtins.int
+    """How much longer nothing is deleted for that reason, in milliseconds."""
+    @_builtins.property
+    def examples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """A few of the values."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        location: _builtins.str = ...,
+        undo_window_ms: _builtins.int = ...,
+        values: _builtins.int = ...,
+        rows_max: _builtins.int = ...,
+        first_wall_ms: _builtins.int = ...,
+        last_wall_ms: _builtins.int = ...,
+        examples: _abc.Iterable[_builtins.str] | None = ...,
+        token: _builtins.str = ...,
+        rebuilt_ms: _builtins.int = ...,
+        rebuilt_wait_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["examples", b"examples", "first_wall_ms", b"first_wall_ms", "last_wall_ms", b"last_wall_ms", "location", b"location", "name", b"name", "rebuilt_ms", b"rebuilt_ms", "rebuilt_wait_ms", b"rebuilt_wait_ms", "rows_max", b"rows_max", "token", b"token", "undo_window_ms", b"undo_window_ms", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlaceApproval: _TypeAlias = PlaceApproval  # noqa: Y015

@@ -87,6 +87,11 @@ class CleanupServiceStub:
                 request_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresRequest.SerializeToString,
                 response_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresResponse.FromString,
                 _registered_method=True)
+        self.Approve = channel.unary_unary(
+                '/garbagetruck.v1.CleanupService/Approve',
+                request_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.ApproveRequest.SerializeToString,
+                response_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.ApproveResponse.FromString,
+                _registered_method=True)
 
 
 class CleanupServiceServicer:
@@ -226,7 +231,20 @@ class CleanupServiceServicer:
         """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
         there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
 
+        It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
+
         Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Approve(self, request, context):
+        """Shows what waits for an operator in the places of a handler, or approves what was shown: values that rows have
+        dropped beyond `rows_max`, and tables that were created again. Approving twice is no error.
+
+        Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: this node lacks a
+        declaration, or cannot ask the database).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -304,6 +322,11 @@ def add_CleanupServiceServicer_to_server(servicer, server):
                     servicer.AcceptStores,
                     request_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresRequest.FromString,
                     response_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresResponse.SerializeToString,
+            ),
+            'Approve': grpc.unary_unary_rpc_method_handler(
+                    servicer.Approve,
+                    request_deserializer=garbagetruck_dot_v1_dot_cleanup__pb2.ApproveRequest.FromString,
+                    response_serializer=garbagetruck_dot_v1_dot_cleanup__pb2.ApproveResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -685,6 +708,33 @@ class CleanupService:
             '/garbagetruck.v1.CleanupService/AcceptStores',
             garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresRequest.SerializeToString,
             garbagetruck_dot_v1_dot_cleanup__pb2.AcceptStoresResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Approve(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/garbagetruck.v1.CleanupService/Approve',
+            garbagetruck_dot_v1_dot_cleanup__pb2.ApproveRequest.SerializeToString,
+            garbagetruck_dot_v1_dot_cleanup__pb2.ApproveResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -98,7 +98,16 @@ class CleanupServiceStub:
     """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
     there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
 
+    It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
+
     Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
+    """
+    Approve: _aio.UnaryUnaryMultiCallable[_cleanup_pb2.ApproveRequest, _cleanup_pb2.ApproveResponse]
+    """Shows what waits for an operator in the places of a handler, or approves what was shown: values that rows have
+    dropped beyond `rows_max`, and tables that were created again. Approving twice is no error.
+
+    Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: this node lacks a
+    declaration, or cannot ask the database).
     """
 
 class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -268,7 +277,22 @@ class CleanupServiceServicer(metaclass=_abc_1.ABCMeta):
         """Records the stores that these handlers lead to now, in place of their former ones. Existing resources are cleaned
         there, and keep their targets. All voters that answer must see the same. Accepting twice is no error.
 
+        It also ends the handlers' places that no node declares any more, and is refused unless `end_places` names them.
+
         Errors: FAILED_PRECONDITION (STORES_DIFFER, FEATURE_NOT_ENABLED), INVALID_ARGUMENT (handlers; UNKNOWN_HANDLER).
+        """
+
+    @_abc_1.abstractmethod
+    def Approve(
+        self,
+        request: _cleanup_pb2.ApproveRequest,
+        context: _aio.ServicerContext[_cleanup_pb2.ApproveRequest, _abc.Awaitable[_cleanup_pb2.ApproveResponse]],
+    ) -> _abc.Awaitable[_cleanup_pb2.ApproveResponse]:
+        """Shows what waits for an operator in the places of a handler, or approves what was shown: values that rows have
+        dropped beyond `rows_max`, and tables that were created again. Approving twice is no error.
+
+        Errors: INVALID_ARGUMENT (handler, approvals; UNKNOWN_HANDLER), UNAVAILABLE (HANDLER_DISABLED: this node lacks a
+        declaration, or cannot ask the database).
         """
 
 def add_CleanupServiceServicer_to_server(servicer: CleanupServiceServicer, server: _aio.Server) -> None: ...

@@ -437,7 +437,8 @@ class CleanupNotice(_message.Message):
     KEEP_ALL_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"paused", "restored", "fleet_brake", "brake", "breaker", "unknown_handler", "handler_disabled", "dead_letter",
-    "no_worker", "not_yet", "contains_kept", "silent" or "finds_nothing". Later versions may add words.
+    "no_worker", "not_yet", "contains_kept", "silent", "place", "approval" or "finds_nothing". Later versions may add
+    words.
     """
     description: _builtins.str
     """The problem and its cause, for people."""
@@ -949,7 +950,8 @@ class WarningDetail(_message.Message):
     reason: _builtins.str
     """"node_unreachable", "handler_disabled", "root_not_writable", "root_not_marked", "root_locked", "store_changed",
     "handlers_not_taken", "handler_in_use", "grants_not_taken", "tls_not_taken", "root_reused",
-    "cannot_restart" or "other". See
+    "cannot_restart", "place_not_recorded", "place_not_declared", "place_blocked", "tables_rebuilt",
+    "approval_needed" or "other". See
     docs/reference/json.md. A later version may give a reason of its own to a warning that has "other" today.
     """
     warning: _builtins.str

@@ -79,7 +79,7 @@ ALLOWED = {
     "client operator admin": "Release BatchRelease CloseSession CloseSilentSession Hold Unhold",
     "operator admin": "Forget Retry Discard Settle BatchSettle Pause Resume CloseBreaker TransferLeadership "
     "CreateSnapshot ListSnapshots VerifySnapshot SaveSnapshot CheckGrants",
-    "admin": "AcceptStores BoundStories SetFleetBrake AddMember RemoveMember SetLimits Set Delete",
+    "admin": "AcceptStores Approve BoundStories SetFleetBrake AddMember RemoveMember SetLimits Set Delete",
 }
 ROLES = ("monitor", "viewer", "client", "worker", "operator", "admin")
 BY_ROLE = "".join(grant(role, role, holders=["h"], cleanups=["*"]) for role in ROLES)

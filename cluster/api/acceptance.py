@@ -1,0 +1,110 @@
+"""`CleanupService.AcceptStores`: records the stores that the voters see now, and ends removed places (I16, I19).
+
+Invariants:
+- A place is ended only if the request names it, so a caller that has not shown it to its user ends none.
+- Every step can be repeated, and a call that stops between two steps leaves cleanups waiting.
+"""
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+from garbagetruck.cluster.api import errors
+from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.cluster import fetch_all_statuses
+from garbagetruck.cluster.api.place_report import PlaceReport
+from garbagetruck.cluster.api.stores import DECLARATION, StoreReport, build_disagreement_error, is_declaration
+from garbagetruck.cluster.machine.model import HandlerStores, RecordedPlace
+from garbagetruck.cluster.machine.operations import EndPlace, RecordStores, TrustTables
+from garbagetruck.cluster.machine.outcomes import Acknowledged, PlaceEnded, Reason, Refused
+from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
+from garbagetruck.cluster.store_comparison import Records, describe_store_change
+from garbagetruck.v1 import cleanup_pb2
+
+STATEMENT = "statements."
+"""How the name of a statement's store begins."""
+
+
+@dataclass(frozen=True, slots=True)
+class Acceptance:
+    """What the call is about to do for one handler."""
+
+    row: HandlerStores
+    answer: cleanup_pb2.AcceptedStores
+    ending: list[RecordedPlace]
+    trusting: list[RecordedPlace]
+
+
+async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) -> cleanup_pb2.AcceptStoresResponse:
+    call.check_item_count("handlers", len(request.handlers))
+    machine = (await call.read()).machine
+    if refusal := machine.check_feature_level((RecordStores(0, "", "", ()),)):
+        raise errors.from_refusal(refusal)
+    members = machine.members()
+    statuses = await fetch_all_statuses(call, members)
+    records = machine.stores()
+    stores = StoreReport(members, statuses, "")
+    places = PlaceReport(machine, members, statuses, "")
+    known = {name: None for status in statuses.values() for name, _ in status.stores}
+    for name in request.handlers:
+        is_repeated = bool(request.end_places) and name in records
+        if name not in known and not (places.list_recorded(name) or _has_declaration(name, records) or is_repeated):
+            raise errors.unknown_handler(name[:HANDLER_BYTES_MAX], tuple(known), field="handlers")
+    plans = [_plan(each, records, stores, places) for each in dict.fromkeys(request.handlers)]
+    _require_consent([place for each in plans for place in each.ending], request.end_places)
+    if rows := tuple(each.row for each in plans if each.answer.changed):
+        await call.submit(RecordStores(call.entered_ms, "", call.resolve_actor_name(), rows), Acknowledged)
+    for each in plans:
+        await _change_places(call, each)
+    return cleanup_pb2.AcceptStoresResponse(handlers=[each.answer for each in plans])
+
+
+def _has_declaration(handler: str, records: Records) -> bool:
+    return handler in records and any(map(is_declaration, records[handler].stores))
+
+
+def _plan(handler: str, records: Records, stores: StoreReport, places: PlaceReport) -> Acceptance:
+    """Decide what accepting a handler does. Raise `CallError` unless the voters agree."""
+    if disagreement := places.describe_disagreement(handler):
+        raise build_disagreement_error(f"{disagreement}; see `status`")
+    before = records.get(handler, HandlerStores(handler))
+    ending = places.list_removed(handler)
+    if stores.lacks_handler(handler):
+        remaining = tuple(each for each in before.stores if not is_declaration(each))
+        answer = cleanup_pb2.AcceptedStores(name=handler, changed=remaining != before.stores)
+        return Acceptance(HandlerStores(handler, remaining, before.revision + 1), answer, ending, [])
+    row, answer = stores.build_accepted_stores_record(handler, records)
+    staying = (each for each in places.list_recorded(handler) if each not in ending)
+    return Acceptance(row, answer, ending, [each for each in staying if _has_other_tables(each, before, row)])
+
+
+def _has_other_tables(place: RecordedPlace, before: HandlerStores, after: HandlerStores) -> bool:
+    """Return True if the place's declaration has changed, or its handler's database has moved."""
+    earlier = {each.name: each for each in before.stores}
+    changed = [
+        each.name for each in after.stores if each.name in earlier and describe_store_change(earlier[each.name], each)
+    ]
+    has_moved = any(not name.startswith((DECLARATION, STATEMENT)) for name in changed)
+    return has_moved or f"{DECLARATION}{place.name}" in changed
+
+
+def _require_consent(ending: list[RecordedPlace], allowed: Collection[str]) -> None:
+    for each in ending:
+        if each.target not in allowed:
+            message = (
+                f"this would end the place {each.location}, which the handler {each.handler!r} no longer declares, but"
+                " the request does not name it; run the command again, with version 0.8 or later, which shows the"
+                " place first"
+            )
+            raise errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "end_places"))
+
+
+async def _change_places(call: Call, plan: Acceptance) -> None:
+    """End and trust the handler's places, and add the results to its answer."""
+    actor = call.resolve_actor_name()
+    for each in plan.ending:
+        ended = await call.submit(EndPlace(call.entered_ms, "", actor, each.target), PlaceEnded)
+        plan.answer.ended.add(name=each.name, location=each.location, kept=ended.kept)
+        plan.answer.changed = True
+    for each in plan.trusting:
+        await call.submit(TrustTables(call.entered_ms, "", actor, each.target), Acknowledged)
+        plan.answer.tables_trusted.append(each.name)
