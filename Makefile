@@ -29,8 +29,8 @@ PYTHONS := $(patsubst %,$(VENV)/pythons/%/.installed,$(basename $(PYTHON_PINS)))
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test quick long up bench measurements chaos disaster format format-check lint types imports proto \
-	proto-lint javascript generated reference pytest unit deploy-check dist pins clean distclean
+.PHONY: help demo test quick long up bench measurements chaos disaster photos format format-check lint types imports \
+	proto proto-lint javascript generated reference pytest unit deploy-check dist pins clean distclean
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -65,6 +65,9 @@ disaster: $(RUNTIME) ## the disaster-recovery runbook: every disk lost, restored
 	@$(BIN)/python -c 'from garbagetruck.storage.embedded.server import find_binaries; find_binaries()' 2>/dev/null \
 		|| $(MAKE) $(PROGRAMS)
 	$(BIN)/python -m examples.disaster
+
+photos: $(DEVELOPMENT) $(PROGRAMS) ## rows that hold their files: a photo service on MinIO, PostgreSQL and Redis
+	$(BIN)/python -m examples.photos
 
 # ---- Checks ----------------------------------------------------------------------------------------------------------
 

@@ -1,0 +1,1 @@
+"""Starts the example's servers, plays its story, and checks the results."""
