@@ -1,4 +1,4 @@
-"""Runs the code blocks of docs/guides/frameworks.md with Django, gunicorn and PostgreSQL, and with Celery and Redis."""
+"""Runs the code blocks of docs/guides/frameworks.md with Django and gunicorn, and with Celery and Redis."""
 
 import os
 import re
@@ -6,7 +6,6 @@ import shutil
 import signal
 import socket
 import sys
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from importlib import import_module
 from io import BytesIO
@@ -14,7 +13,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import httpx2
-import psycopg
 import pytest
 
 import garbagetruck
@@ -22,7 +20,7 @@ from garbagetruck.testing import Cluster
 from tests.cluster_fixtures.ports import free_base_port
 from tests.integration.cleanup.manual import ROOT, blocks
 from tests.programs import program
-from tests.support.applications import postgres_url, running
+from tests.support.applications import running
 from tests.support.waiting import TIMEOUT_S, until
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy]
@@ -31,26 +29,16 @@ PAGE = ROOT / "docs/guides/frameworks.md"
 LARGE_BYTES = 3_000_000
 """Django writes an upload of this size to a file."""
 BESIDES_THE_PAGE = {
-    "shop/__init__.py": "",
     "settings.py": """
-import os
-from urllib.parse import urlsplit
-url = urlsplit(os.environ["DATABASE_URL"])
-DATABASES = {"default": {
-    "ENGINE": "django.db.backends.postgresql", "ATOMIC_REQUESTS": True, "NAME": url.path[1:],
-    "USER": url.username, "PASSWORD": url.password, "HOST": url.hostname, "PORT": url.port,
-}}
-SECRET_KEY, ALLOWED_HOSTS, INSTALLED_APPS, ROOT_URLCONF = "test", ["127.0.0.1"], ["shop"], "urls"
-MEDIA_ROOT = os.environ["FILES"]
+SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["127.0.0.1"], "urls"
 """,
     "urls.py": """
 from django.http import HttpResponse
 from django.urls import path
-from shop.views import attach
 import tasks, worker
 def start_import(request):
     return HttpResponse(tasks.queue_import(request.FILES["file"]).id)
-urlpatterns = [path("attach", attach), path("import", start_import)]
+urlpatterns = [path("import", start_import)]
 """,
     "wsgi.py": """
 from django.core.wsgi import get_wsgi_application
@@ -85,21 +73,17 @@ def load(path):
 }
 
 
-class Rollback(Exception):
-    pass
-
-
 @pytest.fixture(scope="module")
 def project(tmp_path_factory):
     folder = tmp_path_factory.mktemp("shop")
     documented = {re.match(r"# (\S+)", each)[1]: each for each in blocks(PAGE, "python")}
-    for name, content in (documented | BESIDES_THE_PAGE | {"handlers.toml": blocks(PAGE, "toml")[0]}).items():
-        (folder / name).parent.mkdir(exist_ok=True)
+    for name, content in (documented | BESIDES_THE_PAGE).items():
         (folder / name).write_text(content)
     (folder / "files").mkdir()
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(folder)
         patch.setenv("FILES", str(folder / "files"))
+        patch.setenv("DJANGO_SETTINGS_MODULE", "settings")
         yield folder
 
 
@@ -116,102 +100,6 @@ def cluster(project, monkeypatch):
 
 def files(project):
     return {each.name for each in project.glob("files/[!.]*")}
-
-
-# -- Django ------------------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture(scope="module")
-def django(project):
-    with postgres_url() as url, pytest.MonkeyPatch.context() as patch:
-        patch.setenv("DATABASE_URL", url)
-        patch.setenv("DJANGO_SETTINGS_MODULE", "settings")
-        import_module("django").setup()
-        import_module("django.core.management").call_command("migrate", run_syncdb=True)
-        yield import_module("django.db")
-        import_module("django.db").connections.close_all()
-
-
-@pytest.fixture
-def shop(django, cluster, project):
-    uploads, content = import_module("shop.uploads"), import_module("django.core.files.base").ContentFile
-    cluster.load_handlers(project / "handlers.toml")
-
-    def left():
-        """The uploads that remain two hours later. Each must have both its row and its file."""
-        cluster.advance("2h")
-        ids = set(uploads.Upload.objects.values_list("id", flat=True))
-        assert set(map(str, ids)) == files(project)
-        return ids
-
-    @contextmanager
-    def rolled_back():
-        with pytest.raises(Rollback), django.transaction.atomic():  # noqa: PT012
-            yield
-            raise Rollback
-
-    yield SimpleNamespace(
-        store=lambda: uploads.store(content(b"a picture")),
-        confirm=uploads.confirm,
-        erase=uploads.erase,
-        Upload=uploads.Upload,
-        atomic=django.transaction.atomic,
-        rolled_back=rolled_back,
-        left=left,
-    )
-    uploads.Upload.objects.all().delete()
-
-
-def test_only_a_committed_confirmation_keeps(shop):
-    committed, rolled_back, in_savepoint, abandoned = (shop.store() for _ in range(4))
-    with shop.rolled_back():
-        shop.confirm(rolled_back)
-    with shop.atomic():
-        shop.confirm(committed)
-        with shop.rolled_back():
-            shop.confirm(in_savepoint)
-    assert shop.left() == {committed}
-    with pytest.raises(shop.Upload.DoesNotExist, match="expired"):
-        shop.confirm(abandoned)
-
-
-def test_commit_keeps_upload_during_outage(shop, cluster):
-    upload = shop.store()
-    with cluster.unavailable(), shop.atomic():
-        shop.confirm(upload)
-    assert shop.left() == {upload}
-
-
-def test_only_a_committed_erasure_deletes(shop):
-    uploads = committed, rolled_back, in_savepoint = [shop.store() for _ in range(3)]
-    for each in uploads:
-        shop.confirm(each)
-    assert shop.left() == set(uploads)
-    with shop.rolled_back():
-        shop.erase(rolled_back)
-    with shop.atomic():
-        shop.erase(committed)
-        with shop.rolled_back():
-            shop.erase(in_savepoint)
-    assert shop.left() == {rolled_back, in_savepoint}
-
-
-def test_store_refuses_to_run_in_a_transaction(shop):
-    with pytest.raises(RuntimeError, match="durable"), shop.atomic():
-        shop.store()
-    assert shop.left() == set()
-
-
-@pytest.mark.parametrize("commits", [True, False])
-def test_cleanup_waits_for_confirming_transaction(shop, cluster, commits):
-    upload = shop.store()
-    with ThreadPoolExecutor() as pool, psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as onlooker:
-        with shop.atomic() if commits else shop.rolled_back():
-            shop.confirm(upload)
-            advancing = pool.submit(cluster.advance, "61m")
-            until(lambda: onlooker.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchall())
-        advancing.result()
-    assert shop.left() == ({upload} if commits else set())
 
 
 # -- Celery ------------------------------------------------------------------------------------------------------------
@@ -323,9 +211,8 @@ def post(port, view, content):
 
 
 @pytest.mark.parametrize("flags", [(), ("--preload",)], ids=["plain", "preload"])
-def test_views_work_in_forked_workers(shop, queue, cluster, project, flags):
+def test_views_work_in_forked_workers(queue, cluster, project, flags):
     with gunicorn(project, *flags) as port:
-        ids = {post(port, "attach", content).json()["id"] for content in (b"a picture", bytes(LARGE_BYTES))}
         results = [queue.tasks.run_import.AsyncResult(post(port, "import", b"a,b").text) for _ in range(2)]
     cluster.crash()
     cluster.advance("2d")
@@ -334,12 +221,13 @@ def test_views_work_in_forked_workers(shop, queue, cluster, project, flags):
             queue.next_run().write_text("succeed")
         for result in results:
             result.get(TIMEOUT_S)
-    assert set(map(str, shop.left())) == ids
+    cluster.advance("1m")
+    assert files(project) == set()
 
 
-def test_half_an_upload_goes_with_killed_server(shop, broker, cluster, project):
+def test_half_an_upload_goes_with_killed_server(broker, cluster, project):
     head = (
-        f"POST /attach HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {2 * LARGE_BYTES}\r\n"
+        f"POST /import HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {2 * LARGE_BYTES}\r\n"
         "Content-Type: multipart/form-data; boundary=b\r\n\r\n"
         '--b\r\nContent-Disposition: form-data; name="file"; filename="a"\r\n\r\n'
     )
@@ -350,4 +238,5 @@ def test_half_an_upload_goes_with_killed_server(shop, broker, cluster, project):
         cluster.advance("2d")
         assert half.exists()
     cluster.crash()
-    assert shop.left() == set()
+    cluster.advance("2h")
+    assert files(project) == set()

@@ -58,7 +58,7 @@ def test_readme_example_runs_as_the_chosen_user(kubernetes, sandbox):
     with installed(kubernetes) as desk:
         assert grace_ms(desk) == 900_000
         desk.type("garbagetruck namespace set default --grace-min 2s")
-        example = re.search(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())[1]
+        example = re.search(r"(?s)```python\n(import .*?)```", (ROOT / "README.md").read_text())[1]
         (desk.folder / "readme.py").write_text(f"{example}\nprint(work.path.name)")
         folder = desk.type("kubectl exec --stdin deployment/truck-example -- python3 < readme.py").strip()
         assert sandbox.owner(desk.uploads / "avatar.jpg") == (1000, 1000)

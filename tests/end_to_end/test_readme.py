@@ -7,7 +7,7 @@ from tests.support.waiting import until
 
 
 def test_only_the_kept_copy_stays(shared, tmp_path):
-    (program,) = blocks(ROOT / "README.md", "python")
+    _, program = blocks(ROOT / "README.md", "python")
     (tmp_path / "readme.py").write_text(program)
     folder = shared.files / "readme"
     reader = pages.Reader.of(shared, tmp_path, GARBAGETRUCK_NAMESPACE="readme", GARBAGETRUCK_DIR=str(folder))

@@ -75,6 +75,13 @@ TRIED_BY = {
         "i14_keep_inside_target_blocks_all_steps i14_only_keeping_namespace_can_unkeep"
         " i14_starting_node_knows_of_the_move i14_moved_root_keeps_its_keeps_through_a_rollback"
     ),
+    ("A file in a declared", "A file stays as long"): (
+        "i19_file_goes_after_the_undo_window i19_shared_file_goes_with_its_last_row"
+        " i19_atomic_request_decides_however_late i19_example_prints_what_its_page_shows"
+    ),
+    ("If the cluster cannot be",): "i19_reversed_migration_deletes_nothing i19_cleanups_wait_after_a_rename",
+    ("A row that comes",): "i19_row_may_come_within_the_grace_and_fails_after_it",
+    ("Only a declared column",): "i19_objects_follow_their_rows",
     ("With the option `keep_if`", "If the query finds"): (
         "i16_a_crash_is_no_consent_to_another_database i14_one_side_wins_at_every_interleaving"
         " i14_keep_if_function_sees_rewritten_table"

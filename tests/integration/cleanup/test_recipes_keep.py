@@ -10,7 +10,6 @@ from tests.integration.cleanup.manual import ROOT, blocks
 STATES = ("'confirmed'", "'published'", "''", "NULL")
 RECIPES = {
     "docs/guides/confirm.md": ("uploads", "state text", ["'pending'"], STATES),
-    "docs/guides/frameworks.md": ("shop_upload", "state text", ["'pending'", "'deleted'"], STATES),
     "examples/fastapi_uploads/handlers.toml": ("uploads", "state text", ["'pending'", "'deleted'"], STATES),
     "examples/price_lists/handlers.toml": ("imports", "finished boolean", ["false"], ("true", "NULL")),
 }
