@@ -210,7 +210,7 @@ def _collect_overdue_metrics(status: NodeStatus, machine: Machine) -> Iterable[M
     overdue = GaugeMetricFamily(
         "garbagetruck_overdue_seconds",
         "How long the oldest cleanup has been overdue, by namespace and reason. Only the leader reports the reasons "
-        "unknown_handler, handler_disabled and no_worker. Beyond 250 series, the namespace label is empty.",
+        "unknown_handler, handler_disabled, no_worker and place. Beyond 250 series, the namespace label is empty.",
         labels=("namespace", "reason"),
     )
     stuck = GaugeMetricFamily(
@@ -286,6 +286,28 @@ def _collect_handler_metrics(status: NodeStatus) -> Iterable[Metric]:
     for each in worker_handlers:
         discarding.add_metric((each.name,), each.name in status.discarding_handlers)
     yield discarding
+
+
+def _collect_place_metrics(status: NodeStatus) -> Iterable[Metric]:
+    # Followers do not ask the databases. A declaration whose place was changed has two places, and one series.
+    places = status.places if status.role is NodeRole.LEADER else ()
+    for kind, name, field, documentation in (
+        (GaugeMetricFamily, "blocked", "is_blocked", "whether nothing is deleted there, for whatever reason"),
+        (GaugeMetricFamily, "entries", "entries", "entries of dropped values that have not become orphans yet"),
+        (GaugeMetricFamily, "values_awaiting_approval", "excess_values", "dropped values that are beyond `rows_max`"),
+    ):
+        family = kind(
+            f"garbagetruck_place_{name}",
+            f"On the leader, by handler and place: {documentation}.",
+            labels=("handler", "place"),
+        )
+        values: dict[tuple[str, str], int] = {}
+        for each in places:
+            labels = each.handler, each.name
+            values[labels] = max(values.get(labels, 0), getattr(each, field))
+        for labels, value in values.items():
+            family.add_metric(labels, value)
+        yield family
 
 
 def _collect_outcome_metrics(machine: Machine) -> Iterable[Metric]:
@@ -771,7 +793,7 @@ class NodeMetrics(Collector):
             ),
             "keeps": _collect_keep_metrics(machine),
             "cleanups": registries["cleanups"].collect(),
-            "handlers": _collect_handler_metrics(status),
+            "handlers": chain(_collect_handler_metrics(status), _collect_place_metrics(status)),
             "space": _collect_disk_space_metrics(status),
             "node": chain(
                 _collect_node_metrics(status),

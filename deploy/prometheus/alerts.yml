@@ -167,6 +167,27 @@ groups:
         annotations:
           summary: "{{ $labels.job }} has {{ $value }} things in doubt after a restore: they wait for an operator"
           description: docs/operations/disaster-recovery.md says how to keep them, or let them go.
+      - alert: GarbageTruckPlaceBlocked
+        expr: max by (job, handler, place) (garbagetruck_place_blocked) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} deletes nothing in the place {{ $labels.place }} of {{ $labels.handler }}"
+          description: >-
+            Its files are safe for now. `garbagetruck status` says why, and what to do. If its tables were created
+            again, put any missing rows back before the wait ends (docs/operations/stuck-cleanups.md).
+      # The rows may have been deleted by mistake, and are easiest to put back soon. So this rule waits only briefly.
+      - alert: GarbageTruckApprovalNeeded
+        expr: max by (job, handler, place) (garbagetruck_place_values_awaiting_approval) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $value }} values were dropped from the rows of {{ $labels.place }} of {{ $labels.handler }} in
+            {{ $labels.job }}, and wait for an operator
+          description: >-
+            Their files stay. If the rows were deleted by mistake, put them back. Otherwise run
+            `garbagetruck handler approve` (docs/operations/stuck-cleanups.md).
       - alert: GarbageTruckFleetNotHeard
         expr: max by (job) (garbagetruck_holders_cut_off) > 0
         for: 5m

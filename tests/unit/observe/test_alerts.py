@@ -330,3 +330,14 @@ def test_things_in_doubt_are_not_forgotten(tmp_path, number):
     series = {"garbagetruck_resources_in_doubt": f"{number}+0x30"}
     query = 'count(ALERTS{alertname="GarbageTruckThingsInDoubt",alertstate="firing"})'
     evaluates(tmp_path, series, query, [{"labels": "{}", "value": 1}] * bool(number), at="20m")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("metric", "alert"), [("blocked", "PlaceBlocked"), ("values_awaiting_approval", "ApprovalNeeded")]
+)
+@pytest.mark.parametrize(("values", "fires"), [("0+0x30", False), ("1+0x30", True), ("1+0x15 0+0x15", False)])
+def test_place_that_needs_a_person_raises_an_alert(tmp_path, metric, alert, values, fires):
+    series = {f'garbagetruck_place_{metric}{{handler="app",place="photos"}}': values}
+    query = f'count(ALERTS{{alertname="GarbageTruck{alert}",alertstate="firing",place="photos"}})'
+    evaluates(tmp_path, series, query, [{"labels": "{}", "value": 1}] * fires, at="20m")
