@@ -1,13 +1,14 @@
 """`garbagetruck handler`: show the leader's handlers, accept stores that have moved, and approve deletions."""
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
 from garbagetruck.base.commands import flag_words
 from garbagetruck.base.plurals import counted
-from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command
+from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, Invocation, Output, command, format_examples
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.commands import handler_places
 from garbagetruck.cli.output.advice import format_inline_command
@@ -159,6 +160,30 @@ async def read_handlers(truck: Truck) -> tuple[Sequence[Handler], bool]:
     if identity.mode != "enforce" or (grant := identity.grant) is None:
         return handlers, True
     return handlers, READ in grant.verbs and ALL in grant.namespaces and not grant.resources
+
+
+@app.command(
+    "sql",
+    epilog=format_examples(
+        "garbagetruck handler sql app --config n1.toml > references.sql",
+        "garbagetruck handler sql app --config handlers.toml --remove",
+    ),
+)
+def print_sql(
+    handler: Annotated[str, typer.Argument(metavar="HANDLER", help="Name of an sql handler that has references.")],
+    config: Annotated[
+        Path, typer.Option("--config", metavar="FILE", help="A node's configuration, or a file of handlers.")
+    ],
+    remove: Annotated[bool, typer.Option("--remove", help="Print the SQL that undoes the migration.")] = False,
+) -> None:
+    """Print the SQL that lets a database's rows hold files.
+
+    Put it into a migration of your application. It grants rights to the user in the handler's `dsn`. This command
+    connects neither to the cluster nor to the database.
+    """
+    from garbagetruck.cli.commands.handler_sql import print_migration
+
+    print_migration(handler, config, remove=remove)
 
 
 def _print_detail_table(

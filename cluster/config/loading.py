@@ -14,7 +14,7 @@ import difflib
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import MISSING, dataclass, field, fields, replace
 from functools import cache, partial
@@ -48,6 +48,8 @@ _CREDENTIAL = re.compile(
 """Matches the keys of handler options that are secrets, whose values must not be written in the configuration
 itself.
 """
+_CONDITIONS_BY_TABLE = re.compile(r"\.references\..+\.pending")
+"""Matches the option whose keys are the names of tables, so that one called `file` or `api_token` is no secret."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,6 +175,33 @@ def load_settings(
     has_pipe = any(each.exists() and not each.is_file() for each in files)
     followed = () if has_pipe else files
     return LoadedSettings(settings, origins, warnings, followed, partial(load_settings, file, environment, flags))
+
+
+def load_one_handler(
+    file: Path, name: str, environment: Mapping[str, str], options: Collection[str]
+) -> HandlerSettings:
+    """Load a handler from a node's configuration or a file of handlers, with only these options and their secrets.
+
+    Nothing else in the file is validated. Raise `SettingsError` if the handler is missing or invalid.
+    """
+    origin = Origin("file", str(file))
+    known = {leaf.key: leaf for leaf in list_settings()}
+    raw = dict(_flatten_to_dotted_keys(_read_file(file), known))
+    problems: list[Problem] = []
+    further = None
+    if (key := "cleanup.handlers_file") in raw:
+        with _catch_invalid_value_as_problem(problems, key, origin):
+            further = _make_path_absolute(known[key].kind.parse(raw[key]), origin)
+    assert further is None or isinstance(further, Path), "cleanup.handlers_file must have been parsed as a path"
+    tables = _collect_handler_tables(raw.get("handlers", {}), origin, further, problems)
+    if name in tables:
+        table, origin = tables[name]
+        with _catch_invalid_value_as_problem(problems, "handlers", origin):
+            handler = parse_handler(name, table)
+            wanted = {key: value for key, value in handler.options.items() if key in options}
+            return _load_handler_secrets(replace(handler, options=wanted), environment)
+    missing = Problem(f"handlers.{name}", f"is not in {file}", f"its handlers are: {', '.join(tables) or 'none'}")
+    raise SettingsError(tuple(problems) or (missing,))
 
 
 def read_handlers_file(file: Path, *, has_file_handler: bool) -> Mapping[str, Any]:
@@ -343,6 +372,8 @@ def _resolve_secrets(key: str, value: object, environment: Mapping[str, str], at
     """
     remedy = 'write { file = "/run/secrets/NAME" } or { env = "NAME" }'
     match value:
+        case _ if _CONDITIONS_BY_TABLE.fullmatch(at):
+            return value
         case {"file": str(path), **rest} if not rest or (path and rest == {"env": ""}):
             if "\0" in path:
                 raise InvalidValueError(f"{path!r} is not a path", remedy, at=at)

@@ -157,6 +157,13 @@ def read_sql_options(handler: str, options: Mapping[str, object]) -> SqlOptions:
     return read
 
 
+def find_role(options: SqlOptions) -> str:
+    """Return the role whose rights the handler has: the dsn's user, unless the dsn sets `role`."""
+    address = Address(options.dsn)
+    assert address.user, "a validated dsn has a user"
+    return (address.at_start | address.settings).get("role") or address.user
+
+
 def _check_address(handler: str, options: SqlOptions) -> None:
     remedy = "write postgresql://USER@HOST:PORT/DATABASE?sslmode=verify-full&sslrootcert=FILE"
 

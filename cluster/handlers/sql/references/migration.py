@@ -1,0 +1,389 @@
+"""The SQL that `garbagetruck handler sql` prints: the user's migration, and its reverse.
+
+Invariants:
+
+- A script is one `DO` statement. So it takes effect completely or not at all, inside a transaction or without one, and
+  any tool can send it.
+- A script can run again, and then repairs what is missing or changed.
+- A script touches only the places that it names, and refuses a database of a newer format.
+- The owner of the tables can run it, on PostgreSQL 13 or newer.
+
+This module performs no I/O. The nodes never run this SQL.
+"""
+
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
+
+from garbagetruck.base.references import Declaration
+from garbagetruck.cluster.handlers.sql.references import guards, tables
+from garbagetruck.cluster.handlers.sql.references.guards import FORMAT, NAME_PATTERN, PLACES, Guard, list_guards
+from garbagetruck.cluster.handlers.sql.references.quoting import quote_body, quote_name, quote_table, quote_text
+from garbagetruck.cluster.handlers.sql.references.tables import SCHEMA
+
+_GRANTS = f"{SCHEMA}.grants"
+_RULE_COLUMNS = 116
+
+_CREATE_RECORDS = f"""\
+IF to_regnamespace('{SCHEMA}') IS NULL THEN
+    CREATE SCHEMA {SCHEMA};
+END IF;
+
+-- What each place was declared as. A guard is the name of one column's CHECK, function and triggers.
+IF to_regclass('{PLACES}') IS NULL THEN
+    CREATE TABLE {PLACES} (
+        name text PRIMARY KEY,
+        format integer NOT NULL,
+        handler text NOT NULL,
+        prefix text NOT NULL,
+        exceptions text[] NOT NULL,
+        columns text[] NOT NULL,
+        guards text[] NOT NULL,
+        blind_truncations bigint NOT NULL DEFAULT 0
+    );
+END IF;
+
+-- The rights outside this schema that a migration has granted, so that its reverse revokes no others.
+IF to_regclass('{_GRANTS}') IS NULL THEN
+    CREATE TABLE {_GRANTS} (
+        relation regclass,
+        privilege text,
+        grantee text,
+        PRIMARY KEY (relation, privilege, grantee)
+    );
+END IF;"""
+
+_CHECK_FORMAT = f"""\
+IF to_regclass('{PLACES}') IS NOT NULL THEN
+    IF EXISTS (SELECT FROM {PLACES} WHERE format > {FORMAT}) THEN
+        RAISE 'a newer GarbageTruck has migrated this database'
+            USING HINT = 'Print this SQL again with that version.';
+    END IF;
+END IF;"""
+
+_DROP_GUARDS = f"""\
+-- Removes the guards of a place, except those to keep.
+CREATE FUNCTION {SCHEMA}.drop_guards(in_handler text, in_place text, kept text[]) RETURNS void
+LANGUAGE plpgsql AS $step$
+DECLARE
+    recorded {PLACES};
+    guard text;
+    relation regclass;
+BEGIN
+    SELECT * INTO recorded FROM {PLACES} WHERE name = in_place;
+    IF recorded.handler <> in_handler THEN
+        RAISE 'the handler % already has references named % in this database', recorded.handler, in_place
+            USING HINT = 'Give the declaration another name. If you have renamed the handler, first run: '
+                || format('UPDATE {PLACES} SET handler = %L WHERE name = %L', in_handler, in_place);
+    END IF;
+    FOR guard IN SELECT unnest(recorded.guards) EXCEPT SELECT unnest(kept) LOOP
+        EXECUTE format('DROP FUNCTION IF EXISTS {SCHEMA}.%I() CASCADE', guard);
+        LOOP
+            SELECT conrelid INTO relation FROM pg_constraint WHERE conname = guard AND coninhcount = 0;
+            EXIT WHEN NOT FOUND;
+            EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
+        END LOOP;
+    END LOOP;
+END
+$step$;"""
+
+_PREPARE_COLUMN = f"""\
+-- Gives a column its CHECK and an index, unless it has them, and verifies the existing rows.
+CREATE FUNCTION {SCHEMA}.prepare_column(relation regclass, column_name text, guard text, condition text)
+RETURNS void LANGUAGE plpgsql AS $step$
+DECLARE
+    label text := format('%s.%I', relation, column_name);
+    attribute pg_attribute;
+    other text;
+    offenders bigint;
+    index_name text := guard || '_index';
+BEGIN
+    IF NOT EXISTS (SELECT FROM pg_class WHERE oid = relation AND relkind IN ('r', 'p') AND relpersistence = 'p') THEN
+        RAISE '% is not an ordinary, logged table', relation
+            USING HINT = 'Declare the table behind a view, and make an unlogged one logged.';
+    END IF;
+    SELECT * INTO attribute FROM pg_attribute WHERE attrelid = relation AND attname = column_name;
+    IF NOT FOUND THEN
+        RAISE 'there is no column %', label USING HINT = 'Correct `columns`, in which upper and lower case differ.';
+    END IF;
+    IF attribute.atttypid NOT IN ('text'::regtype, 'varchar'::regtype)
+        OR NOT (SELECT collisdeterministic FROM pg_collation WHERE oid = attribute.attcollation) THEN
+        RAISE '% does not compare names byte by byte', label
+            USING HINT = 'Change its type to text or varchar, with a deterministic collation.';
+    END IF;
+    SELECT name INTO other FROM {PLACES} JOIN pg_constraint ON conname = ANY (guards)
+    WHERE conrelid = relation AND conkey[1] = attribute.attnum AND guard <> ALL (guards);
+    IF FOUND THEN
+        RAISE '% already belongs to the references named %', label, other
+            USING HINT = 'Take it out of that declaration, or remove that with `garbagetruck handler sql --remove`.';
+    END IF;
+
+    -- An existing CHECK stays if it says the same as a new one, so that its rows are not read again.
+    EXECUTE format('ALTER TABLE %s ADD CONSTRAINT garbagetruck_trial CHECK (%s) NOT VALID', relation, condition);
+    IF NOT EXISTS (
+        SELECT FROM pg_constraint kept JOIN pg_constraint trial USING (conrelid, connoinherit)
+        WHERE conrelid = relation AND kept.conname = guard AND trial.conname = 'garbagetruck_trial'
+            AND replace(translate(pg_get_expr(kept.conbin, conrelid), '()', ''), '::text', '')
+                = replace(translate(pg_get_expr(trial.conbin, conrelid), '()', ''), '::text', '')
+    ) THEN
+        IF EXISTS (SELECT FROM pg_constraint WHERE conrelid = relation AND conname = guard) THEN
+            EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
+        END IF;
+        EXECUTE format('ALTER TABLE %s ADD CONSTRAINT %I CHECK (%s) NOT VALID', relation, guard, condition);
+    END IF;
+    EXECUTE format('ALTER TABLE %s DROP CONSTRAINT garbagetruck_trial', relation);
+    BEGIN
+        EXECUTE format('ALTER TABLE %s VALIDATE CONSTRAINT %I', relation, guard);
+    EXCEPTION WHEN check_violation THEN
+        EXECUTE format('SELECT min(%I), count(*) FROM %s WHERE NOT (%s)', column_name, relation, condition)
+        INTO other, offenders;
+        RAISE check_violation USING
+            MESSAGE = format('%s has the value %L, which does not name a file in the place (such rows: %s)',
+                label, other, offenders),
+            DETAIL = format('A value must begin with %L, and go on with a plain path. ',
+                (SELECT prefix FROM {PLACES} WHERE guard = ANY (guards)))
+                || 'It cannot have %XX, a question mark, a backslash, a control character, an empty or dot segment, '
+                || 'or white space at its end.',
+            HINT = 'Correct these rows, or change `prefix` or `except` and print this SQL again. To list them, run: '
+                || format('SELECT * FROM %s WHERE NOT (%s)', relation, condition);
+    END;
+
+    IF NOT EXISTS (
+        SELECT FROM pg_index WHERE indrelid = relation AND {guards.INDEX_IS_USABLE}
+    ) THEN
+        WHILE EXISTS (SELECT FROM pg_class WHERE relname = index_name) LOOP
+            index_name := guard || '_index' || floor(random() * 1000);
+        END LOOP;
+        EXECUTE format('CREATE INDEX %I ON %s (%I)', index_name, relation, column_name);
+    END IF;
+
+    -- Whoever creates a partition needs this right, because the partition gets the trigger.
+    EXECUTE format('GRANT EXECUTE ON FUNCTION {SCHEMA}.%I() TO %s',
+        guard, (SELECT relowner::regrole FROM pg_class WHERE oid = relation));
+END
+$step$;"""
+
+_GRANT_RIGHT = f"""\
+-- Grants a right on a table, and the use of its schema, unless the role has them.
+CREATE FUNCTION {SCHEMA}.grant_right(in_privilege text, in_relation regclass, in_grantee text) RETURNS void
+LANGUAGE plpgsql AS $step$
+DECLARE
+    its_schema regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = in_relation);
+BEGIN
+    IF NOT has_schema_privilege(in_grantee, its_schema, 'USAGE') THEN
+        EXECUTE format('GRANT USAGE ON SCHEMA %s TO %I', its_schema, in_grantee);
+        INSERT INTO {_GRANTS} VALUES (in_relation, 'USAGE', in_grantee) ON CONFLICT DO NOTHING;
+    END IF;
+    INSERT INTO {_GRANTS} SELECT in_relation, privilege, grantee
+    FROM {_GRANTS} JOIN pg_class ON oid = relation
+    WHERE privilege = 'USAGE' AND relnamespace = its_schema ON CONFLICT DO NOTHING;
+    IF NOT has_table_privilege(in_grantee, in_relation, in_privilege) THEN
+        EXECUTE format('GRANT %s ON %s TO %I', in_privilege, in_relation, in_grantee);
+        INSERT INTO {_GRANTS} VALUES (in_relation, in_privilege, in_grantee) ON CONFLICT DO NOTHING;
+    END IF;
+END
+$step$;"""
+
+_TIDY = f"""\
+-- Drop the indexes, and revoke the rights, that a migration made for columns which have no guard any more.
+DECLARE
+    stale record;
+BEGIN
+    FOR stale IN
+        SELECT indexrelid::regclass AS name FROM pg_index JOIN pg_class ON oid = indexrelid
+        WHERE relname ~ '{NAME_PATTERN}_index[0-9]*$' AND NOT relispartition AND NOT EXISTS (
+            SELECT FROM pg_constraint
+            WHERE conrelid = indrelid AND conkey[1] = indkey[0] AND conname ~ '{NAME_PATTERN}$')
+    LOOP
+        EXECUTE format('DROP INDEX %s', stale.name);
+    END LOOP;
+    FOR stale IN
+        WITH ended AS (
+            DELETE FROM {_GRANTS} WHERE NOT EXISTS (
+                SELECT FROM pg_constraint JOIN {PLACES} ON conname = ANY (guards) WHERE conrelid = relation)
+            RETURNING *)
+        SELECT ended.*, relnamespace::regnamespace AS its_schema
+        FROM ended JOIN pg_class ON oid = relation JOIN pg_roles ON rolname = grantee
+    LOOP
+        IF stale.privilege IN ('SELECT', 'DELETE') THEN
+            EXECUTE format('REVOKE %s ON %s FROM %I', stale.privilege, stale.relation, stale.grantee);
+        ELSIF NOT EXISTS (
+            SELECT FROM {_GRANTS} JOIN pg_class ON oid = relation
+            WHERE privilege = 'USAGE' AND grantee = stale.grantee AND relnamespace = stale.its_schema
+        ) THEN
+            EXECUTE format('REVOKE USAGE ON SCHEMA %s FROM %I', stale.its_schema, stale.grantee);
+        END IF;
+    END LOOP;
+END;"""
+
+_DROP_THE_REST = f"""\
+IF NOT EXISTS (SELECT FROM {PLACES}) THEN
+    DROP FUNCTION IF EXISTS {SCHEMA}.{guards.REFER};
+    DROP TABLE IF EXISTS {", ".join(tables.TABLES)};
+    DROP TABLE {PLACES}, {_GRANTS};
+    BEGIN
+        DROP SCHEMA {SCHEMA};
+    EXCEPTION WHEN dependent_objects_still_exist OR insufficient_privilege THEN
+        NULL;  -- The schema has another use, such as a cluster's storage.
+    END;
+END IF;"""
+
+
+def format_migration(declarations: Sequence[Declaration], cleaner: str) -> str:
+    """Return the migration for one handler's declarations. `cleaner` is the role with which the nodes connect."""
+    role = quote_name(cleaner)
+    rights = {**tables.CLEANER_RIGHTS, PLACES: ("SELECT",)}
+    parts = [
+        _CHECK_FORMAT,
+        _format_heading("What all places share. The application needs no right in this schema."),
+        _CREATE_RECORDS,
+        tables.CREATE_TABLES,
+        _format_refer(),
+        _join_lines(
+            f"GRANT USAGE ON SCHEMA {SCHEMA} TO {role};",
+            *(f"GRANT {', '.join(each)} ON {table} TO {role};" for table, each in rights.items()),
+        ),
+        _format_heading("Steps of this script, which it drops at its end"),
+        _DROP_GUARDS,
+        _PREPARE_COLUMN,
+        _GRANT_RIGHT,
+        _format_heading("The places"),
+        *map(_format_record, declarations),
+    ]
+    for guard in _list_all_guards(declarations):
+        parts += [_format_heading(f"The column {guard.column.label}"), *_format_guard(guard, cleaner)]
+    parts += [
+        _format_heading("Tidying up"),
+        _TIDY,
+        f"DROP FUNCTION {SCHEMA}.drop_guards, {SCHEMA}.prepare_column, {SCHEMA}.grant_right;",
+    ]
+    return _format_script(_format_introduction(declarations), parts)
+
+
+def format_removal(declarations: Sequence[Declaration]) -> str:
+    """Return the reverse of the migration. After the last place of a database, nothing of ours is left there."""
+    introduction = [
+        f"Removes GarbageTruck's references {_format_names(declarations)} (format {FORMAT}).",
+        "",
+        "No row and no file is deleted. The files of dropped rows that are still in their undo window stay for good.",
+        "While the nodes still have a declaration, they clean nothing in its place.",
+    ]
+    parts = [f"IF to_regclass('{PLACES}') IS NULL THEN\n    RETURN;\nEND IF;", _CHECK_FORMAT, _DROP_GUARDS]
+    for declaration in declarations:
+        name = quote_text(declaration.name)
+        parts.append(
+            _join_lines(
+                f"PERFORM {SCHEMA}.drop_guards({quote_text(declaration.handler)}, {name}, '{{}}');",
+                *(f"{statement};" for statement in tables.forget_place(name)),
+                f"DELETE FROM {PLACES} WHERE name = {name};",
+            )
+        )
+    return _format_script(introduction, [*parts, f"DROP FUNCTION {SCHEMA}.drop_guards;", _TIDY, _DROP_THE_REST])
+
+
+def _format_introduction(declarations: Sequence[Declaration]) -> list[str]:
+    lines = [
+        f"GarbageTruck's references {_format_names(declarations)} (format {FORMAT}).",
+        "",
+        "Run this as the owner of the tables. It is one statement, so it takes effect completely or not at all. Run it",
+        "again after rebuilding a table, and print it again after changing a declaration.",
+        "",
+        "It locks each table while it checks the rows and builds an index. For a large table, first run the following",
+        "statements, each in a transaction of its own. They hold no long lock, and the script then reads no rows.",
+        "Leave out CREATE INDEX if an index begins with the column.",
+    ]
+    for guard in _list_all_guards(declarations):
+        table = quote_table(guard.column)
+        statements = _join_lines(
+            f"CREATE INDEX CONCURRENTLY {guard.name}_index ON {table} ({quote_name(guard.column.name)});",
+            f"ALTER TABLE {table} ADD CONSTRAINT {guard.name} CHECK ({guard.condition}) NOT VALID;",
+            f"ALTER TABLE {table} VALIDATE CONSTRAINT {guard.name};",
+        )
+        lines += ["", *textwrap.indent(statements, "    ").split("\n")]
+    return lines
+
+
+def _format_refer() -> str:
+    return _join_lines(
+        "-- Called when a row begins to refer to a file. It fails like a foreign key if the file is deleted.",
+        f"CREATE OR REPLACE FUNCTION {SCHEMA}.{guards.REFER}(in_place text, new_value text) RETURNS void",
+        f"LANGUAGE plpgsql AS {quote_body(guards.REFER_BODY, 'function')};",
+        f"REVOKE ALL ON FUNCTION {SCHEMA}.{guards.REFER} FROM PUBLIC;",
+    )
+
+
+def _format_record(declaration: Declaration) -> str:
+    name = quote_text(declaration.name)
+    handler = quote_text(declaration.handler)
+    prefix = quote_text(declaration.prefix)
+    names = _format_array(each.name for each in list_guards(declaration))
+    return f"""\
+PERFORM {SCHEMA}.drop_guards({handler}, {name},
+    {names});
+-- After a change of the prefix, an earlier entry may name no file in the place.
+IF EXISTS (SELECT FROM {PLACES} WHERE name = {name} AND prefix <> {prefix}) THEN
+    DELETE FROM {tables.DROPPED} WHERE place = {name} AND NOT starts_with(value, {prefix});
+END IF;
+INSERT INTO {PLACES} (name, format, handler, prefix, exceptions, columns, guards)
+VALUES ({name}, {FORMAT}, {handler}, {prefix}, {_format_array(declaration.exceptions)},
+    {_format_array(each.label for each in declaration.columns)},
+    {names})
+ON CONFLICT (name) DO UPDATE SET format = excluded.format, prefix = excluded.prefix,
+    exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;"""
+
+
+def _format_guard(guard: Guard, cleaner: str) -> Iterator[str]:
+    table = quote_table(guard.column)
+    function = f"{SCHEMA}.{guard.name}()"
+    yield _join_lines(
+        f"CREATE OR REPLACE FUNCTION {function} RETURNS trigger",
+        "LANGUAGE plpgsql SECURITY DEFINER",
+        " ".join(f"SET {name} = {value}" for name, value in guards.SETTINGS.items()),
+        f"AS {quote_body(guard.body, 'function')};",
+        f"REVOKE ALL ON FUNCTION {function} FROM PUBLIC;",
+    )
+    yield _join_lines(
+        f"PERFORM {SCHEMA}.prepare_column({quote_text(table)}, {quote_text(guard.column.name)}, '{guard.name}',",
+        f"{quote_body(guard.condition, 'check')});",
+    )
+    yield _join_lines(
+        f"DROP TRIGGER IF EXISTS {guard.name} ON {table};",
+        f"CREATE TRIGGER {guard.name} AFTER INSERT OR UPDATE OR DELETE ON {table}",
+        f"    FOR EACH ROW EXECUTE FUNCTION {function};",
+        f"DROP TRIGGER IF EXISTS {guard.truncate_trigger} ON {table};",
+        f"CREATE TRIGGER {guard.truncate_trigger} BEFORE TRUNCATE ON {table}",
+        f"    EXECUTE FUNCTION {function};",
+        f"ALTER TABLE {table} ENABLE ALWAYS TRIGGER {guard.name},",
+        f"    ENABLE ALWAYS TRIGGER {guard.truncate_trigger};",
+    )
+    yield _join_lines(
+        *(
+            f"PERFORM {SCHEMA}.grant_right('{right}', {quote_text(table)}, {quote_text(cleaner)});"
+            for right in guard.cleaner_rights
+        )
+    )
+
+
+def _format_script(introduction: Sequence[str], parts: Sequence[str]) -> str:
+    comment = _join_lines(*(f"-- {line}".rstrip() for line in introduction))
+    body = "\n\n".join(["BEGIN", *parts, "END"])
+    return f"{comment}\n\nDO {quote_body(body, 'garbagetruck')};\n"
+
+
+def _format_heading(title: str) -> str:
+    return f"-- {title} ".ljust(_RULE_COLUMNS, "-")
+
+
+def _format_names(declarations: Sequence[Declaration]) -> str:
+    return f"of the handler {declarations[0].handler}: {', '.join(each.name for each in declarations)}"
+
+
+def _format_array(texts: Iterable[str]) -> str:
+    return f"ARRAY[{', '.join(map(quote_text, texts))}]::text[]"
+
+
+def _list_all_guards(declarations: Sequence[Declaration]) -> list[Guard]:
+    return [guard for declaration in declarations for guard in list_guards(declaration)]
+
+
+def _join_lines(*lines: str) -> str:
+    return "\n".join(lines)

@@ -1,0 +1,164 @@
+"""A real PostgreSQL with an application's database, ordinary roles, and the migration of its references.
+
+    with postgres_server() as server:  # or postgres_server(FOLDER_OF_PROGRAMS); share it between tests
+        async with application_database(server) as database:  # `photos` and `avatars`, migrated for PHOTOS
+            await database.application.execute("INSERT INTO photos (key) VALUES ('photos/1.jpg')")
+            options = database.handler_options()  # for `make_sql_handler_factory`
+            text = database.handler_toml(tmp_path)  # for a node's configuration, or `up --handlers`
+
+A test without an event loop uses `database = asyncio.run(create_database(server))`, and `database.run(sql)`.
+"""
+
+import asyncio
+import os
+import secrets
+import shutil
+import tempfile
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+
+import asyncpg
+import tomlkit
+
+from garbagetruck.cluster.handlers.sql.references.migration import format_migration, format_removal
+from garbagetruck.cluster.handlers.sql.references.options import read_declarations
+from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres
+from tests import programs
+
+OWNER, APPLICATION, CLEANER = "owner", "application", "cleaner"
+PASSWORD = "only-for-tests"
+HANDLER = "app"
+TABLES = """
+CREATE TABLE users (id bigint PRIMARY KEY);
+CREATE TABLE photos (
+    id bigserial PRIMARY KEY,
+    owner bigint REFERENCES users ON DELETE CASCADE,
+    key varchar(200),
+    state text NOT NULL DEFAULT 'saved'
+);
+CREATE TABLE avatars (id bigserial PRIMARY KEY, key text);
+"""
+PHOTOS = {
+    "place": "s3://media/photos/",
+    "columns": ["photos.key", "avatars.key"],
+    "pending": {"photos": "state = 'pending'"},
+}
+
+
+@contextmanager
+def postgres_server(folder_of_programs=None, *, durable=False, options=None):
+    """A running server. The variable TEST_POSTGRES_PROGRAMS also chooses its programs."""
+    named = folder_of_programs or os.environ.get("TEST_POSTGRES_PROGRAMS")
+    binaries = programs.postgres(Path(named) if named else None)
+    # Not in pytest's own folder, which is closed to the account that the server has when tests run as root.
+    folder = Path(tempfile.mkdtemp(prefix="garbagetruck-postgres-"))
+    folder.chmod(0o711)
+    server = EmbeddedPostgres(folder / "server", binaries, durable=durable, options=options)
+    server.programs = binaries.folder
+    try:
+        server.start()
+        yield server
+    finally:
+        server.stop()
+        shutil.rmtree(folder)
+
+
+class ApplicationDatabase:
+    """One database. Within `application_database`, `owner`, `application` and `cleaner` are open connections."""
+
+    def __init__(self, server, name, references):
+        self.server = server
+        self.name = name
+        self.references = references
+        self.owner = self.application = self.cleaner = None
+
+    @property
+    def declarations(self):
+        return read_declarations(HANDLER, self.references)
+
+    @property
+    def migration(self):
+        return format_migration(self.declarations, CLEANER)
+
+    @property
+    def removal(self):
+        return format_removal(self.declarations)
+
+    def dsn(self, role=CLEANER, port=None):
+        """The address with its password. `port` is that of a proxy."""
+        password = self.server.password_file.read_text() if role == USER else PASSWORD
+        return f"postgresql://{role}:{password}@{HOST}:{port or self.server.port}/{self.name}?sslmode=disable"
+
+    @asynccontextmanager
+    async def connect(self, role=APPLICATION):
+        """A further connection. The role `USER` is the superuser."""
+        connection = await asyncpg.connect(self.dsn(role), statement_cache_size=0)
+        try:
+            yield connection
+        finally:
+            await connection.close()
+
+    def run(self, sql, *arguments, role=APPLICATION):
+        """Run one statement on a connection of its own, and return its rows. This needs a thread without a loop."""
+
+        async def fetch():
+            async with self.connect(role) as connection:
+                return [tuple(row) for row in await connection.fetch(sql, *arguments)]
+
+        return asyncio.run(fetch())
+
+    def handler_options(self, port=None):
+        return {"dsn": self.dsn(CLEANER, port), "references": self.references}
+
+    def handler_toml(self, folder, port=None):
+        """The table `[handlers.app]`. Its address is written to a file in `folder`."""
+        secret = Path(folder) / f"{self.name}.dsn"
+        secret.write_text(self.dsn(CLEANER, port))
+        secret.chmod(0o600)
+        table = {"kind": "sql", "dsn": {"file": str(secret)}, "references": self.references}
+        return tomlkit.dumps({"handlers": {HANDLER: table}})
+
+
+@asynccontextmanager
+async def _as_superuser(server):
+    connection = await asyncpg.connect(server.dsn, password=server.password_file.read_text())
+    try:
+        yield connection
+    finally:
+        await connection.close()
+
+
+async def create_database(server, references=None, *, tables=TABLES, migrate=True):
+    """Create a database that lasts as long as its server. `references` has each declaration's options, by name."""
+    database = ApplicationDatabase(server, f"app_{secrets.token_hex(6)}", references or {"photos": PHOTOS})
+    async with _as_superuser(server) as admin:
+        if not await admin.fetchval("SELECT to_regrole($1) IS NOT NULL", OWNER):
+            # Fewer rounds make each connection cheaper. Before PostgreSQL 16 there is no such setting.
+            await admin.execute("SELECT set_config(name, '1', false) FROM pg_settings WHERE name = 'scram_iterations'")
+            for role in (OWNER, APPLICATION, CLEANER):
+                await admin.execute(f"CREATE ROLE {role} LOGIN PASSWORD '{PASSWORD}'")
+        await admin.execute(f"CREATE DATABASE {database.name} OWNER {OWNER}")
+    async with database.connect(OWNER) as owner:
+        await owner.execute(
+            f"ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON TABLES TO {APPLICATION};"
+            f"ALTER DEFAULT PRIVILEGES IN SCHEMA public GRANT ALL ON SEQUENCES TO {APPLICATION}; {tables}"
+        )
+        if migrate:
+            await owner.execute(database.migration)
+    return database
+
+
+@asynccontextmanager
+async def application_database(server, references=None, *, tables=TABLES, migrate=True):
+    """Like `create_database`, with a connection for each role. The database is dropped afterwards."""
+    database = await create_database(server, references, tables=tables, migrate=migrate)
+    try:
+        async with (
+            database.connect(OWNER) as database.owner,
+            database.connect(APPLICATION) as database.application,
+            database.connect(CLEANER) as database.cleaner,
+        ):
+            yield database
+    finally:
+        async with _as_superuser(server) as admin:
+            await admin.execute(f"DROP DATABASE {database.name} WITH (FORCE)")
