@@ -94,7 +94,7 @@ from garbagetruck.client.records.overview import (
     Usage,
     Worker,
 )
-from garbagetruck.client.records.story import Obstacle, Story
+from garbagetruck.client.records.story import FileRows, Obstacle, Story
 from garbagetruck.client.session import Session
 from garbagetruck.client.shared import take_over, temp_dir, temp_file, use
 from garbagetruck.client.sync import SyncLease, SyncSession, SyncTruck, connect_sync
@@ -125,6 +125,7 @@ __all__ = [
     "EventsLost",
     "ExpectedEnd",
     "Expiry",
+    "FileRows",
     "GarbageTruckError",
     "Gone",
     "Grant",

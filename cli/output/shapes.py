@@ -22,7 +22,6 @@ from garbagetruck.base.printing import format_moment
 from garbagetruck.base.units import MIB
 from garbagetruck.base.waits import PERMANENT, Wait
 from garbagetruck.cli.output.render import format_local_time
-from garbagetruck.client.records.story import FileRows
 
 Fields = dict[str, Any]
 EVERY_KEY = "*"
@@ -117,7 +116,7 @@ SHAPES: Mapping[type, Shape] = {
     client.CleanupStep: Shape(inlined="cleanup", only_if_set="trash_until_at"),
     client.Page: Shape(null_if_empty="record_since_ms", left_out="items next_page_token"),
     client.Story: Shape(null_if_empty="embargo_until_ms", only_if_set="owner is_by_target rows"),
-    FileRows: Shape(null_if_empty="problem"),
+    client.FileRows: Shape(null_if_empty="problem"),
     client.Obstacle: Shape(null_if_empty="until_ms"),
     client.Event: Shape(only_if_set=EVERY_KEY),
     client.History: Shape(left_out="rows next_page_token", moment=_format_with_milliseconds),

@@ -40,7 +40,7 @@ def find_question(
     record: Resource | Tombstone | None,
 ) -> Question | None:
     """Return the next question that the resource's cleanups will ask, or None if this node knows of none."""
-    if not isinstance(record, Resource):
+    if not isinstance(record, Resource) or record.only_protects:
         return None
     remaining = record.cleanups_left
     # Rows decide before the first cleanup, whichever cleanup has the target in their place.

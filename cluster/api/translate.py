@@ -318,7 +318,9 @@ def resource_message(
     message.lease_count = len(resource.leases)
     message.created_ms = resource.created_ms
     message.created_wall_ms = machine.time_of_day(resource.created_ms)
-    if resource.cleanup is not None:
+    if resource.only_protects:
+        message.only_protects = True
+    elif resource.cleanup is not None:
         _copy_cleanup_spec(message.cleanup, resource.cleanup)
     if resource.claim is not None:
         message.fencing_token = max(resource.fencing_token, resource.claim.token)
@@ -493,6 +495,9 @@ def parse_resource_states(numbers: Iterable[int], allowed: frozenset[ResourceSta
 
 HOLDERS_NAMED_MAX = 3
 """The most holders that the summary of `Explain` lists by name."""
+NOBODY_CLEANS = ", so nobody will clean it"
+"""The end of the summary of a forgotten resource. It is not true of a file in a place."""
+ONLY_PROTECTS = "the resource only protects the file, and has no cleanup"
 
 
 def build_explain_response(
@@ -562,7 +567,8 @@ def _summarize_untracked_resource(story: Story, view: ReadView) -> str:
     if last.type is EventType.CLEANUP_DONE:  # The cleaned resource's record is gone, but this event remains.
         outcome = last.outcome.replace("_", " ") or "cleaned"
         return f"{outcome} {ago} ago{_describe_why_use_ended(story, 'because')} ({last.detail})"
-    return f"no longer tracked for {ago} ({last.detail}), so nobody will clean it"
+    outlook = "" if sentences.is_left_to_rows(last.detail) else NOBODY_CLEANS
+    return f"no longer tracked for {ago} ({last.detail}){outlook}"
 
 
 def _summarize_cleaned_resource(cleaned: Tombstone, story: Story, view: ReadView) -> str:
@@ -666,6 +672,8 @@ def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries)
     """Return the clause that says what will happen to a live resource after its last lease ends."""
     if resource.cleanup is None:
         return "" if story.kept_ms is None else "; it was kept, so it is not cleaned"
+    if resource.only_protects:
+        return f"; {ONLY_PROTECTS}"
     if other := next((each for each in story.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None):
         return f"; after the last lease ends, it is not cleaned, because {describe_obstacle(other)}"
     grace = _format_time_span(machine.grace_ms(resource))
@@ -696,6 +704,8 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
     since = f"an orphan for {_format_age(resource.orphaned_ms, view)}{_describe_why_use_ended(story, 'since')}"
     if kept:
         return since + kept
+    if resource.only_protects:
+        return f"{'held' if resource.holds else 'no longer in use'}; {ONLY_PROTECTS}"
     if resource.moved_away and resource.kept_as:
         since = f"keep_as has moved it away, and its old name has been {since}"
     if resource.steps is not None and resource.steps.done:

@@ -88,6 +88,11 @@ def describe_only_protected() -> Sentence:
     return Sentence("its leases only protected it")
 
 
+def is_left_to_rows(detail: str) -> bool:
+    """Return True if an event's detail says that a resource was forgotten because rows decide about its file."""
+    return detail.startswith(describe_referenced("")) or detail == describe_only_protected()
+
+
 def describe_place_ended(actor: str) -> Sentence:
     return Sentence(f"{describe_kept(actor)}, because its place is no longer declared")
 

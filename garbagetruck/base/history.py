@@ -11,6 +11,7 @@ from garbagetruck.base.printing import format_bytes
 
 MAY_HAVE_REMOVED = ("deleted", "unreported")
 """The cleanup outcomes that may have removed data. For these, a missing size means "unknown" instead of zero."""
+CAUSES_OF_ROWS = {"referenced": "referenced by rows", "dropped": "dropped by its row"}
 LIMITED_BY_GRANT = "Resources that your grant does not cover were left out."
 
 
@@ -51,7 +52,7 @@ def format_removed_size(outcome: str, removed_bytes: int | None, *, is_trashed: 
 
 
 def format_cause(cause: str, actor: str | None) -> str:
-    return f"{cause} by {actor}" if actor else cause
+    return f"{cause} by {actor}" if actor else CAUSES_OF_ROWS.get(cause, cause)
 
 
 def describe_coverage(since_ms: int, until_ms: int, format_time: Callable[[int], str]) -> str:
