@@ -9,24 +9,26 @@ from collections.abc import Mapping
 import structlog
 
 from garbagetruck.base.references import PlaceFacts
+from garbagetruck.base.units import MIB
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.cluster import fetch_all_statuses
+from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.machine.operations import TrustTables
 from garbagetruck.cluster.machine.outcomes import Acknowledged
 from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import cleanup_pb2
 
+TOKEN_BYTES_MAX = MIB
+"""A token lists the transactions that were open in the database, so it can be long."""
+CLUSTER_TIME_MS_MAX = 2**53
+
 _log = structlog.get_logger(__name__)
 
 
 async def approve(call: Call, request: cleanup_pb2.ApproveRequest) -> cleanup_pb2.ApproveResponse:
-    require("handler", request.handler)
-    if not request.dry_run:
-        call.check_item_count("approvals", len(request.approvals))
-    elif request.approvals:
-        raise errors.invalid("approvals", "must be empty in a dry run")
+    _check_request(call, request)
     places = await _find_declared_places(call, request.handler)
     for position, each in enumerate(request.approvals):
         if each.name not in places:
@@ -40,6 +42,18 @@ async def approve(call: Call, request: cleanup_pb2.ApproveRequest) -> cleanup_pb
     except RowsUnavailable as error:
         raise _build_unavailable_error(request.handler, str(error)) from error
     return cleanup_pb2.ApproveResponse(places=approved)
+
+
+def _check_request(call: Call, request: cleanup_pb2.ApproveRequest) -> None:
+    require("handler", request.handler)
+    if not request.dry_run:
+        call.check_item_count("approvals", len(request.approvals))
+    elif request.approvals:
+        raise errors.invalid("approvals", "must be empty in a dry run")
+    for position, each in enumerate(request.approvals):
+        check_text(f"approvals[{position}].name", each.name, OTHER_BYTES_MAX)
+        check_text(f"approvals[{position}].token", each.token, TOKEN_BYTES_MAX)
+        errors.require_range(f"approvals[{position}].rebuilt_ms", each.rebuilt_ms, CLUSTER_TIME_MS_MAX)
 
 
 async def _find_declared_places(call: Call, handler: str) -> Mapping[str, PlaceFacts]:

@@ -21,6 +21,7 @@ from tests.unit.api.valid_requests import FILE, GOOD, methods
 ACCEPTED: dict[tuple[str, str], str] = {
     ("sequence", "2**64-1"): "the caller's own number, told back as it came",
     ("from_index", "2**64-1"): "an index that is not there yet; the watch waits for it",
+    ("token", "overlong"): "the token of an approval grows with the database's open transactions",
     ("page_size", "2**31-1"): "too large is cut",
     ("revision", "2**63-1"): "a revision that the namespace is not at: NAMESPACE_CHANGED",
 }
@@ -163,6 +164,7 @@ async def test_every_malformed_field_is_refused_with_path(api: Stand, method: Me
         elif way[0] == "items":
             expected = path.replace("items.", "items[0].")
         expected = expected.replace("cleanups.", "cleanups[0].").replace("answers.", "answers[0].")
+        expected = expected.replace("approvals.", "approvals[0].")
         with api.untouched():
             try:
                 told = await ask(api, method, request.SerializeToString())

@@ -62,6 +62,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "ResourceService.Explain": {"resource": "r"},
     "ResourceService.InspectTargets": {"items": [FILE]},
     "CleanupService.GetCleanup": {"resource": "r"},
+    "CleanupService.Approve": {"handler": "app", "approvals": [cleanup_pb2.Approval(name="photos")]},
     "CleanupService.Retry": {"resource": "r"},
     "CleanupService.Discard": {"resource": "r"},
     "CleanupService.Settle": {"resource": "r", "verdict": cleanup_pb2.VERDICT_DONE, "reason": "why", "actor": "me"},
