@@ -536,6 +536,6 @@ async def _find_unrenewable_leases(
                 ):
                     leases[name][lease.holder] += 1
                     resource = machine.resource(lease.namespace, lease.resource)
-                    if isinstance(resource, Resource) and machine.will_be_cleaned(resource):
+                    if isinstance(resource, Resource) and machine.may_lose_target(resource):
                         resources[name].add(resource.generation)
     return leases, resources

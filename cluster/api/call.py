@@ -16,6 +16,7 @@ import msgspec
 from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.feed import EventFeed
+from garbagetruck.cluster.api.reader_limits import ReaderLimits
 from garbagetruck.cluster.api.rights import UNCHECKED
 from garbagetruck.cluster.api.signs_of_life import SignsOfLife
 from garbagetruck.cluster.api.stream_closes import StreamCloses
@@ -152,11 +153,13 @@ class Backend:
     The key is the host id, and the value is (time of the request, machine identities).
     """
     feed: EventFeed = field(init=False)
+    reader_limits: ReaderLimits = field(init=False)
     signs: SignsOfLife = field(init=False)
     stream_closes: StreamCloses = field(init=False)
 
     def __post_init__(self) -> None:
         self.feed = EventFeed(self.gateway, self.machine)
+        self.reader_limits = ReaderLimits(self.machine, self.peers)
         self.signs = SignsOfLife(self.gateway, self.machine)
         self.stream_closes = StreamCloses(self.gateway)
 

@@ -16,10 +16,21 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
-from garbagetruck.cluster.api import access, errors, pages, places, silent_sessions, tickets, translate
+from garbagetruck.cluster.api import (
+    access,
+    errors,
+    pages,
+    place_acquires,
+    place_entry,
+    places,
+    silent_sessions,
+    tickets,
+    translate,
+)
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, STALE, Call, expect_outcome, require
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_MAX, check_count, check_text
+from garbagetruck.cluster.api.place_acquires import AnyAcquireRequest
 from garbagetruck.cluster.api.rights import is_reserved_holder_name
 from garbagetruck.cluster.ids import ID_LENGTH, encode_id
 from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Namespace, Resource, Session
@@ -69,8 +80,6 @@ A program that requests an even shorter grace wants an immediate deletion, and a
 """
 USE_SESSION = "use a session of this holder"
 
-AnyAcquireRequest = lease_pb2.AcquireRequest | lease_pb2.AcquireItem
-
 
 async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.AcquireResponse:
     await _prefetch_state_for_acquires(call, (request,))
@@ -87,7 +96,11 @@ async def acquire(call: Call, request: lease_pb2.AcquireRequest) -> lease_pb2.Ac
     ):
         call.rights.deny(USE_SESSION, call.rights.grant.holders)
     await call.require_namespace()
-    (outcome,) = await call.commit((operation,))
+    outcome: Outcome | CallError
+    if call.node.references.list_places():
+        (outcome,) = await place_acquires.commit(call, (request,), (operation,))
+    else:
+        (outcome,) = await call.commit((operation,))
     return lease_pb2.AcquireResponse(lease=_acquired_lease_message(call, request, operation, outcome))
 
 
@@ -110,8 +123,11 @@ async def _prefetch_state_for_acquires(call: Call, items: Sequence[AnyAcquireReq
     await call.catch_up()
     if call.rights.checked and any(each.ticket and not tickets.find_ticket_lease(call, each.ticket) for each in items):
         await call.read()  # The ticket may not have been replicated to this node yet.
-    for seen in dict.fromkeys((each.root.id, each.root.machine) for each in items if each.HasField("root")):
-        await places.prefetch_root_info(call, *seen)
+    fetched = set()
+    for each in items:
+        if each.HasField("root") and (seen := (each.root.id, each.root.machine)) not in fetched:
+            fetched.add(seen)
+            await places.prefetch_root_info(call, *seen)
 
 
 async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem]) -> lease_pb2.BatchAcquireResponse:
@@ -139,7 +155,12 @@ async def _acquire_batch_items(call: Call, items: Sequence[lease_pb2.AcquireItem
     if sent and not call.request_id and all(operation.request_id for _, operation, _ in sent):
         # Every item has its own request id, so mark the whole call as safe to retry.
         call.request_id = sent[0][1].request_id
-    outcomes = await call.commit_items([operation for _, operation, _ in sent])
+    operations = [operation for _, operation, _ in sent]
+    outcomes: Sequence[Outcome | CallError]
+    if call.node.references.list_places():
+        outcomes = await place_acquires.commit(call, [item for _, _, item in sent], operations)
+    else:
+        outcomes = await call.commit_items(operations)
     for position, (result, operation, item) in enumerate(sent):
         if position % ITEMS_PER_SLICE == 0:
             await call.node.budget.wait()
@@ -154,15 +175,22 @@ async def check_acquires(call: Call, request: lease_pb2.CheckAcquiresRequest) ->
     """Validate the items of a batch acquire without acquiring anything, and return the errors."""
     call.check_item_count("items", len(request.items))
     await call.require_namespace()
-    response = lease_pb2.CheckAcquiresResponse()
+    valid: dict[int, AcquireLease] = {}
+    problems: dict[int, CallError] = {}
     async with call.node.batches.reserve(len(request.items), call.timeout_s / 2):
         for position, item in enumerate(request.items):
             if position % ITEMS_PER_SLICE == 0:
                 await call.node.budget.wait()
             try:
-                _build_item_operation(call, item, position)
+                valid[position] = _build_item_operation(call, item, position)
             except CallError as error:
-                response.errors.add(index=position, status=error.status())
+                problems[position] = error
+    positions = list(valid)
+    for index, refusal in (await place_entry.find_refusals(call, list(valid.values()))).items():
+        problems[positions[index]] = errors.from_refusal(refusal)
+    response = lease_pb2.CheckAcquiresResponse()
+    for position in sorted(problems):
+        response.errors.add(index=position, status=problems[position].status())
     return response
 
 
@@ -524,7 +552,7 @@ def _build_acquire_operation(call: Call, request: AnyAcquireRequest, request_id:
     rights = call.rights
     generation = request.generation
     if rights.checked and request.ticket and not rights.grant.covers(call.namespace, request.resource):
-        generation = tickets.generation_allowed_by_ticket(call, request)
+        generation = place_acquires.generation_allowed_by_ticket(call, request)
     elif rights.checked:
         rights.require_access(LEASE, call.namespace, request.resource)
     if rights.checked or is_reserved_holder_name(request.holder):
@@ -594,7 +622,7 @@ def _adapt_acquire_to_feature_level(call: Call, asked: AcquireLease) -> AcquireL
 
 
 def _acquired_lease_message(
-    call: Call, request: AnyAcquireRequest, operation: AcquireLease, outcome: Outcome
+    call: Call, request: AnyAcquireRequest, operation: AcquireLease, outcome: Outcome | CallError
 ) -> lease_pb2.Lease:
     """Convert an acquire's outcome to a `Lease` message. Raise `CallError` if the outcome is a refusal.
 
@@ -603,7 +631,10 @@ def _acquired_lease_message(
     machine = call.node.machine
     namespace = operation.namespace
     sees = call.rights.may_see
-    if isinstance(outcome, Refused):
+    if not isinstance(outcome, LeaseGranted):
+        if isinstance(outcome, CallError):
+            raise outcome
+        assert isinstance(outcome, Refused), outcome
         missing = outcome.reason is Reason.RESOURCE_NOT_FOUND
         metadata = dict(outcome.metadata)
         if missing and (other := machine.find_similar_name(namespace, operation.resource)) and sees(namespace, other):
@@ -615,7 +646,6 @@ def _acquired_lease_message(
             )
             outcome = replace(outcome, message=message, metadata=(("target", metadata["target"]),))
         raise errors.from_refusal(outcome)
-    assert isinstance(outcome, LeaseGranted), outcome
     lease = translate.lease_message(outcome.lease)
     lease.generation = outcome.generation
     lease.kept = outcome.kept

@@ -62,8 +62,7 @@ def resolve_targets(call: Call, text: str) -> list[str]:
         return []
     if text.startswith(BUCKET_SCHEME):
         return _resolve_object_url(call, text)
-    if text.startswith("file://"):
-        text = unquote(text.removeprefix("file://").removeprefix("localhost"))
+    text = to_plain_location(text)
     if not is_location(text):
         paths = [f"{root.real}/{text}" for root in handlers.built_in_roots() if root.real]
         targets = [f"file:{posixpath.normpath(each)}" for each in paths]
@@ -73,6 +72,11 @@ def resolve_targets(call: Call, text: str) -> list[str]:
     else:
         targets = [text.rstrip("/")]
     return list(dict.fromkeys(map(handlers.normalize_search_target, targets)))
+
+
+def to_plain_location(text: str) -> str:
+    """Return the path of a `file://` URL, and any other text as it is."""
+    return unquote(text.removeprefix("file://").removeprefix("localhost")) if text.startswith("file://") else text
 
 
 def _follow_link_to_root(call: Call, path: str) -> str:

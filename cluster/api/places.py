@@ -122,6 +122,19 @@ def find_handlers_for_place(call: Call, place: temporary_pb2.Place) -> list[Matc
     return found
 
 
+def find_handlers_for_location(call: Call, location: str) -> list[Match]:
+    """Return a `Match` for each handler that has this absolute path or `s3://` URL in one of the nodes' roots."""
+    if location.startswith(BUCKET_SCHEME):
+        bucket, _, key = location.removeprefix(BUCKET_SCHEME).partition("/")
+        return list(_find_bucket_matches(call, BUCKET_SCHEME + bucket, key))
+    return [
+        Match(handler, replace(root, location=spelling), location.removeprefix(f"{spelling}/"))
+        for handler, root in _temporary_roots(call)
+        for spelling in dict.fromkeys((root.location, root.real))
+        if spelling and location.startswith(f"{spelling}/")
+    ]
+
+
 def _find_bucket_matches(call: Call, location: str, key: str) -> Iterator[Match]:
     """Yield a `Match` for each handler whose root contains this key of the bucket at `location`."""
     bucket = {"bucket": location.removeprefix(BUCKET_SCHEME)}

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.targets import is_from_current_folder, is_location
 from garbagetruck.cluster.access.grants import OPERATE, READ
-from garbagetruck.cluster.api import errors, owners, pages, rows, translate
+from garbagetruck.cluster.api import errors, owners, pages, place_holds, rows, translate
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.api.questions import find_question
@@ -98,7 +98,7 @@ async def hold(call: Call, request: resource_pb2.HoldRequest) -> resource_pb2.Ho
     if not call.rights.effective_grant.can(OPERATE) and call.node.machine.features.callers:
         # A resource can have only so many holds. Recording the caller stops one caller from using all of them.
         operation = replace(operation, caller=Caller(call.resolve_actor_name()))
-    outcome = await owners.submit_for_resource(call, operation)
+    outcome = await place_holds.place_hold(call, operation)
     return resource_pb2.HoldResponse(hold_id=hold_id, revision=outcome.revision, timed=bool(request.duration_ms))
 
 
@@ -111,8 +111,9 @@ async def unhold(call: Call, request: resource_pb2.UnholdRequest) -> resource_pb
         request.resource,
         request.hold_id,
     )
+    operation = await place_holds.address_removal(call, operation)
     if not call.rights.grant.can(OPERATE):
-        known = (await call.read()).machine.resource(call.namespace, request.resource)
+        known = (await call.read()).machine.resource(call.namespace, operation.resource)
         holds = known.holds if isinstance(known, Resource) else ()
         for each in holds:
             if each.id == request.hold_id and (each.actor != call.resolve_actor_name() or each.id in REFUSAL_HOLDS):

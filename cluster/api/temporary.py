@@ -11,6 +11,7 @@ Invariants:
   a caller that may inspect the object.
 - A thing is reported as gone only if the cluster's state or the store says so. If neither shows that it is permanent,
   the response includes a doubt (I17).
+- A file in a place whose files rows hold is never reported as permanent unless it is kept, and is never renamed (I19).
 """
 
 import asyncio
@@ -23,15 +24,26 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.api import errors, places, tickets, translate
+from garbagetruck.cluster.api import errors, places, readers, row_files, rows, tickets, translate
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
+from garbagetruck.cluster.api.place_folders import describe_folder
 from garbagetruck.cluster.api.places import ANY_NAME, Match
+from garbagetruck.cluster.api.row_files import RowFile
+from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, LeaseState, MemberRole, Resource, Tombstone
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget, ReleaseLeases
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, LeasesReleased, Outcome, Reason, Refused, TargetKept
+from garbagetruck.cluster.machine.outcomes import (
+    LeaseGranted,
+    LeasesReleased,
+    LeaseView,
+    Outcome,
+    Reason,
+    Refused,
+    TargetKept,
+)
 from garbagetruck.cluster.machine.standings import Ownership
 from garbagetruck.v1 import temporary_pb2
 
@@ -54,6 +66,7 @@ A client that receives this metadata only warns, instead of failing.
 LEASED_ELSEWHERE: dict[str, Any] = {"leased": "elsewhere"}
 """The error metadata for a call that is refused because another tenant has leased the file."""
 MAY_NOT_ASK = 'grant "{}" may not ask whether objects exist outside its `cleanups`'
+NO_TEMP_DIR = "use `temp_file` there, or give the temporary folder a `dir` outside it"
 
 PlaceOrTicketRequest = temporary_pb2.FindOwnerRequest | temporary_pb2.KeepRequest | temporary_pb2.HandOverRequest
 """The requests that identify a file, folder or object by its place or by a ticket."""
@@ -73,7 +86,10 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         folder = _choose_handler(call, request.place, for_folders=for_folders)
     else:
         folder = _find_default_folder(call, for_folders=for_folders)
-    if machine.find_ownership(folder.child(ANY_NAME).resolve_cleanup(call).target).is_part:
+    new_target = folder.child(ANY_NAME).resolve_cleanup(call).target
+    if for_folders and (held := call.node.references.find_place_of(new_target)):
+        raise errors.from_reason("INVALID_ARGUMENT", f"{describe_folder(held)}; {NO_TEMP_DIR}", field="place")
+    if machine.find_ownership(new_target).is_part:
         problem = f"{folder.location} lies within a leased folder, and needs no `with` block; use `work.path / name`"
         message = places.invalid_place_error(call, problem, for_folders=for_folders).message + _lost_keep_hint(call)
         raise errors.from_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
@@ -159,6 +175,14 @@ class _Thing:
     cleanup: CleanupSpec | None = None
     """The cleanup that would delete the file, or None if the file is not inside any root."""
     ownership: Ownership = Ownership()  # noqa: RUF009 - it is immutable
+    row_file: RowFile | None = None
+    """The file, if it is in a place whose files rows hold."""
+
+    @property
+    def is_left_to_rows(self) -> bool:
+        """True if only the rows decide whether the file stays, apart from its readers and holds."""
+        found = self.ownership
+        return self.row_file is not None and not found.is_kept and row_files.is_left_to_rows(found.owner)
 
 
 async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> temporary_pb2.FindOwnerResponse:
@@ -167,6 +191,8 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
     thing = await _look_up_requested_file(call, request)
     if not request.ticket and _is_kept_by_other_tenants(call, thing):
         return _respond_as_untracked(call, thing)
+    if thing.row_file and thing.is_left_to_rows and not _has_open_ticket_on_owner(call, request, thing):
+        return await _respond_to_reader(call, request, thing, thing.row_file)
     cleanup = thing.cleanup if thing.ownership.owner is None else None
     doubt = ""
     if cleanup and places.is_in_bucket(thing.place) and not machine.is_kept(cleanup.target):
@@ -185,15 +211,48 @@ async def find_owner(call: Call, request: temporary_pb2.FindOwnerRequest) -> tem
         elif not doubt:
             doubt = _explain_deletion_risk(call, thing)
         return temporary_pb2.FindOwnerResponse(place=thing.place, doubt=doubt, is_kept=found.is_kept)
-    ticket = tickets.find_ticket_lease(call, request.ticket) if request.ticket else None
+    may_be_referenced = thing.cleanup and rows.find_place_for(call.node.references, thing.cleanup.target)
     return temporary_pb2.FindOwnerResponse(
         place=thing.place,
         resource=owner.name,
         generation=owner.generation,
         is_part=found.is_part,
-        ticket_was_used=ticket is not None and ticket.state is LeaseState.RELEASED,
-        is_kept=found.is_kept or not machine.will_be_cleaned(owner),
-        is_alone=not found.is_kept and machine.is_only_protection(owner, request.lease_id),
+        ticket_was_used=_was_ticket_used(call, request),
+        is_kept=found.is_kept or not machine.may_lose_target(owner),
+        is_alone=not (found.is_kept or may_be_referenced) and machine.is_only_protection(owner, request.lease_id),
+    )
+
+
+def _was_ticket_used(call: Call, request: temporary_pb2.FindOwnerRequest) -> bool:
+    ticket = tickets.find_ticket_lease(call, request.ticket) if request.ticket else None
+    return ticket is not None and ticket.state is LeaseState.RELEASED
+
+
+def _has_open_ticket_on_owner(call: Call, request: temporary_pb2.FindOwnerRequest, thing: _Thing) -> bool:
+    """Return True if the request's ticket still protects the file. Its receiver then passes quotas and alarms."""
+    ticket = tickets.find_ticket_lease(call, request.ticket) if request.ticket else None
+    owner = thing.ownership.owner
+    return bool(ticket and owner and ticket.state is LeaseState.ACTIVE and ticket.resource == owner.name)
+
+
+async def _respond_to_reader(
+    call: Call, request: temporary_pb2.FindOwnerRequest, thing: _Thing, file: RowFile
+) -> temporary_pb2.FindOwnerResponse:
+    """Name the resource that will protect a file which is left to its rows, or else say why nothing protects it.
+
+    The response has no generation, because any resource of that name will do: see `place_acquires`. A client looks for
+    a local file only if it gets no resource, so the node looks first.
+    """
+    may_ask = bool(request.ticket) or row_files.may_read(call, file)
+    presence = await row_files.inspect(call, file) if may_ask else Presence.UNKNOWN
+    if may_ask and places.is_in_bucket(thing.place):
+        _require_object_was_found(thing.place, None if presence is Presence.UNKNOWN else presence is Presence.FILE)
+    offer = await readers.make_offer(call, file, presence, request.ticket)
+    return temporary_pb2.FindOwnerResponse(
+        place=thing.place,
+        resource=offer.resource,
+        ticket_was_used=_was_ticket_used(call, request),
+        doubt=offer.describe_doubt(),
     )
 
 
@@ -261,7 +320,12 @@ async def _require_object_exists(call: Call, place: temporary_pb2.Place, cleanup
 
     The state cannot tell an object that was cleaned long ago from a permanent one, so the store must be asked.
     """
-    if (is_there := await _exists_in_store(call, cleanup)) is None:
+    _require_object_was_found(place, await _exists_in_store(call, cleanup))
+
+
+def _require_object_was_found(place: temporary_pb2.Place, is_there: bool | None) -> None:
+    """Raise `CallError` unless the bucket has said that the object exists. None stands for no answer."""
+    if is_there is None:
         raise _owner_unknown_error(place, "this node gets no response from the bucket; try again")
     if not is_there:
         raise _gone_error(place, "is gone, or was never written")
@@ -288,7 +352,7 @@ async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> 
     """
     await _validate_and_catch_up(call, request)
     if not request.ticket:
-        thing = _look_up_file_at_place(call, request.place)
+        thing = await _look_up_file_for_caller(call, request.place)
         _refuse_if_another_tenant_leases(call, thing)
         return _require_lease_permission(call, _require_file_usable(call, request.place, thing))
     place = tickets.decode_ticket_location(call, request.ticket)
@@ -299,16 +363,26 @@ async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> 
         return _require_file_usable(call, place, thing)
     if lease is None:
         raise await _unknown_ticket_error(call, place)
-    thing = _require_file_usable(call, place, _look_up_file_at_place(call, place))
+    thing = _require_file_usable(call, place, await _look_up_file_for_caller(call, place, request.ticket))
+    return _require_file_of_ticket(call, place, lease, thing)
+
+
+def _require_file_of_ticket(call: Call, place: temporary_pb2.Place, lease: LeaseView, thing: _Thing) -> _Thing:
+    """Return `thing`, after checking that it is still the file for which the ticket with this lease was made."""
     is_for_permanent = lease.resource.startswith(PERMANENT_PREFIX)
     owner = thing.ownership.owner
     if owner is not None and tickets.is_lease_of_generation(lease, owner):
         return thing
     if thing.ownership.is_kept:
         return _as_permanent_file(thing)
+    record = call.node.machine.resource(call.namespace, lease.resource)
+    may_have_row = thing.row_file is not None and not isinstance(record, Tombstone)
+    if may_have_row and thing.is_left_to_rows:  # The ticket's resource was forgotten, because a row holds the file.
+        return thing
+    if may_have_row and DRAWN_NAME.search(place.path):  # Somebody has leased the same file anew since then.
+        return _require_lease_permission(call, thing)
     if is_for_permanent and (owner is None or lease.state is LeaseState.ACTIVE):
         return _require_lease_permission(call, thing)
-    record = call.node.machine.resource(call.namespace, lease.resource)
     if owner is None and not isinstance(record, Tombstone):
         if thing.cleanup is None or (record is not None and tickets.is_lease_of_generation(lease, record)):
             raise places.missing_handler_error(place.handler)
@@ -367,7 +441,7 @@ async def _may_have_lost_ticket(call: Call, thing: _Thing) -> bool:
     else:
         is_going = found.is_going and not owner.restored
         is_settled = found.is_kept or is_going or owner.drawn_in == machine.incarnation
-        is_settled |= not machine.will_be_cleaned(owner)
+        is_settled |= not machine.may_lose_target(owner)
     if is_settled:
         return False
     is_there = await _exists_in_store(call, thing.cleanup)
@@ -473,6 +547,22 @@ def _require_file_usable(call: Call, place: temporary_pb2.Place, thing: _Thing) 
     return thing
 
 
+async def _look_up_file_for_caller(call: Call, place: temporary_pb2.Place, ticket: str = "") -> _Thing:
+    """Do what `_look_up_file_at_place` does, but leave out the resources that must not stand in the caller's way.
+
+    Those exist only in a place whose files rows hold: see `readers`.
+    """
+    thing = _look_up_file_at_place(call, place)
+    if thing.cleanup is None or not call.node.references.list_places():
+        return thing
+    file = row_files.find_by_location(call, places.full_path_or_url(thing.place))
+    if file is not None and (thing.ownership.owner is None or thing.cleanup.target == file.cleanup.target):
+        thing = _Thing(thing.place, file.cleanup, await readers.find_ownership(call, file, ticket), file)
+    if thing.cleanup and thing.ownership.contains_owned and readers.contains_only_readers(call, thing.cleanup.target):
+        return _Thing(thing.place, thing.cleanup, thing.ownership._replace(contains_owned=False), thing.row_file)
+    return thing
+
+
 def _look_up_file_at_place(call: Call, place: temporary_pb2.Place) -> _Thing:
     """Look up the cleanup that would delete the file at `place`, and the resource that tracks the file.
 
@@ -530,8 +620,8 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             return temporary_pb2.KeepResponse(place=thing.place)
         if not may_keep:
             allowed = call.rights.grant.explained or call.rights.grant.cleanups
-            may_be_at_risk = request.is_destination or request.earlier_token or _explain_deletion_risk(call, thing)
-            details = {} if may_be_at_risk else NOT_LEASED
+            may_be_at_risk = request.is_destination or request.earlier_token or thing.row_file
+            details = {} if may_be_at_risk or _explain_deletion_risk(call, thing) else NOT_LEASED
             call.rights.deny(f"keep {location}, which requires the right to have it deleted", allowed, **details)
         if not machine.features.target_keeps:
             raise _feature_not_enabled_error(
@@ -653,6 +743,10 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
     resource = PERMANENT_PREFIX + lease_id if owner is None else owner.name
     generation = 0 if owner is None else owner.generation
     operation = replace(asked, lease_id=lease_id, resource=resource, generation=generation)
+    if thing.row_file and thing.is_left_to_rows and not request.generation:
+        operation = await readers.protect_by_ticket(call, operation, thing.row_file, request.ticket)
+    if owner is None and not operation.only_protects and not request.ticket:
+        _require_right_to_name_permanent_file(call, thing)
     (outcome,) = await call.commit((replace(operation, is_ticket=call.node.machine.features.lease_kinds),))
     was_created_by_earlier_attempt = isinstance(outcome, Refused) and outcome.reason is Reason.LEASE_ID_TAKEN
     if not was_created_by_earlier_attempt:
@@ -663,8 +757,7 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
 def _find_resource_for_ticket(call: Call, request: temporary_pb2.HandOverRequest, thing: _Thing) -> Resource | None:
     """Return the resource that a new ticket must lease, or None if the file is permanent.
 
-    A ticket for a permanent file protects nothing, and only passes on the file's name. Even then, the caller's access
-    to the file is checked, because the ticket's receiver trusts that name.
+    A ticket for a permanent file protects nothing, and only passes on the file's name.
     """
     owner = thing.ownership.owner
     location = places.full_path_or_url(thing.place)
@@ -673,11 +766,23 @@ def _find_resource_for_ticket(call: Call, request: temporary_pb2.HandOverRequest
             call, f"{location} lies in no root, so it needs no ticket; pass on its path or URL instead"
         )
     is_same = owner.generation == request.generation if owner else thing.ownership.is_kept
+    # A holder that came back for a forgotten resource still names the generation of that one: see `place_acquires`.
+    is_same = is_same or (_is_in_row_place(call, thing) and _is_leased_by_caller(call, thing))
     if request.generation and not is_same:
         raise _gone_error(thing.place, "is gone")
-    if owner is None and not request.ticket and not _may_clean(call, thing.cleanup):
-        call.rights.deny(f"make a ticket for {location}, which is permanent", call.rights.grant.cleanups)
     return owner
+
+
+def _is_in_row_place(call: Call, thing: _Thing) -> bool:
+    return thing.cleanup is not None and call.node.references.find_place_of(thing.cleanup.target) is not None
+
+
+def _require_right_to_name_permanent_file(call: Call, thing: _Thing) -> None:
+    """Deny a ticket for a file without a resource, unless the caller may have it deleted. Its receiver trusts it."""
+    if thing.cleanup and not _may_clean(call, thing.cleanup):
+        state = "has no lease" if thing.is_left_to_rows else "is permanent"
+        location = places.full_path_or_url(thing.place)
+        call.rights.deny(f"make a ticket for {location}, which {state}", call.rights.grant.cleanups)
 
 
 async def end_ticket(call: Call, request: temporary_pb2.EndTicketRequest) -> temporary_pb2.EndTicketResponse:

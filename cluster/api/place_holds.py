@@ -1,0 +1,83 @@
+"""Places holds on files that only rows hold, so that a legal hold wins over a dropped row (I19).
+
+Such a file has no resource, or only one that ends with its readers. So the node takes a lease that only protects, puts
+the hold on that resource, and releases the lease. If the node dies in between, the lease expires, and deletes nothing.
+"""
+
+from msgspec.structs import replace
+
+from garbagetruck.base.targets import is_location
+from garbagetruck.base.units import MINUTE_MS
+from garbagetruck.cluster.api import errors, owners, row_files
+from garbagetruck.cluster.api.call import Call
+from garbagetruck.cluster.api.row_files import RowFile
+from garbagetruck.cluster.gateway import Presence
+from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, ReleaseLeases, RemoveHold
+from garbagetruck.cluster.machine.outcomes import LeaseGranted, ResourceChanged
+
+HOLDER = "garbagetruck/hold"
+LEASE_TTL_MS = MINUTE_MS
+
+
+async def place_hold(call: Call, operation: PlaceHold) -> ResourceChanged:
+    """Place a hold on the resource of that name, or on the file at that path or URL if only rows hold it."""
+    file = await _find_file(call, operation.resource)
+    if file is None:
+        return await owners.submit_for_resource(call, operation)
+    call.check(operation)
+    owner = call.node.machine.find_ownership(file.cleanup.target).owner
+    operation = replace(operation, resource=owner.name if owner else file.location)
+    if owner is not None and (owner.holds or not owner.only_protects):  # It does not end with its readers.
+        return await owners.submit_for_resource(call, operation)
+    asked = AcquireLease(
+        call.entered_ms, call.namespace, "", call.node.draw_id(), operation.resource, HOLDER, LEASE_TTL_MS
+    )
+    await call.submit(row_files.to_protection(asked, file), LeaseGranted)
+    try:
+        await _require_file(call, file)
+        return await owners.submit_for_resource(call, operation)
+    finally:
+        await call.commit((ReleaseLeases(call.entered_ms, call.namespace, (asked.lease_id,)),))
+
+
+async def address_removal(call: Call, operation: RemoveHold) -> RemoveHold:
+    """Return the removal of a hold with the name of the resource on which `place_hold` has put it."""
+    file = await _find_file(call, operation.resource)
+    owner = file and call.node.machine.find_ownership(file.cleanup.target).owner
+    return replace(operation, resource=owner.name) if owner else operation
+
+
+async def _find_file(call: Call, text: str) -> RowFile | None:
+    """Return the file at the path or URL `text`, if it is left to the rows of a recorded place, and may be held.
+
+    The result is current until the next `await`.
+    """
+    if not (call.node.references.list_places() and is_location(text)):
+        return None
+    await call.require_namespace()
+    machine = (await call.read()).machine
+    file = row_files.find_by_location(call, owners.to_plain_location(text))
+    if file is None or not file.place.is_recorded:
+        return None
+    named = machine.resource(call.namespace, text)
+    found = machine.find_ownership(file.cleanup.target)
+    owner = found.owner
+    if isinstance(named, Resource) and named is not owner:
+        return None
+    if found.is_kept or not row_files.is_left_to_rows(owner) or (owner and owner.namespace != call.namespace):
+        return None
+    return file if row_files.may_lease(call, file, owner.name if owner else file.location) else None
+
+
+async def _require_file(call: Call, file: RowFile) -> None:
+    """Raise `CallError` unless the store has the file, so that no hold is confirmed for a file that is gone."""
+    presence = await row_files.inspect(call, file)
+    if presence is Presence.ABSENT:
+        message = f"{file.location} is gone, or was never written, so there is nothing to hold"
+        raise errors.from_reason("RESOURCE_NOT_FOUND", message, field="resource")
+    if presence is Presence.FOLDER:
+        raise errors.invalid("resource", f"{file.location} is a folder, and rows hold only files; hold each of them")
+    if presence is Presence.UNKNOWN:
+        message = f"this node cannot confirm that {file.location} is a file; check the path, and try again"
+        raise errors.from_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)

@@ -1,0 +1,468 @@
+"""What the real client meets in a place whose files rows hold: readers, holds, tickets and refusals (I19)."""
+
+import asyncio
+from contextlib import AsyncExitStack
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+import garbagetruck
+from garbagetruck.base.references import Holding, PlaceFacts
+from garbagetruck.client.errors import FeatureNotEnabled
+from garbagetruck.client.records.overview import Limits
+from garbagetruck.cluster.api import reader_limits, readers
+from garbagetruck.cluster.errors import StorageLow
+from garbagetruck.cluster.machine.features import Features
+from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.operations import (
+    AcquireLease,
+    ForgetResource,
+    OrphanDropped,
+    RecordPlace,
+    ReleaseLeases,
+)
+from garbagetruck.cluster.machine.outcomes import DroppedKept, DroppedOrphaned, Refused
+from garbagetruck.cluster.references import NoReferences, RowsUnavailable
+from tests.support.orphans import claim
+from tests.unit.api.callers import Caller, grant, token
+from tests.unit.api.stand import closed, stand
+from tests.unit.api.test_temporary import DRAWN, Bucket, outcome
+
+PLACE = "s3://media/ours/photos/"
+TARGET = "s3:/media/media/ours/photos"
+KEY = f"ours/photos/{DRAWN}.jpg"
+URL = f"s3://media/{KEY}"
+GRANTS = (
+    grant("admin", "admin", holders=["*"], cleanups=["*"])
+    + grant("reader", "client", ["default"])
+    + grant("prefixed", "client", ["default"], resources=["app/"], cleanups=[f"{TARGET}/"])
+    + grant("narrow", "client", ["default"], resources=["narrow/"])
+    + grant("guest", "client", ["team"])
+    + grant("partner", "client", ["team"], cleanups=[f"{TARGET}/"])
+)
+LEVEL = Features.references.level
+
+
+class Photos(NoReferences):
+    """Declares one place, and knows from the machine whether it is recorded."""
+
+    def __init__(self, machine):
+        self.machine = machine
+        self.holding = Holding()
+
+    def list_places(self):
+        is_recorded = bool(self.machine.recorded_places())
+        facts = {"handler": "app", "name": "photos", "location": PLACE, "target": TARGET, "namespace": "default"}
+        return [PlaceFacts(**facts, is_declared=True, is_recorded=is_recorded)]
+
+    def find_place_of(self, target):
+        return self.list_places()[0] if target.startswith(f"{TARGET}/") else None
+
+    def find_place_within(self, target):
+        return self.list_places()[0] if f"{TARGET}/".startswith(f"{target}/") else None
+
+    async def look_up(self, targets):
+        if self.holding is None:
+            raise RowsUnavailable("app", "it is down")
+        return dict.fromkeys(targets, self.holding)
+
+
+@pytest.fixture
+async def unrecorded(tmp_path, feature_level):
+    async with stand(access=closed(tmp_path, GRANTS), level=feature_level) as api, AsyncExitStack() as trucks:
+        api.backend.cleanups = api.bucket = Bucket()
+        api.backend.references = api.rows = Photos(api.gateway.machine)
+        api.bucket.objects.add(KEY)
+        for name in ("admin", "reader", "prefixed", "narrow", "guest", "partner"):
+            namespace = "team" if name in ("guest", "partner") else "default"
+            truck = garbagetruck.connect(f"127.0.0.1:{api.port}", token=token(name), namespace=namespace, timeout=10)
+            setattr(api, name, await trucks.enter_async_context(truck))
+        await api.admin.namespaces.set("team")
+        yield api
+
+
+@pytest.fixture
+async def api(unrecorded):
+    record(unrecorded)
+    return unrecorded
+
+
+def record(api):
+    api.gateway.apply(RecordPlace(TARGET, "app", "photos", PLACE))
+
+
+def cleanup(api, key=KEY):
+    return api.bucket.resolve_cleanup("media", {"bucket": "media", "key": key})
+
+
+def drop(api, key=KEY):
+    """Hand over the entry of a dropped row, as the leader does."""
+    (result,) = api.gateway.apply(OrphanDropped("default", f"s3://media/{key}", cleanup(api, key)))
+    return result
+
+
+def owner(api, key=KEY):
+    return api.gateway.machine.find_ownership(cleanup(api, key).target).owner
+
+
+def forget(api, name):
+    """Forget an orphan, as the leader does if a row holds its file."""
+    api.gateway.apply(ForgetResource(api.gateway.clock_ms, "default", "", "leader", name, 0, "a row holds it", False))
+    assert not isinstance(api.gateway.machine.resource("default", name), Resource)
+
+
+def before_each_acquire(api, act):
+    submit = api.gateway.submit
+
+    async def act_and_submit(operations, *, timeout_s):
+        if any(isinstance(each, AcquireLease) for each in operations):
+            act()
+        return await submit(operations, timeout_s=timeout_s)
+
+    api.gateway.submit = act_and_submit
+
+
+# -- Readers -----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["admin", "reader", "prefixed", "partner"])
+@pytest.mark.parametrize("key", [KEY, "ours/photos/100% #1 (ü).jpg"])
+async def test_i19_reader_outlasts_the_row_and_deletes_nothing(api, caplog, name, key):
+    api.bucket.objects.add(key)
+    async with getattr(api, name).use(f"s3://media/{key}") as photo:
+        assert not photo.lease.kept
+        assert owner(api, key).only_protects
+        assert isinstance(drop(api, key), Refused)
+    assert owner(api, key) is None
+    assert isinstance(drop(api, key), DroppedOrphaned)
+    assert not caplog.text
+
+
+async def test_readers_of_several_tenants_come_and_go_without_an_error(api):
+    async def read(truck):
+        return [await outcome(truck.use(URL)) for _ in range(8)]
+
+    trucks = [api.admin, api.reader, api.prefixed, api.partner, api.guest] * 2
+    results = await asyncio.gather(*map(read, trucks))
+    assert {each for result in results for each in result} == {"leased", "entered"}
+    assert owner(api) is None
+
+
+async def test_readers_of_one_namespace_always_get_a_lease(api):
+    async def read():
+        return [await outcome(api.reader.use(URL)) for _ in range(8)]
+
+    results = await asyncio.gather(*(read() for _ in range(6)))
+    assert {each for result in results for each in result} == {"leased"}
+
+
+async def test_reader_adopts_the_orphan_that_a_handover_has_just_made(api):
+    before_each_acquire(api, lambda: drop(api))
+    async with api.reader.use(URL):
+        assert owner(api).leases
+    assert api.gateway.machine.will_be_cleaned(owner(api))
+
+
+@pytest.mark.parametrize("name", ["admin", "reader"])
+async def test_i17_object_that_goes_before_the_lease_is_gone(api, name):
+    before_each_acquire(api, api.bucket.objects.clear)
+    assert (await outcome(getattr(api, name).use(URL))).startswith("GONE")
+    assert owner(api) is None
+
+
+@pytest.mark.parametrize(
+    ("holding", "expected"),
+    [(Holding(columns=("photos.key",)), "OK"), (Holding(), "GONE"), (None, "OWNER_UNKNOWN")],
+)
+async def test_i17_claimed_file_is_not_gone_if_a_row_holds_it(api, monkeypatch, holding, expected):
+    monkeypatch.setattr(readers, "DECISION_WAIT_S_MAX", 0.05)
+    drop(api)
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 2_001)
+    claim(api, URL)
+    api.rows.holding = holding
+    reason = await Caller(api.channel, "reader").reason("FindOwner", place={"root": "s3://media", "path": KEY})
+    assert reason == expected
+
+
+@pytest.mark.parametrize("name", ["narrow", "guest"])
+async def test_reader_without_the_right_is_warned_and_learns_nothing(api, caplog, name):
+    assert await outcome(getattr(api, name).use(URL)) == "entered"
+    assert "may not lease the files" in caplog.text
+    assert await outcome(getattr(api, name).use(f"{PLACE}missing")) == "entered"
+
+
+async def test_guest_cannot_protect_a_file_by_its_name(api):
+    with pytest.raises(garbagetruck.ResourceNotFound):
+        await api.guest.acquire(URL, ttl=10, existing=True)
+    assert owner(api) is None
+
+
+@pytest.mark.parametrize("name", ["partner", "guest", "narrow", "prefixed"])
+@pytest.mark.parametrize("is_dropped", [False, True])
+async def test_resource_that_a_reader_cannot_join_only_warns(api, caplog, name, is_dropped):
+    if is_dropped:
+        drop(api)
+    async with api.reader.use(URL):
+        assert await outcome(getattr(api, name).use(URL)) == "entered"
+    assert "protects nothing" in caplog.text
+
+
+@pytest.mark.parametrize("limit", ["leases_max", "resources_max", "sessions_max", "leases_per_holder_max"])
+async def test_reader_beyond_a_quota_is_warned(api, caplog, limit):
+    await api.admin.namespaces.set("default", limits=Limits(**{limit: 1}))
+    api.bucket.objects.add("ours/photos/other")
+    async with api.reader.use(f"{PLACE}other") as other:
+        assert other.lease
+        assert await outcome(api.reader.use(URL, ttl=11)) == "entered"
+    assert limit in caplog.text
+
+
+async def test_reader_is_warned_of_another_nodes_alarm_before_it_opens_a_session(api, caplog):
+    api.peers.statuses["n3"] = replace(api.peers.statuses["n3"], storage_low=True)
+    with api.untouched():
+        assert await outcome(api.reader.use(URL)) == "entered"
+    assert reader_limits.ALARM in caplog.text
+
+
+async def test_reader_is_warned_of_an_alarm_that_has_just_begun(api, caplog):
+    def refuse():
+        raise StorageLow("the disk of n3 is almost full")
+
+    before_each_acquire(api, refuse)
+    assert await outcome(api.reader.use(URL)) == "entered"
+    assert reader_limits.ALARM in caplog.text
+
+
+@pytest.mark.parametrize("feature_level", [LEVEL - 1])
+async def test_reader_is_warned_before_the_place_is_recorded(unrecorded, caplog):
+    assert await outcome(unrecorded.reader.use(URL)) == "entered"
+    assert "has not yet recorded" in caplog.text
+
+
+async def test_path_that_is_too_long_for_a_name_is_read_with_a_warning(api, caplog):
+    key = "ours/photos/" + "/".join(["x" * 100] * 10)
+    api.bucket.objects.add(key)
+    assert await outcome(api.reader.use(f"s3://media/{key}")) == "entered"
+    assert "too long" in caplog.text
+
+
+async def test_retried_acquire_of_a_reader_is_applied_once(api):
+    caller = Caller(api.channel, "reader")
+    first = await caller.acquire(URL, existing=True, request_id="r")
+    await api.admin.acquire(URL, ttl=60, cleanup=garbagetruck.Cleanup("media", bucket="media", key=KEY))
+    assert (await caller.acquire(URL, existing=True, request_id="r")).id == first.id
+
+
+async def test_reader_does_not_stop_the_use_of_a_prefix(api):
+    api.bucket.objects.add(None)  # The fake looks for a prefix under this key.
+    async with api.reader.use(URL):
+        assert await outcome(api.admin.use(PLACE)) == "entered"
+
+
+# -- Comebacks ---------------------------------------------------------------------------------------------------------
+
+
+async def test_i19_holder_comes_back_for_a_forgotten_resource_and_only_protects(api):
+    caller = Caller(api.channel, "admin")
+    first = await caller.acquire(URL, cleanup={"handler": "media", "parameters": {"bucket": "media", "key": KEY}})
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 61_000)
+    forget(api, URL)
+    again = await caller.acquire(URL, existing=True, generation=first.generation)
+    assert again.generation == first.generation
+    assert owner(api).only_protects
+    place = {"root": "s3://media", "path": KEY}
+    await caller("HandOver", place=place, generation=first.generation, secret=bytes(16), ttl_ms=60_000)
+    assert len(owner(api).leases) == 2
+
+
+async def test_holder_does_not_come_back_for_a_file_that_went(api):
+    caller = Caller(api.channel, "reader")
+    first = await caller.acquire(URL, existing=True)
+    api.gateway.apply(ReleaseLeases(api.gateway.clock_ms, "default", (first.id,)))
+    api.bucket.objects.clear()
+    asked = {"resource": URL, "holder": "reader", "ttl_ms": 10_000, "existing": True, "generation": first.generation}
+    assert await caller.reason("Acquire", **asked) == "RESOURCE_NOT_FOUND"
+    assert owner(api) is None
+
+
+async def test_i19_reader_protects_again_after_a_restore_has_lost_its_lease(api):
+    await Caller(api.channel, "reader").acquire(URL, lost_generation=77)
+    assert owner(api).only_protects
+
+
+async def test_reader_whose_lease_was_lost_gets_one_although_another_resource_has_the_file(api):
+    async with api.prefixed.use(URL):
+        lease = await Caller(api.channel, "reader").acquire(URL, lost_generation=77)
+        assert api.gateway.machine.resource("default", lease.resource).cleanup is None
+
+
+# -- Tickets and keeps -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("sender", ["reader", "prefixed"])
+@pytest.mark.parametrize("receiver", ["reader", "narrow"])
+async def test_i19_ticket_outlasts_the_row(api, sender, receiver):
+    async with getattr(api, sender).use(URL) as photo:
+        ticket = await photo.hand_over("1h")
+    assert isinstance(drop(api), Refused)
+    async with getattr(api, receiver).take_over(ticket) as photo:
+        assert photo.lease
+    assert owner(api) is None
+
+
+async def test_ticket_that_is_made_without_a_lease_protects(api):
+    await Caller(api.channel, "reader")(
+        "HandOver", place={"root": "s3://media", "path": KEY}, secret=bytes(16), ttl_ms=9_000
+    )
+    assert owner(api).only_protects
+
+
+@pytest.mark.parametrize("key", [KEY, "ours/photos/named.jpg"])
+@pytest.mark.parametrize("receiver", ["reader", "narrow"])
+@pytest.mark.parametrize("is_dropped", [False, True])
+async def test_old_ticket_protects_a_file_whose_resource_was_forgotten(api, key, receiver, is_dropped):
+    api.bucket.objects.add(key)
+    lease = await api.admin.acquire("upload", ttl=60, cleanup=garbagetruck.Cleanup("media", bucket="media", key=key))
+    async with api.admin.use(f"s3://media/{key}") as photo:
+        ticket = await photo.hand_over("1h")
+        await outcome(api.admin.take_over(ticket))
+    await api.admin.release(lease)
+    forget(api, "upload")
+    if is_dropped:
+        drop(api, key)
+    async with getattr(api, receiver).use(ticket) as photo:
+        assert owner(api, key).leases == (photo.lease.id,)
+        assert owner(api, key).only_protects != is_dropped
+        await photo.hand_over("1h")
+        assert len(owner(api, key).leases) == 2
+
+
+async def test_ticket_admits_to_no_other_file(api):
+    api.bucket.objects.add("ours/photos/other")
+    async with api.reader.use(URL) as photo:
+        ticket = await photo.hand_over("1h")
+    asked = {"resource": f"{PLACE}other", "holder": "narrow", "ttl_ms": 10_000, "existing": True, "ticket": ticket}
+    assert await Caller(api.channel, "narrow").reason("Acquire", **asked) == "GONE"
+
+
+@pytest.mark.parametrize("keeper", ["reader", "partner"])
+async def test_i14_keep_wins_over_a_dropped_row(api, keeper):
+    async with api.admin.use(URL), getattr(api, keeper).use(URL) as photo:
+        await photo.keep()
+    assert isinstance(drop(api), DroppedKept)
+    assert await outcome(api.reader.use(URL)) in ("entered", "leased")
+    assert owner(api) is None
+
+
+async def test_i17_keep_that_cannot_be_recorded_raises(api):
+    async with api.guest.use(URL) as photo:
+        with pytest.raises(garbagetruck.PermissionDenied):
+            await photo.keep()
+
+
+async def test_i17_file_with_a_ticket_is_not_called_kept(api):
+    async with api.reader.use(URL) as photo:
+        ticket = await photo.hand_over("1h")
+    for named in ({"ticket": ticket}, {"place": {"root": "s3://media", "path": KEY}}):
+        found = await Caller(api.channel, "reader")("FindOwner", **named)
+        assert (found.resource, found.is_kept) == (URL, False)
+
+
+async def test_i19_new_file_in_a_place_is_never_alone(api):
+    for folder, is_alone in ((PLACE, False), ("s3://media/ours/", True)):
+        async with api.admin.temp_file(folder) as file:
+            place = {"root": "s3://media", "path": file.key}
+            found = await Caller(api.channel, "admin")("FindOwner", place=place, lease_id=file.lease.id)
+            assert found.is_alone == is_alone
+
+
+# -- Holds -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("reader", [None, "reader", "prefixed"])
+async def test_i19_hold_wins_over_a_dropped_row(api, reader):
+    async with AsyncExitStack() as stack:
+        if reader:
+            await stack.enter_async_context(getattr(api, reader).use(URL))
+        hold_id = await api.admin.resources.hold(URL, reason="a lawsuit")
+    assert not owner(api).leases
+    assert isinstance(drop(api), Refused)
+    await api.admin.resources.unhold(URL, hold_id)
+    assert owner(api) is None
+
+
+async def test_retried_hold_is_placed_once(api):
+    for _ in range(2):
+        await Caller(api.channel, "admin")("Hold", resource=URL, reason="a lawsuit", request_id="r")
+    assert len(owner(api).holds) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "url"), [("admin", f"{PLACE}missing"), ("admin", "s3://media/ours/x"), ("guest", URL)]
+)
+async def test_hold_needs_a_file_in_a_place_and_the_right_to_it(api, name, url):
+    api.bucket.objects.add("ours/x")
+    with pytest.raises(garbagetruck.ResourceNotFound):
+        await getattr(api, name).resources.hold(url, reason="a lawsuit")
+    assert api.gateway.machine.count_totals().resources == 0
+
+
+# -- New resources -----------------------------------------------------------------------------------------------------
+
+
+def prefix_item(prefix, **more):
+    spec = {"handler": "media", "parameters": {"bucket": "media", "prefix": prefix}}
+    return {"resource": prefix, "holder": "admin", "ttl_ms": 60_000, "cleanup": spec, **more}
+
+
+async def test_i19_no_temporary_folder_in_a_place(api):
+    roots = [(handler, replace(root, has_folders=True)) for handler, root in api.bucket.temporary_roots()]
+    api.bucket.temporary_roots = lambda: roots
+    for folder in (PLACE, f"{PLACE}2027/"):
+        assert "use `temp_file` there" in await outcome(api.admin.temp_dir(folder))
+    assert await outcome(api.admin.temp_dir("s3://media/ours/")) == "leased"
+
+
+@pytest.mark.parametrize("prefix", ["ours/photos/", "ours/photos/2027/"])
+async def test_i19_no_new_prefix_in_or_around_a_place(api, prefix):
+    caller = Caller(api.channel, "admin")
+    assert await caller.reason("Acquire", **prefix_item(prefix)) == "INVALID_ARGUMENT"
+    assert await caller.reason("Acquire", **prefix_item("ours/photos-old/")) == "OK"
+    assert await caller.reason("Acquire", **prefix_item(prefix, lost_generation=77)) == "OK"
+    assert await caller.reason("Acquire", **prefix_item(prefix)) == "OK"
+
+
+@pytest.mark.parametrize("feature_level", [LEVEL - 1, LEVEL])
+async def test_i19_no_new_name_before_the_place_is_recorded(unrecorded):
+    with pytest.raises(FeatureNotEnabled, match="until the cluster has recorded"):
+        async with unrecorded.admin.temp_file(PLACE):
+            pass
+    assert await outcome(unrecorded.admin.temp_file("s3://media/ours/")) == "leased"
+
+
+@pytest.mark.parametrize("feature_level", [LEVEL - 1])
+async def test_batches_refuse_only_the_new_names_of_an_unrecorded_place(unrecorded):
+    def item(key):
+        spec = {"handler": "media", "parameters": {"bucket": "media", "key": key}}
+        return {"resource": key, "holder": "admin", "ttl_ms": 60_000, "cleanup": spec}
+
+    old = AcquireLease(unrecorded.gateway.clock_ms, "default", "", "old", KEY, "admin", 60_000)
+    unrecorded.gateway.apply(msgspec.structs.replace(old, cleanup=cleanup(unrecorded)))
+    items = [item("elsewhere"), item("ours/a"), item("ours/photos/new"), item(KEY)]
+    caller = Caller(unrecorded.channel, "admin")
+    assert [each.index for each in (await caller("CheckAcquires", items=items)).errors] == [0, 2]
+    results = (await caller("BatchAcquire", items=items)).results
+    assert [each.HasField("lease") for each in results] == [False, True, False, True]
+
+
+async def test_acquire_waits_for_a_record_that_follows_at_once(unrecorded):
+    read = unrecorded.gateway.read
+
+    async def read_and_record_soon(consistency, *, timeout_s):
+        asyncio.get_running_loop().call_later(0.05, record, unrecorded)
+        return await read(consistency, timeout_s=timeout_s)
+
+    unrecorded.gateway.read = read_and_record_soon
+    await unrecorded.admin.acquire(URL, ttl=60, cleanup=garbagetruck.Cleanup("media", bucket="media", key=KEY))
+    assert owner(unrecorded).leases
