@@ -84,6 +84,10 @@ class _HistoryCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_HistoryC
     """An operator discarded the cleanup."""
     HISTORY_CAUSE_FORGOTTEN: _HistoryCause.ValueType  # 8
     """An operator had the resource forgotten."""
+    HISTORY_CAUSE_REFERENCED: _HistoryCause.ValueType  # 9
+    """A row of a database refers to the file, so the resource was forgotten and nothing was deleted."""
+    HISTORY_CAUSE_DROPPED: _HistoryCause.ValueType  # 10
+    """A row that referred to the file was deleted or changed, and its undo window ended."""
 
 class HistoryCause(_HistoryCause, metaclass=_HistoryCauseEnumTypeWrapper):
     """Why a cleanup came about, or was given up."""
@@ -106,6 +110,10 @@ HISTORY_CAUSE_DISCARDED: HistoryCause.ValueType  # 7
 """An operator discarded the cleanup."""
 HISTORY_CAUSE_FORGOTTEN: HistoryCause.ValueType  # 8
 """An operator had the resource forgotten."""
+HISTORY_CAUSE_REFERENCED: HistoryCause.ValueType  # 9
+"""A row of a database refers to the file, so the resource was forgotten and nothing was deleted."""
+HISTORY_CAUSE_DROPPED: HistoryCause.ValueType  # 10
+"""A row that referred to the file was deleted or changed, and its undo window ended."""
 Global___HistoryCause: _TypeAlias = HistoryCause  # noqa: Y015
 
 @_typing.final

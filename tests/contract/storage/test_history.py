@@ -53,6 +53,13 @@ async def test_cause_reason_and_size_are_stored(storage):
     assert await found(storage, except_causes=frozenset({"erased", "released"})) == rows[2:]
 
 
+async def test_causes_of_references_are_stored_and_found(storage):
+    rows = [ended("a", 0, cause="referenced", reason="photos.key"), ended("a", 1, cause="dropped")]
+    await record(storage, *rows)
+    for each in rows:
+        assert await found(storage, causes=frozenset({each.cause})) == [each]
+
+
 async def test_no_reason_or_size_stops_the_history(storage):
     await record(storage, ended("a", reason="x\0y\ud800", removed_bytes=2**63), ended("b", 1, removed_bytes=-1))
     assert await found(storage) == [ended("b", 1), ended("a", reason="x\ufffdy\ufffd")]

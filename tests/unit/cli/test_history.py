@@ -100,6 +100,12 @@ async def test_every_cause_reaches_the_client(api, recorded):
     assert {each["resource"]: each["cause"] for each in rows} == {each.name: each.value for each in HistoryCause}
 
 
+async def test_search_by_the_causes_of_references(api, recorded):
+    await recorded.add(row("a", outcome="kept", cause="referenced"), row("b", cause="dropped"))
+    for flags, expected in {"referenced": "a", "dropped": "b", "unknown": ""}.items():
+        assert await names(api, f"cleanup history --cause {flags}") == list(expected), flags
+
+
 async def test_node_that_ignores_the_cause_gives_no_answer(monkeypatch):
     async def as_released(_call, _request):
         return history_pb2.ListHistoryResponse(rows=[history_pb2.HistoryRow(resource="a", at_wall_ms=1)])
