@@ -40,13 +40,14 @@ def _has_target_of(cleanups: Cleanups, other: CleanupSpec) -> bool:
     return any(each.target == other.target for each in cleanups)
 
 
-def choose_new_cleanups(operation: AcquireLease, resource: Resource, requested: Cleanups) -> Cleanups:
+def choose_new_cleanups(state: State, operation: AcquireLease, resource: Resource, requested: Cleanups) -> Cleanups:
     """Return the cleanups that an acquire gives to an existing resource, if one of the two only protects.
 
     The result is empty if the resource stays as it is. Otherwise the request decides whether it only protects.
     """
     if operation.only_protects:
-        return requested if resource.cleanup is None else ()
+        lacks_target = resource.cleanup is None and resource.key not in state.kept
+        return requested if lacks_target else ()
     if requested and not _has_target_of(requested, resource.cleanups[0]):
         return resource.cleanups  # The root has moved, and the resource goes on with its old target, like any other.
     return requested
@@ -55,19 +56,22 @@ def choose_new_cleanups(operation: AcquireLease, resource: Resource, requested: 
 def end_last_lease(state: State, resource: Resource, ends: LeaseEnds | None, grace_ends_ms: int) -> None:
     """End the last lease of a resource that only protects, and forget the resource unless it is still needed."""
     is_relied_on = ends is not None and ends.relied_until_ms > state.clock_ms
-    due_ms = 0
-    if is_relied_on or resource.lapse > Lapse.TIMER:
-        # Even without a grace, wait for a later batch. By then the brakes have counted the missing holder.
-        due_ms = max(grace_ends_ms, state.clock_ms + 1)
+    may_be_read = is_relied_on or resource.lapse > Lapse.TIMER
+    due_ms = grace_ends_ms if may_be_read else 0
     orphan = transitions.end_last_lease(state, resource, ends, None, grace_ms=resource.grace_ms, due_ms=due_ms)
     forget_if_unused(state, orphan)
 
 
 def end_grace(state: State, orphan: Resource, stops: Collection[Wait]) -> None:
     """End the wait for a holder that may still be reading, or prolong it if one of the `stops` is a brake."""
-    is_braked = not _WAITS_FOR_HOLDERS.isdisjoint(stops)
-    transitions.set_grace_end(state, orphan, state.clock_ms + BRAKE_CHECK_MS if is_braked else 0)
-    forget_if_unused(state, state.resources[orphan.key])
+    if not orphan.first_due_ms:
+        # The brakes decide only after all timers of this batch, so look again in a later one.
+        transitions.prolong_protection(state, orphan, state.clock_ms + 1)
+    elif not _WAITS_FOR_HOLDERS.isdisjoint(stops):
+        transitions.prolong_protection(state, orphan, state.clock_ms + BRAKE_CHECK_MS)
+    else:
+        transitions.set_grace_end(state, orphan, 0)
+        forget_if_unused(state, state.resources[orphan.key])
 
 
 def forget_if_unused(state: State, resource: Resource) -> None:

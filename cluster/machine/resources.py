@@ -308,7 +308,7 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
     key = resource.key
     requested = _requested_cleanups(operation)
     if operation.only_protects or resource.only_protects:
-        requested = protections.choose_new_cleanups(operation, resource, requested)
+        requested = protections.choose_new_cleanups(state, operation, resource, requested)
     elif key in state.kept.rows and (
         operation.unkeep or not all(keeps.is_kept(state, each.target) for each in requested)
     ):

@@ -56,6 +56,7 @@ Cause = Literal[
     "change_holds",
     "end_grace",
     "set_grace_end",
+    "prolong_protection",
     "mark_due",
     "postpone",
     "claim",
@@ -108,6 +109,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "mark_in_doubt": ORPHANED,
         "end_doubt": ORPHANED,
         "set_grace_end": ORPHANED,
+        "prolong_protection": ORPHANED,
         "mark_due": DUE,
         "cancel_cleanups": ORPHANED,
         "forget": GONE,
@@ -412,6 +414,12 @@ def set_grace_end(state: State, resource: Resource, due_ms: int) -> None:
     """Set a new end for the resource's grace. A resource that was already due becomes an orphan again."""
     assert not resource.claims, "a generation must not get a new grace after its first claim"
     _apply_transition(state, "set_grace_end", resource, replace(resource, due_ms=due_ms, first_due_ms=0))
+
+
+def prolong_protection(state: State, resource: Resource, until_ms: int) -> None:
+    """Let an orphan that only protects stay beyond its grace. `first_due_ms` records when that grace ended."""
+    changed = replace(resource, due_ms=until_ms, first_due_ms=resource.first_due_ms or resource.due_ms)
+    _apply_transition(state, "prolong_protection", resource, changed)
 
 
 def mark_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:

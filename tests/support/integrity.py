@@ -35,6 +35,7 @@ def check(machine: Machine) -> None:
     check_resource_indexes(state)
     check_timers(state)
     check_keeps(state)
+    check_protections(state)
     check_bounds(state)
 
 
@@ -77,9 +78,9 @@ def check_records(state: State) -> None:
     for key in state.pending_verdicts:
         assert state.resources[key].state is ResourceState.CLAIMED, "a verdict waits for a claim"
     assert all(state.resources[key].claims for key in state.late_attempts), "a straggler was claimed for"
-    assert all(state.resources[key].leases or state.resources[key].holds for key in state.kept), (
-        "nobody has it any more"
-    )
+    for kept in map(state.resources.__getitem__, state.kept):
+        assert kept.leases or kept.holds or kept.claim, "nobody has it any more"
+        assert kept.state not in (ResourceState.DUE, ResourceState.DEAD_LETTER), "what is kept waits for no attempt"
     for key, progress in state.batch_progress.items():
         assert not state.resources[key].is_intact, "what may be partly deleted cannot be leased"
         assert state.resources[key].claim or not progress.reserved, "only a claim reserves batches"
@@ -116,6 +117,14 @@ def check_keeps(state: State) -> None:
     assert state.readings.readers == Counter(one for each in state.readings.values() for one in each.fingerprints)
     for table in state.blocked, state.unkeepings:
         assert _counted(table.counts) == Counter(namespace for namespace, _ in table)
+
+
+def check_protections(state: State) -> None:
+    for each in state.resources.values():
+        if each.only_protects:
+            assert each.state in (ResourceState.LIVE, ResourceState.ORPHANED), "I19: what only protects became due"
+            assert each.leases or each.holds or each.due_ms, "nobody has it any more"
+            assert (len(each.cleanups), each.claims, each.key in state.kept) == (1, 0, False)
 
 
 def check_doubts(state: State) -> None:

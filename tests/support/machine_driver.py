@@ -36,6 +36,7 @@ from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
     CloseSession,
     CreateCluster,
+    EndPlace,
     EnterEpoch,
     ForgetResource,
     KeepChronicles,
@@ -44,9 +45,11 @@ from garbagetruck.cluster.machine.operations import (
     OpenSession,
     Operation,
     OperatorVerdict,
+    OrphanDropped,
     PauseCleanups,
     PlaceHold,
     PostponeCleanup,
+    RecordPlace,
     RegisterMember,
     ReleaseHolder,
     ReleaseLeases,
@@ -391,6 +394,31 @@ class MachineDriver:
         self, namespace: str = "", request_id: str = "", *, release_brake: bool = False, end_wait: bool = False
     ) -> ResumeCleanups:
         return ResumeCleanups(self.at_ms, namespace, request_id, "operator", "looked", release_brake, end_wait)
+
+    # -- places -----------------------------------------------------------------------------------------------
+
+    def record_place(self, folder: str = "photos") -> None:
+        accepted(self.one(RecordPlace(file(folder).target, "app", folder, f"/{folder}/")), Acknowledged)
+
+    def ending_place(self, folder: str = "photos") -> EndPlace:
+        return EndPlace(self.at_ms, "", "operator", file(folder).target)
+
+    def dropping(self, path: str) -> OrphanDropped:
+        return OrphanDropped(self.namespace, path, file(path))
+
+    def reading(self, path: str, holder: str = "reader", *, renewed: bool = False) -> AcquireLease:
+        """An acquire that only protects. The resource is named by its path."""
+        return replace(self.acquiring(path, holder, cleanup=file(path), renewed=renewed), only_protects=True)
+
+    def read(self, path: str, holder: str = "reader", *, renewed: bool = False) -> LeaseView:
+        return accepted(self.one(self.reading(path, holder, renewed=renewed)), LeaseGranted).lease
+
+    def finding_reference(self, name: str, because: str = "photos.key") -> KeepCleanup:
+        """What the leader proposes instead of a claim, if a row holds the file."""
+        return replace(self.keeping(name, whole=True, because=because), is_referenced=True)
+
+    def reporting_reference(self, token: int, name: str, because: str = "photos.key") -> ReportCleanup:
+        return replace(self.reporting(token, ReportResult.KEEP, name, because), is_referenced=True)
 
     # -- members ----------------------------------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.model import LeaseModel, Lifetime, Promise
+from garbagetruck.cluster.machine.endings import End, Ending
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import KEPT, LeaseState, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import (
@@ -19,6 +20,7 @@ from garbagetruck.cluster.machine.operations import (
     OnResource,
     Operation,
     OperatorVerdict,
+    OrphanDropped,
     PauseCleanups,
     PlaceHold,
     ReleaseHolder,
@@ -34,10 +36,12 @@ from garbagetruck.cluster.machine.outcomes import (
     Acknowledged,
     CleanupClaimed,
     CleanupReported,
+    DroppedOrphaned,
     LeaseGranted,
     LeasesReleased,
     LeasesRenewed,
     Outcome,
+    PlaceEnded,
     ResourceChanged,
     SessionClosed,
     SessionsRenewed,
@@ -91,6 +95,8 @@ class Promises:
     """By lease id."""
     touching: dict[int, int] = field(default_factory=dict)
     """Claim's token -> generation, unless its report said that nothing was touched."""
+    has_ended_place: bool = False
+    """The end of a place keeps resources that no operation names."""
 
     def restored(self, clock_ms: int) -> None:
         """From now on: nothing is claimed before it was resumed, and what was promised has run once more after that."""
@@ -130,8 +136,28 @@ class Promises:
                 self.settled.add((asked.namespace, asked.resource))
             case KeepTarget(), TargetKept():
                 self._note_target_keep(machine, asked, outcome)
-            case _, Acknowledged() | ResourceChanged():
+            case _:
+                self._note_other(clock_ms, asked, outcome)
+
+    def _note_other(self, clock_ms: int, asked: Operation, outcome: Outcome) -> None:
+        match outcome:
+            case DroppedOrphaned():
+                self._note_dropped(clock_ms, asked, outcome)
+            case PlaceEnded():
+                self.has_ended_place |= outcome.kept > 0
+            case Acknowledged() | ResourceChanged():
                 self._note_operator(clock_ms, asked, outcome)
+
+    def _note_dropped(self, clock_ms: int, asked: OrphanDropped, outcome: DroppedOrphaned) -> None:
+        key = (asked.namespace, asked.resource)
+        self._rises(outcome.generation)
+        self._no_attempt_in_flight(clock_ms, key)
+        relied_on = self.model.find_protecting_leases("/".join(key), clock_ms * NS_PER_MS)
+        assert all(each.lease_id in self.revoked for each in relied_on), "I19: a dropped row took a leased file"
+
+    def note_endings(self, endings: Iterable[Ending]) -> None:
+        if self.has_ended_place:
+            self.settled.update((each.namespace, each.resource) for each in endings if each.outcome is End.KEPT)
 
     def _note_grant(self, clock_ms: int, asked: AcquireLease, granted: LeaseGranted) -> None:
         lease = granted.lease
@@ -146,7 +172,7 @@ class Promises:
         self.tickets.update([lease.id] if lease.kind == "ticket" else ())
         self._no_attempt_in_flight(clock_ms, key)
         self.generations[lease.id] = granted.generation
-        if asked.cleanup is not None and granted.generation:
+        if asked.cleanup is not None and granted.generation and not asked.only_protects:
             self.reopened.add(granted.generation)
         if 0 < granted.generation < lease.fencing_token:
             assert granted.generation not in self.touching.values(), "I1: adopted after an attempt that may delete"
@@ -207,7 +233,8 @@ class Promises:
         key = (asked.namespace, asked.resource)
         self.unreported.discard(key)
         is_unbatched = asked.batches is None  # batches may have committed, whatever the result
-        if asked.untouched or (is_unbatched and asked.result is ReportResult.NOT_ATTEMPTED):
+        was_not_attempted = asked.result is ReportResult.NOT_ATTEMPTED or asked.is_referenced
+        if asked.untouched or (is_unbatched and was_not_attempted):
             self.touching.pop(asked.token, None)
         if asked.token not in self.touching or (is_unbatched and asked.result is ReportResult.KEEP):
             self.embargoed_until_ms.get(key, {}).pop(asked.token, None)

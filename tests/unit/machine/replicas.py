@@ -103,6 +103,7 @@ class Replicas:
     def _note_promises(self, batch: Batch, applied: Applied, owed: dict[Key, int]) -> None:
         for asked, outcome in zip(batch.operations, applied.outcomes, strict=True):
             self.promises.note(self.leader, asked, outcome)
+        self.promises.note_endings(applied.endings)
         self.promises.check_leases(self.leader)
         self.promises.check_steps(self.leader, integrity.state_of(self.leader).resources.values())
         self.promises.check_owed(owed, self._owed())
@@ -119,7 +120,11 @@ class Replicas:
 
     def _owed(self) -> dict[Key, int]:
         resources = integrity.state_of(self.leader).resources
-        return {key: each.generation for key, each in resources.items() if each.cleanup is not None}
+        return {
+            key: each.generation
+            for key, each in resources.items()
+            if each.cleanup is not None and not each.only_protects
+        }
 
 
 class NoLateMachines(Replicas):

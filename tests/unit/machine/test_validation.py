@@ -28,6 +28,7 @@ from garbagetruck.cluster.machine.operations import (
     SetFleetBrake,
     SetLimits,
     SetNamespace,
+    TrustTables,
 )
 from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.validation import check_operation
@@ -95,6 +96,9 @@ GOOD: list[ClientOperation] = [
     NoteStreamClosed(0, "default", "x", "y", 0),
     SetLimits(0, "", "ann", 10_000, 10_000, 1_000),
     DeleteNamespace(0, "team", "", "ann"),
+    TrustTables(0, "", "ann", "file:/photos"),
+    LOG.ending_place(),
+    LOG.reading("a"),
     followed_by(*(file(f"{number}") for number in range(7))),
     replace(STORIES, age_ms=10 * YEAR_MS),
     LOG.releasing("x", keep=True),
@@ -125,6 +129,12 @@ GOOD: list[ClientOperation] = [
 BAD: list[tuple[str, ClientOperation]] = [
     ("lease_ids", NoteRefusal(0, "default", "", ("x",) * 1_001)),
     ("namespaces_max", SetLimits(0, "", "ann", 0)),
+    ("target", TrustTables(0, "", "ann", "")),
+    ("target", replace(LOG.ending_place(), target="file:/a\n")),
+    ("only_protects", replace(LOG.reading("a"), cleanup=None)),
+    ("only_protects", replace(LOG.reading("a"), later=(file("b"),))),
+    ("only_protects", replace(LOG.reading("a"), unkeep=True)),
+    ("only_protects", replace(LOG.reading("a"), is_drawn=True)),
     ("holds_per_resource_max", SetLimits(0, "", "ann", holds_per_resource_max=1_001)),
     ("reason", replace(LOG.settling(OperatorVerdict.NOW), reason="")),
     ("cleanups", followed_by(*(file(f"{number}") for number in range(8)))),

@@ -34,6 +34,7 @@ from garbagetruck.cluster.machine.operations import (
     CreateCluster,
     DeleteNamespace,
     DiscardAbsent,
+    EndPlace,
     EnterEpoch,
     ForgetResource,
     KeepChronicles,
@@ -46,13 +47,16 @@ from garbagetruck.cluster.machine.operations import (
     NoteReusedRoot,
     NoteRootConflict,
     NoteStreamClosed,
+    NoteTables,
     OpenBreaker,
     OpenSession,
     Operation,
     OperatorVerdict,
+    OrphanDropped,
     PauseCleanups,
     PlaceHold,
     PostponeCleanup,
+    RecordPlace,
     RecordStores,
     RegisterMember,
     ReleaseHolder,
@@ -70,6 +74,7 @@ from garbagetruck.cluster.machine.operations import (
     SetNamespace,
     SettleCleanup,
     SettleMember,
+    TrustTables,
     WithCaller,
 )
 from tests.support.integrity import state_of
@@ -93,6 +98,7 @@ CLEANUP = CleanupSettings(grace_ms_min=500, attempts_max=2, retry_delay_ms_min=4
 BRAKE = BrakeSettings(holders_min=2, share=0.5, window_ms=3_000)
 NO_BRAKE = BrakeSettings(enabled=False)
 TARGETS = ("a", "b", "ab", "a/x", "a/x/y", "c/d", "c", "e", "f", "g")
+PLACES = ("file:/a", "file:/a/x", "file:/c")
 SPACES = ("default", "default", "default", "team")
 HOLDERS = ("ann", "bob", "cid", "dot")
 TTLS_MS = (100, 500, 1_500, 4_000, 12_000, 40_000)
@@ -147,6 +153,12 @@ WEIGHTS = {
     "note_absent_host": 1,
     "discard_absent": 1,
     "set_fleet_brake": 1,
+    "record_place": 3,
+    "note_tables": 1,
+    "trust_tables": 1,
+    "end_place": 2,
+    "orphan_dropped": 3,
+    "read": 4,
 }
 OPERATIONS = tuple(name for name, weight in WEIGHTS.items() for _ in range(weight))
 """Names of a walker's drafts, as often as they should be chosen."""
@@ -295,6 +307,32 @@ class Walker:
         asked = self.or_newer(asked, is_drawn=True)
         return self.or_newer(asked, renewed=self.rng.random() < 0.5, existing=self.rng.random() < 0.2, later=later)
 
+    def read(self) -> Operation:
+        asked = self.acquire()
+        if asked.cleanup is None or not self.replicas.leader.features.references:
+            return asked
+        return replace(asked, only_protects=True, later=(), unkeep=False, unkeep_all=False, is_drawn=False)
+
+    def record_place(self) -> Operation:
+        return RecordPlace(self.rng.choice(PLACES), "app", self.rng.choice(("photos", "photos", "scans")), "/srv/")
+
+    def note_tables(self) -> Operation:
+        return NoteTables(self.rng.choice(PLACES), self.rng.choice(("1,2", "1,3")))
+
+    def trust_tables(self) -> Operation:
+        return TrustTables(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES))
+
+    def end_place(self) -> Operation:
+        return EndPlace(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES))
+
+    def orphan_dropped(self) -> Operation:
+        name = f"r{self.rng.randrange(8)}"
+        target = self.rng.choice(("a/x", "a/x/y", "c/d", "e"))
+        return OrphanDropped(self.rng.choice(SPACES), name, CleanupSpec("file", (("path", target),), f"file:/{target}"))
+
+    def finds_reference(self) -> bool:
+        return self.replicas.leader.features.references and self.rng.random() < 0.4
+
     def note_refusal(self) -> Operation:
         (namespace, ids), holder = self.sample_leases(), self.rng.choice(("", "", "ann"))
         return NoteRefusal(self.at_ms, namespace, "op", ids, self.some_session()[: self.rng.randrange(2)], holder)
@@ -388,6 +426,7 @@ class Walker:
             flags["batches"] = self.rng.choice(BATCH_REPORTS)
         if batches := flags.get("batches"):
             flags["untouched"] = batches.is_untouched  # the executor derives one from the other
+        flags["is_referenced"] = result is ReportResult.KEEP and self.finds_reference()
         return ReportCleanup(
             namespace, name, token, result, "no such host", again_in_ms, **flags, trash_until_ms=until_ms
         )
@@ -404,7 +443,8 @@ class Walker:
     def keep_cleanup(self) -> Operation:
         asked = self.claim()
         whole = self.rng.random() < 0.2
-        return KeepCleanup(asked.namespace, asked.resource, asked.generation, asked.revision, whole, "confirmed")
+        seen = (asked.namespace, asked.resource, asked.generation, asked.revision)
+        return KeepCleanup(*seen, whole, "confirmed", is_referenced=self.finds_reference())
 
     def keep_target(self) -> Operation:
         namespace, name, seen = self.some_resource(*ResourceState)
