@@ -271,7 +271,8 @@ class AcquireRequest(_message.Message):
     existing: _builtins.bool
     """Only if the cluster tracks a resource of exactly this name, or remembers that it was kept: NOT_FOUND
     (RESOURCE_NOT_FOUND) otherwise, and nothing is created. For readers, whose lease under a slightly different name
-    would protect nothing. Needs version 0.2 on every member.
+    would protect nothing. Needs version 0.2 on every member. If the name is the path or URL of a file that rows hold,
+    and no cleanup is given, a missing resource is created, and only protects that file.
     """
     unkeep: _builtins.bool
     """Takes back this namespace's keeps of the cleanups' targets, and of everything within them. They are temporary
@@ -284,7 +285,8 @@ class AcquireRequest(_message.Message):
     NOT_FOUND (RESOURCE_NOT_FOUND) or FAILED_PRECONDITION (RESOURCE_BEING_CLEANED) otherwise. For a holder that takes
     its resource back after its lease expired. Not together with `unkeep`. A node older than version 0.3 ignores it,
     and answers without a generation. Once for each of the holder's leases that expired in this generation, no alarm,
-    quota or rate refuses it. 0: any.
+    quota or rate refuses it. If the resource was forgotten because rows hold its file, and the file is still there,
+    the lease is granted on a resource that only protects, and the answer repeats this generation. 0: any.
     """
     unique_request_id: _builtins.bool
     """The caller uses `request_id` for this call and its repetitions only, however much later. With a session, the lease

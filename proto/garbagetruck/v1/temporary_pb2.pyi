@@ -221,7 +221,7 @@ class FindOwnerResponse(_message.Message):
     resource: _builtins.str
     """The resource to lease. Empty: the thing is kept or untracked, and needs no lease."""
     generation: _builtins.int
-    """The generation of that resource."""
+    """The generation of that resource. 0: rows hold the thing, and the acquire creates the resource if it is missing."""
     is_part: _builtins.bool
     """The resource owns a folder above the thing, so a keep would keep all of that folder."""
     ticket_was_used: _builtins.bool
@@ -232,7 +232,7 @@ class FindOwnerResponse(_message.Message):
     """The thing is kept. With `resource`, it lies within that resource's folder."""
     is_alone: _builtins.bool
     """Nothing but the request's lease has a claim on the thing: no keep, lease, ticket or hold, and no holder that may
-    still take it back.
+    still take it back. Never in a place whose files rows hold.
     """
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
