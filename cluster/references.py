@@ -6,7 +6,7 @@
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from garbagetruck.base.references import Excess, Holding, PlaceFacts
+from garbagetruck.base.references import Excess, Holding, Outlook, PlaceFacts
 
 
 class RowsUnavailable(Exception):
@@ -40,6 +40,10 @@ class References(Protocol):
         """Return the dropped values of a declaration that wait for an approval. Raises `RowsUnavailable`."""
         ...
 
+    async def look_ahead(self, handler: str, name: str, within_ms: int) -> Outlook:
+        """Return the files of a declaration whose undo windows end within this time. Raises `RowsUnavailable`."""
+        ...
+
     async def approve(self, handler: str, name: str, token: str) -> int:
         """Approve the values of one `Excess`, and return their number. Raises `RowsUnavailable`."""
         ...
@@ -64,6 +68,10 @@ class NoReferences:
         return {}
 
     async def find_excess(self, handler: str, name: str) -> Excess | None:
+        raise RowsUnavailable(handler, f"this node lacks the references {name!r}")
+
+    async def look_ahead(self, handler: str, name: str, within_ms: int) -> Outlook:
+        del within_ms
         raise RowsUnavailable(handler, f"this node lacks the references {name!r}")
 
     async def approve(self, handler: str, name: str, token: str) -> int:

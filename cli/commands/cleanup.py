@@ -21,6 +21,7 @@ from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
+from garbagetruck.base.references import PlacePreview
 from garbagetruck.base.waits import END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
 from garbagetruck.cli.arguments.cleanups import (
     cleanups_blocked_by_keep,
@@ -68,6 +69,7 @@ from garbagetruck.cli.output.events import format_local_or_cluster_time
 from garbagetruck.cli.output.render import (
     Column,
     Fields,
+    ListPrinter,
     Progress,
     fail,
     print_list,
@@ -75,7 +77,17 @@ from garbagetruck.cli.output.render import (
     print_record,
     print_result,
 )
-from garbagetruck.client import CleanupOutcome, Listing, PendingCleanup, Resource, ResourceState, Story, Truck, Verdict
+from garbagetruck.client import (
+    CleanupOutcome,
+    Listing,
+    Page,
+    PendingCleanup,
+    Resource,
+    ResourceState,
+    Story,
+    Truck,
+    Verdict,
+)
 from garbagetruck.client.errors import GarbageTruckError, Refused, ResourceNotFound
 from garbagetruck.client.records.overview import Notice
 from garbagetruck.client.world import user_at_host
@@ -339,19 +351,30 @@ def preview(
     """Show the coming cleanups, and what holds them back.
 
     It includes resources whose timer or ticket will expire by then, and assumes that nothing changes meanwhile.
+    Files whose rows were deleted have no resource yet, so they are counted below the table.
     """
-    listing = list_across_namespaces(
-        invocation,
-        lambda truck, size: truck.cleanups.preview(within=within / 1_000, labels=invocation.labels, page_size=size),
-    )
-    rows, more = fetch_rows(invocation, listing, shapes.to_json)
+    places: dict[str, PlacePreview] = {}
+
+    def list_coming_cleanups(truck: Truck, size: int) -> Listing[PendingCleanup]:
+        coming = truck.cleanups.preview(within=within / 1_000, labels=invocation.labels, page_size=size)
+
+        async def read_page(_size: int, token: str) -> Page[PendingCleanup]:
+            page = await coming.page(token)
+            places.update((each.place, each) for each in page.places)
+            return page
+
+        return Listing(read_page, size)
+
+    rows, more = fetch_rows(invocation, list_across_namespaces(invocation, list_coming_cleanups), shapes.to_json)
     rows.sort(key=lambda each: (each["expected_end"] or {}).get("at_ms") or each["due_ms"] or 0)
     columns = _with_full_commands(
         invocation, with_namespace_column(PREVIEW_COLUMNS) if invocation.all_namespaces else PREVIEW_COLUMNS
     )
     if any(map(_get_who_is_asked, rows)):
         columns.append(ASKS_FIRST)
-    print_list(invocation.output, "cleanups", rows, columns, "resource", more)
+    printer = ListPrinter(invocation.output, "cleanups", columns, "resource")
+    printer.add(rows)
+    printer.finish(more, **({"places": [shapes.to_json(each) for each in places.values()]} if places else {}))
     held = Counter(each["blocked_by"] for each in rows if each["blocked_by"])
     causes = ", ".join(f"{count} by {why}" for why, count in sorted(held.items()))
     starting = [each for each in rows if not each["blocked_by"]]
@@ -360,6 +383,10 @@ def preview(
     prefix = "Of the rows shown: " if more else ""
     suffix = f" ({causes})" if causes else ""
     print_note("; ".join([f"{prefix}{coming}{suffix}", *_describe_questions(starting)]))
+    for each in places.values():
+        print_note(f"In {printable(each.place)}, {printable(each.description)}.")
+        for example in () if invocation.output.is_structured else each.examples[:NAMES_SHOWN_MAX]:
+            print_note(f"  {printable(example)}")
 
 
 @command(

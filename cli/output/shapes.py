@@ -19,6 +19,7 @@ from typing import Any, get_args, get_origin
 from garbagetruck import client
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.printing import format_moment
+from garbagetruck.base.references import PlacePreview
 from garbagetruck.base.units import MIB
 from garbagetruck.base.waits import PERMANENT, Wait
 from garbagetruck.cli.output.render import format_local_time
@@ -114,7 +115,8 @@ SHAPES: Mapping[type, Shape] = {
     client.Hold: Shape(null_if_empty="until_ms"),
     client.ExpectedEnd: Shape(null_if_empty="at_ms", only_if_set="asks_first", moment=_format_with_milliseconds),
     client.CleanupStep: Shape(inlined="cleanup", only_if_set="trash_until_at"),
-    client.Page: Shape(null_if_empty="record_since_ms", left_out="items next_page_token"),
+    client.Page: Shape(null_if_empty="record_since_ms", left_out="items next_page_token places"),
+    PlacePreview: Shape(null_if_empty="problem"),
     client.Story: Shape(null_if_empty="embargo_until_ms", only_if_set="owner is_by_target rows"),
     client.FileRows: Shape(null_if_empty="problem"),
     client.Obstacle: Shape(null_if_empty="until_ms"),

@@ -9,6 +9,7 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
+from garbagetruck.base.references import PlacePreview
 from garbagetruck.client.connection import Reply, parse_batch_item_errors
 from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, to_read_consistency
 from garbagetruck.client.errors import FeatureNotBuilt, FieldViolation, GarbageTruckError, InvalidArgument, invalid
@@ -632,7 +633,7 @@ class Cleanups(Service):
         """List the cleanups that are running, are dead letters, or would start soon if nothing changed.
 
         The oldest resource comes first. If something blocks a cleanup for longer than `within`, its `blocked_by` is
-        set.
+        set. A file that only a deleted row holds has no resource yet: the first page's `places` counts such files.
 
         Args:
             within: How far to look ahead.
@@ -670,6 +671,7 @@ class Cleanups(Service):
             ),
             parse_cleanups,
             page_size,
+            places=lambda page: records_from_messages(PlacePreview, page.places),
         )
 
     async def retry(

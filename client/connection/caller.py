@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.levels import format_feature_level_advice
+from garbagetruck.base.references import PlacePreview
 from garbagetruck.client.connection import Connection, Reply, Unary
 from garbagetruck.client.connection.process import refuse_if_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
@@ -138,6 +139,8 @@ class Page(Generic[ItemT]):
     """
     record_since_wall_ms: int = 0
     """`record_since_ms` in milliseconds since 1970, or 0 if unknown."""
+    places: tuple[PlacePreview, ...] = ()
+    """The files that deleted rows will hand over, by place. Only set on the first page of a preview."""
 
 
 class Listing(ShortTracebacks, Generic[ItemT]):
@@ -246,6 +249,7 @@ class Caller:
         page_size: int,
         *,
         reach: Callable[[ResponseT], tuple[int, int]] = lambda _: (0, 0),
+        places: Callable[[ResponseT], tuple[PlacePreview, ...]] = lambda _: (),
     ) -> Listing[ItemT]:
         """Return a `Listing` that fetches the pages of a list RPC.
 
@@ -257,6 +261,7 @@ class Caller:
             items: A function that extracts the items from a reply.
             page_size: The number of items to request for each page.
             reach: A function that extracts `record_since_ms` and `record_since_wall_ms` from a response.
+            places: A function that extracts `Page.places` from a response.
         """
 
         async def fetch_page(size: int, token: str) -> Page[ItemT]:
@@ -264,7 +269,7 @@ class Caller:
             paged.MergeFrom(build_message("", type(paged), page_size=size, page_token=token))
             reply = await self.connection.call(select, paged, timeout_s=self.resolve_timeout_s(timeout), mutates=False)
             next_page_token = cast("_PageResponse", reply.message).next_page_token
-            return Page(items(reply), next_page_token, *reach(reply.message))
+            return Page(items(reply), next_page_token, *reach(reply.message), places=places(reply.message))
 
         return Listing(fetch_page, page_size)
 

@@ -10,7 +10,7 @@ from garbagetruck.base.batching import batched
 from garbagetruck.base.targets import matches_search, normalize_for_search
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.grants import OPERATE
-from garbagetruck.cluster.api import errors, owners, pages, translate
+from garbagetruck.cluster.api import errors, owners, pages, place_preview, translate
 from garbagetruck.cluster.api.call import ITEMS_PER_SLICE, Call, require
 from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
@@ -102,11 +102,13 @@ async def get_cleanup(call: Call, request: cleanup_pb2.GetCleanupRequest) -> cle
             field="resource",
         )
     kept_by = view.machine.kept_by(resource)
-    if resource.cleanup is None or kept_by or resource.state not in LISTED_STATES:
+    if resource.cleanup is None or kept_by or resource.only_protects or resource.state not in LISTED_STATES:
         if kept_by:
             why = f"became permanent: {kept_by!r} kept it"
         elif resource.cleanup is None:
             why = "has no cleanup"
+        elif resource.only_protects:
+            why = "has no cleanup: it only protects a file that rows hold"
         else:
             why = f"is {resource.state}"
         raise errors.from_reason("CLEANUP_NOT_FOUND", f"resource {resource.name!r} {why}", field="resource")
@@ -326,9 +328,12 @@ async def preview(call: Call, request: cleanup_pb2.PreviewRequest) -> cleanup_pb
         after=after,
         size=size,
     )
-    return cleanup_pb2.PreviewResponse(
+    response = cleanup_pb2.PreviewResponse(
         cleanups=cleanups, next_page_token=pages.next_page_token(request, after), with_timers=request.with_timers
     )
+    if request.with_timers and not (request.page_token or request.labels):
+        response.places.extend(await place_preview.preview_places(call, request.within_ms))
+    return response
 
 
 def _list_pending_cleanups_page(

@@ -7,10 +7,11 @@ from garbagetruck.cluster.references import References
 
 def find_place_of_folder(references: References, cleanup: CleanupSpec) -> PlaceFacts | None:
     """Return the place that the cleanup's target is in or around, if the cleanup itself shows that it is a folder."""
-    if place := references.find_place_within(cleanup.target):
-        return place
-    is_prefix = cleanup.target.startswith("s3:") and "prefix" in dict(cleanup.parameters)
-    return references.find_place_of(cleanup.target) if is_prefix else None
+    if not cleanup.target.startswith("s3:"):
+        return references.find_place_within(cleanup.target)
+    if "prefix" not in dict(cleanup.parameters):  # The object `photos` is not the prefix `photos/`.
+        return None
+    return references.find_place_within(cleanup.target) or references.find_place_of(cleanup.target)
 
 
 def describe_folder(place: PlaceFacts) -> str:

@@ -204,6 +204,7 @@ def _describe_unseen_tracking(subject: rows.Subject) -> str:
 def _add_rows(response: resource_pb2.ExplainResponse, found: Sequence[resource_pb2.FileRows]) -> None:
     """Add what the database has said, also to the summary, which is all that an older client shows."""
     response.rows.extend(found)
+    response.summary = response.summary.removesuffix(translate.NOBODY_CLEANS)
     is_one_of_several = len(found) > 1 or bool(response.resource.steps)
     for each in found:
         if each.description not in response.summary:  # A prediction already says that a folder stays.

@@ -9,14 +9,16 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from urllib.parse import unquote
 
-from garbagetruck.base.commands import format_words
+from garbagetruck.base.commands import argument_words, format_inline
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.references import Holding, PlaceFacts
+from garbagetruck.cluster.api import row_files
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
-from garbagetruck.cluster.gateway import ReadView
+from garbagetruck.cluster.gateway import Presence, ReadView
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.references import References, RowsUnavailable
 from garbagetruck.v1 import resource_pb2
@@ -58,7 +60,8 @@ def find_place_for(references: References, target: str) -> PlaceFacts | None:
 def find_subjects(references: References, machine: Machine, targets: Iterable[str]) -> list[Subject]:
     """Return those of the targets that are in or around a place."""
     places = {target: find_place_for(references, target) for target in targets}
-    return [_build_subject(references, machine, target, place) for target, place in places.items() if place]
+    subjects = [_build_subject(references, machine, target, place) for target, place in places.items() if place]
+    return [each for each in subjects if each.is_folder or references.find_place_of(each.target)]
 
 
 def _build_subject(references: References, machine: Machine, target: str, place: PlaceFacts) -> Subject:
@@ -73,9 +76,9 @@ def _build_subject(references: References, machine: Machine, target: str, place:
     else:
         tracking = Tracking.PROTECTED
     own_cleanups = [each for each in owner.cleanups if each.target == target] if owner else []
-    is_leased_as_folder = any(find_place_of_folder(references, each) for each in own_cleanups)
-    is_folder = is_leased_as_folder or references.find_place_within(target) is not None
-    return Subject(target, place, tracking, is_folder)
+    if own_cleanups:
+        return Subject(target, place, tracking, is_folder=bool(find_place_of_folder(references, own_cleanups[0])))
+    return Subject(target, place, tracking, is_folder=bool(references.find_place_within(target)))
 
 
 async def look_up(call: Call, targets: Sequence[str]) -> Mapping[str, Holding]:
@@ -94,6 +97,17 @@ async def look_up(call: Call, targets: Sequence[str]) -> Mapping[str, Holding]:
     return holdings
 
 
+async def inspect_file(call: Call, subject: Subject) -> Presence:
+    """Ask the store what it has at the target of an untracked subject. The story of any other one says enough."""
+    if subject.tracking is not Tracking.UNTRACKED or subject.is_folder:
+        return Presence.UNKNOWN
+    path = subject.target.removeprefix(f"{subject.place.target}/")
+    location = subject.place.location + (unquote(path) if subject.target.startswith("s3:") else path)
+    file = row_files.find_by_location(call, location)
+    is_same = file is not None and file.cleanup.target == subject.target
+    return await row_files.inspect(call, file) if file and is_same else Presence.UNKNOWN
+
+
 async def explain_subjects(call: Call, view: ReadView, subjects: Sequence[Subject]) -> list[resource_pb2.FileRows]:
     """Ask the database about each subject. `view` is not valid afterwards."""
     now_wall_ms = view.machine.time_of_day(view.clock_ms)
@@ -102,10 +116,10 @@ async def explain_subjects(call: Call, view: ReadView, subjects: Sequence[Subjec
 
 async def _explain_subject(call: Call, subject: Subject, now_wall_ms: int) -> resource_pb2.FileRows:
     place = subject.place
-    message = resource_pb2.FileRows(
-        target=subject.target, place=place.location, handler=place.handler, name=place.name, is_folder=subject.is_folder
-    )
-    if subject.is_folder:
+    presence = await inspect_file(call, subject)
+    message = resource_pb2.FileRows(target=subject.target, place=place.location, handler=place.handler, name=place.name)
+    if subject.is_folder or presence is Presence.FOLDER:
+        message.is_folder = True
         message.description = describe_folder(place)
         return message
     try:
@@ -124,15 +138,17 @@ async def _explain_subject(call: Call, subject: Subject, now_wall_ms: int) -> re
         message.undo_left_ms = holding.undo_left_ms
     if holding.undo_left_ms and now_wall_ms:
         message.undo_until_wall_ms = now_wall_ms + holding.undo_left_ms
-    message.description = describe_file(subject, holding, message.undo_until_wall_ms)
+    message.description = describe_file(subject, holding, presence, message.undo_until_wall_ms)
     return message
 
 
 # -- Words -------------------------------------------------------------------------------------------------------------
 
 
-def describe_file(subject: Subject, holding: Holding, undo_until_wall_ms: int) -> str:
+def describe_file(subject: Subject, holding: Holding, presence: Presence, undo_until_wall_ms: int) -> str:
     """Return a clause that says what holds the file, and what becomes of it."""
+    if presence is Presence.ABSENT and holding.is_held:
+        return f"{describe_file(subject, holding, Presence.UNKNOWN, undo_until_wall_ms)}; but the file does not exist"
     columns = " and ".join(holding.columns)
     if subject.tracking is Tracking.KEPT:
         rows = f"a row refers to it in {columns}" if columns else "no row holds it"
@@ -142,11 +158,21 @@ def describe_file(subject: Subject, holding: Holding, undo_until_wall_ms: int) -
     if columns:
         return f"a row refers to it in {columns}, so it stays for as long as a row does"
     if holding.undo_left_ms is not None:
-        return _describe_entry(subject, holding, undo_until_wall_ms) + _describe_wait(subject.place)
+        return _describe_entry(subject, holding, undo_until_wall_ms) + describe_wait(subject.place)
     if holding.has_tombstone:
-        fate = "its deletion was decided" if subject.tracking is Tracking.TO_BE_CLEANED else "it was deleted"
-        return f"{fate}, and a tombstone keeps rows from referring to it for up to a day"
-    return _describe_file_without_holder(subject, holding)
+        return _describe_tombstone(subject, presence)
+    return _describe_file_without_holder(subject, holding, presence)
+
+
+def _describe_tombstone(subject: Subject, presence: Presence) -> str:
+    tombstone = "a tombstone keeps rows from referring to it for up to a day"
+    if presence is Presence.FILE:
+        lifting = "`garbagetruck docs undo` says how to lift that"
+        return f"the file exists, and nobody will delete it, but {tombstone}; {lifting}"
+    if subject.was_cleaned:
+        return tombstone
+    fate = "its deletion was decided" if subject.tracking is Tracking.TO_BE_CLEANED else "it was deleted"
+    return f"{fate}, and {tombstone}"
 
 
 def _describe_entry(subject: Subject, holding: Holding, undo_until_wall_ms: int) -> str:
@@ -156,25 +182,31 @@ def _describe_entry(subject: Subject, holding: Holding, undo_until_wall_ms: int)
     if holding.undo_left_ms:
         window = f"its undo window lasts for {format_remaining(holding.undo_left_ms)} more{until}"
     if holding.awaits_approval:
-        approve = format_words(("handler", "approve", subject.place.handler))
+        approve = format_inline("handler", "approve", *argument_words(subject.place.handler))
         why = "more rows went than `rows_max` allows"
-        return f"a deleted or changed row holds it until `{approve}`, because {why}; {window}"
+        return f"a deleted or changed row holds it until {approve}, because {why}; {window}"
     cleaned = "it is cleaned" if subject.tracking is Tracking.UNTRACKED else "it is cleaned once it is not in use"
     if holding.undo_left_ms:
         return f"a deleted or changed row holds it: {window}, and then {cleaned}"
     return f"its row was deleted or changed, and {window}, so {cleaned}"
 
 
-def _describe_file_without_holder(subject: Subject, holding: Holding) -> str:
+def _describe_file_without_holder(subject: Subject, holding: Holding, presence: Presence) -> str:
     pending = " and ".join(holding.pending_columns)
     rows = f"only a pending row names it in {pending}, which does not hold it" if pending else "no row refers to it"
     if subject.tracking is Tracking.TO_BE_CLEANED:
         outcome = ", and is deleted with it" if pending else " now"
-        return rows + outcome + _describe_wait(subject.place)
-    if subject.tracking is Tracking.UNTRACKED and not subject.was_cleaned:
-        return f"{rows}; if it exists, nobody will delete it, and `scan` finds it"
-    return rows if subject.was_cleaned else f"{rows}; if it exists, it stays"
+        return rows + outcome + describe_wait(subject.place)
+    if presence is Presence.FILE:
+        return f"{rows}, so nobody will delete it; `scan` finds such files"
+    if subject.was_cleaned:
+        return rows
+    if presence is Presence.ABSENT:
+        return f"{rows}, and there is no such file"
+    if subject.tracking is Tracking.UNTRACKED:
+        return f"{rows}, so if it exists, nobody will delete it"
+    return f"{rows}, so it stays"
 
 
-def _describe_wait(place: PlaceFacts) -> str:
+def describe_wait(place: PlaceFacts) -> str:
     return f"; but nothing in {place.location} is cleaned for now: {place.problem}" if place.problem else ""

@@ -103,6 +103,36 @@ class Excess:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Outlook:
+    """The files of one place whose rows are gone, and whose undo windows end within some period."""
+
+    files: int = 0
+    """How many of them will be handed over for their cleanups, unless a row takes them again."""
+    awaiting_approval: int = 0
+    """How many more stay until `handler approve`."""
+    is_partial: bool = False
+    """True if there are too many entries to examine, so that both numbers may be higher."""
+    paths: tuple[str, ...] = ()
+    """The paths of the first `files`, relative to the place."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlacePreview:
+    """What `Cleanups.preview` says of one place. Its files have no resource until their undo window is over."""
+
+    place: str
+    description: str
+    """The other fields as a clause for people."""
+    problem: str
+    """Why the database could not be asked, or "". If it is set, the numbers say nothing."""
+    files: int
+    awaiting_approval: int
+    is_partial: bool
+    examples: tuple[str, ...]
+    """The paths or URLs of the first `files`."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class PlaceFacts:
     """One place as one node sees it: declared in its configuration, recorded by the cluster, or both."""
 

@@ -23,6 +23,7 @@ from garbagetruck.cluster.observe.console.visit import (
     GLANCE_ROWS_MAX,
     ROWS_MAX,
     Context,
+    ListPart,
     Visit,
     sum_usage_by_namespace,
 )
@@ -186,6 +187,8 @@ SECTIONS = {
     "failed": _build_state_section("due", "Due after a failure", outcomes=[event_pb2.CLEANUP_OUTCOME_FAILED]),
     "coming": Section("Ending soon", "", ("resources",), {"with_timers": True}, "CleanupService.Preview"),
 }
+PREVIEWED_NAMESPACES_MAX = 50
+"""The most namespaces whose places the tab "Ending soon" asks about."""
 FORMER_VIEWS = {"running": "claimed", "stuck": "dead letter", "failing": "failed", "grace": "orphaned"}
 """Maps old names of the cleanups page's tabs to the current names, so that old bookmarks still work."""
 WAITING = (resource_pb2.RESOURCE_STATE_ORPHANED, resource_pb2.RESOURCE_STATE_DUE)
@@ -372,11 +375,22 @@ async def cleanups(visit: Visit) -> Context:
         "namespaces": namespaces,
         "sections": SECTIONS,
         "listings": listings,
+        "places": await _preview_places(visit, namespaces, period["within_ms"]) if period and not after else [],
         "totals": {key: sum(sum_usage_by_namespace(namespaces, *SECTIONS[key].counts).values()) for key in OVERVIEW},
         "problems": [
             each for each in list_cleanup_problems(status.cleanup, visit.get("ns")) if each.kind != Wait.DEAD_LETTER
         ],
     }
+
+
+async def _preview_places(visit: Visit, namespaces: ListPart, within_ms: int) -> list[Any]:
+    """Return what deleted rows will hand over in each place. The lists skip a namespace that has no resource."""
+    places = {}
+    for name, _ in namespaces.rows[:PREVIEWED_NAMESPACES_MAX]:
+        fields = {"namespace": name, "within_ms": within_ms, "with_timers": True, "page_size": 1}
+        if found := await visit.call_or_none("CleanupService.Preview", **fields):
+            places |= {each.place: each for each in found.places}
+    return list(places.values())
 
 
 def _is_cleanup_expected_within(cleanup: Any, within_ms: int) -> bool:
@@ -437,7 +451,7 @@ async def resource(visit: Visit) -> Context:
     record = story.resource
     contains_kept = any(each.kind == Wait.CONTAINS_KEPT for each in story.obstacles)
     state = format_enum_constant(resource_pb2.ResourceState.Name(record.state)) if record.state else ""
-    has_work = bool(record.target) and not (record.kept_by or contains_kept)
+    has_work = bool(record.target) and not (record.kept_by or contains_kept or record.only_protects)
     actions = list_allowed_actions(
         state,
         has_failed=bool(record.last_error),

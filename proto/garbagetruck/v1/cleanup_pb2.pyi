@@ -1105,6 +1105,7 @@ class PreviewResponse(_message.Message):
     CLEANUPS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     WITH_TIMERS_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Where the next page begins. Empty: this was the last."""
     with_timers: _builtins.bool
@@ -1120,6 +1121,12 @@ class PreviewResponse(_message.Message):
         `within_ms`.
         """
 
+    @_builtins.property
+    def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___PlacePreview]:
+        """The places whose files rows hold, and are cleaned in this namespace. Only on the first page of a request that has
+        `with_timers` and no `labels`. Since version 0.8.
+        """
+
     def __init__(
         self,
         *,
@@ -1127,14 +1134,63 @@ class PreviewResponse(_message.Message):
         cleanups: _abc.Iterable[Global___Cleanup] | None = ...,
         next_page_token: _builtins.str = ...,
         with_timers: _builtins.bool = ...,
+        places: _abc.Iterable[Global___PlacePreview] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "header", b"header", "next_page_token", b"next_page_token", "with_timers", b"with_timers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cleanups", b"cleanups", "header", b"header", "next_page_token", b"next_page_token", "places", b"places", "with_timers", b"with_timers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PreviewResponse: _TypeAlias = PreviewResponse  # noqa: Y015
+
+@_typing.final
+class PlacePreview(_message.Message):
+    """The files of one place whose rows are gone, and whose undo windows end within `within_ms`. They have no resource yet."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PLACE_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    AWAITING_APPROVAL_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    EXAMPLES_FIELD_NUMBER: _builtins.int
+    place: _builtins.str
+    """The folder or the bucket's prefix, with a slash at its end."""
+    description: _builtins.str
+    """The other fields as a clause for people."""
+    problem: _builtins.str
+    """Why the database could not be asked. If it is set, the numbers say nothing."""
+    files: _builtins.int
+    """How many files become orphans, unless a row takes them again. A kept one is counted, but stays."""
+    awaiting_approval: _builtins.int
+    """How many more stay until an operator approves, because more rows went than `rows_max` allows."""
+    is_partial: _builtins.bool
+    """There are too many to examine, so both numbers may be higher."""
+    @_builtins.property
+    def examples(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The paths or URLs of the first `files`, 100 at most."""
+
+    def __init__(
+        self,
+        *,
+        place: _builtins.str = ...,
+        description: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        files: _builtins.int = ...,
+        awaiting_approval: _builtins.int = ...,
+        is_partial: _builtins.bool = ...,
+        examples: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "description", b"description", "examples", b"examples", "files", b"files", "is_partial", b"is_partial", "place", b"place", "problem", b"problem"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlacePreview: _TypeAlias = PlacePreview  # noqa: Y015
 
 @_typing.final
 class ListHandlersRequest(_message.Message):

@@ -5,12 +5,14 @@ import json
 from contextlib import nullcontext
 
 import pytest
+from msgspec.structs import replace
 
-from garbagetruck.base.references import Holding, PlaceFacts
+from garbagetruck.base.references import Holding, Outlook, PlaceFacts
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.api import rows
+from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, RecordPlace, ReportCleanup
 from garbagetruck.cluster.references import NoReferences, RowsUnavailable
 from garbagetruck.v1 import resource_pb2
 from tests.unit.api.callers import Caller, file, grant
@@ -19,7 +21,13 @@ from tests.unit.cli.running import as_printed, fields, output_of
 from tests.unit.observe.site import add_namespace, served
 
 PLACE = PlaceFacts(
-    handler="app", name="photos", location="/srv/p/", target="file:/srv/p", is_declared=True, is_recorded=True
+    handler="app",
+    name="photos",
+    location="/srv/p/",
+    target="file:/srv/p",
+    is_declared=True,
+    is_recorded=True,
+    namespace="default",
 )
 HOLDINGS = {
     "row": Holding(columns=("photos.key", "avatars.key")),
@@ -50,6 +58,11 @@ class OnePlace(NoReferences):
 
     def find_place_within(self, target):
         return PLACE if f"{PLACE.target}/".startswith(f"{target}/") else None
+
+    async def look_ahead(self, handler, name, within_ms):
+        if self.problem:
+            raise RowsUnavailable("app", self.problem)
+        return Outlook(files=1, awaiting_approval=2, paths=("undo",)) if within_ms > 2 * DAY_MS else Outlook()
 
     async def look_up(self, targets):
         self.questions.append(targets)
@@ -97,6 +110,24 @@ async def test_explain_says_what_holds_an_untracked_file(site, name, words, type
     assert words in (await site.get(f"/resources?q=/srv/p/{name}")).text
 
 
+@pytest.mark.parametrize(
+    ("name", "presence", "words"),
+    [
+        ("stray", Presence.FILE, "no row refers to it, so nobody will delete it"),
+        ("stray", Presence.ABSENT, "there is no such file"),
+        ("stray", Presence.FOLDER, "no folder in or around that place is deleted"),
+        ("gone", Presence.FILE, "the file exists, and nobody will delete it, but a tombstone"),
+        ("row", Presence.ABSENT, "but the file does not exist"),
+    ],
+)
+async def test_explain_also_asks_the_store(site, monkeypatch, name, presence, words):
+    async def inspect_file(_call, _subject):
+        return presence
+
+    monkeypatch.setattr(rows, "inspect_file", inspect_file)
+    assert words in await output_of(site.api, f"resource explain /srv/p/{name}")
+
+
 async def test_a_file_outside_places_is_explained_as_before(site):
     await orphan(site, "other", "srv/photo")
     assert "rows" not in await fields(site.api, "resource explain /srv/photo")
@@ -131,6 +162,49 @@ async def test_a_kept_file_outlives_its_row(site):
     said = await output_of(site.api, "resource explain /srv/p/undo")
     assert "a kept file outlives its row" in said
     assert "undo window" not in said
+
+
+async def protect(site, path, monkeypatch):
+    """Take a lease that only protects the file, as a reader does."""
+    submit = site.api.gateway.submit
+
+    async def submit_as_protection(operations, *, timeout_s):
+        return await submit([replace(each, only_protects=True) for each in operations], timeout_s=timeout_s)
+
+    site.api.gateway.apply(RecordPlace(PLACE.target, PLACE.handler, PLACE.name, PLACE.location))
+    with monkeypatch.context() as patch:
+        patch.setattr(site.api.gateway, "submit", submit_as_protection)
+        return await site.lease(f"/{path}", path)
+
+
+async def test_a_resource_that_only_protects_shows_no_cleanup(site, monkeypatch):
+    lease = await protect(site, "srv/p/row", monkeypatch)
+    (listed,) = (await fields(site.api, "resource list"))["resources"]
+    assert (listed["cleanup"], listed["only_protects"], listed["target"]) == (None, True, "file:/srv/p/row")
+    assert "asks_first" not in listed["expected_end"]
+    assert not (await fields(site.api, "cleanup preview --within 30d"))["cleanups"]
+    said = await output_of(site.api, "resource explain /srv/p/row")
+    assert "only protects the file, and has no cleanup; a row refers to it" in said
+    assert "will not be deleted" in await output_of(site.api, "cleanup now /srv/p/row --reason x", exits=None)
+    await output_of(site.api, "resource hold /srv/p/row --reason x")
+    await Caller(site.api.channel)("Release", lease_id=lease.id)
+    assert not (await fields(site.api, "cleanup list --state orphaned"))["cleanups"]
+    assert "only protects" in await output_of(site.api, "cleanup get /srv/p/row", 4)
+    assert not (await site.get("/r/default/%2Fsrv%2Fp%2Frow")).links("/do/now")
+
+
+async def test_a_resource_that_was_left_to_its_row_is_not_said_to_stay_for_ever(site):
+    await site.lease("photo", "srv/p/row", release=True)
+    await orphan(site, "/srv/p/undo", "srv/p/undo")
+    site.wait(2_001)
+    due = site.resource("photo")
+    keep = KeepCleanup("default", "photo", due.generation, due.revision, whole=True, because="x", is_referenced=True)
+    site.api.gateway.apply(keep)
+    await output_of(site.api, "resource forget /srv/p/undo --reason x --yes")
+    for name in "photo", "/srv/p/undo":
+        said = await output_of(site.api, f"resource explain {name}")
+        assert "no longer tracked" in said
+        assert "nobody will" not in said
 
 
 async def test_a_deletion_in_another_namespace_is_still_found(site):
@@ -182,8 +256,21 @@ async def test_the_database_is_asked_before_the_first_of_several_cleanups(site):
     assert (await site.get("/resources")).text.count(ASKED) == 1
 
 
+async def test_the_preview_counts_what_deleted_rows_hand_over(site):
+    await add_namespace(site, "media")
+    (place,) = (await fields(site.api, "cleanup preview --within 3d -A"))["places"]
+    assert (place["files"], place["awaiting_approval"], place["examples"]) == (1, 2, ["/srv/p/undo"])
+    assert "places" not in await fields(site.api, "cleanup preview -n media")
+    assert "no deleted row hands a file over" in await output_of(site.api, "cleanup preview")
+    assert "deleted rows hand over 1 file" in (await site.get("/cleanups?view=coming&within=3d")).text
+    site.place.problem = "the connection was refused"
+    assert "left out, because the database cannot be asked" in await output_of(site.api, "cleanup preview")
+
+
 async def test_a_folder_around_a_place_is_not_said_to_go(site):
+    site.api.backend.references = NoReferences()
     await orphan(site, "all", "srv")
+    site.api.backend.references = site.place
     for line in "resource explain all", "cleanup now all --reason x --yes":
         assert "no folder in or around that place is deleted" in await output_of(site.api, line)
     assert not site.place.questions
