@@ -385,7 +385,7 @@ async def cleanups(visit: Visit) -> Context:
 
 async def _preview_places(visit: Visit, namespaces: ListPart, within_ms: int) -> list[Any]:
     """Return what deleted rows will hand over in each place. The lists skip a namespace that has no resource."""
-    places = {}
+    places: dict[str, Any] = {}
     for name, _ in namespaces.rows[:PREVIEWED_NAMESPACES_MAX]:
         fields = {"namespace": name, "within_ms": within_ms, "with_timers": True, "page_size": 1}
         if found := await visit.call_or_none("CleanupService.Preview", **fields):
