@@ -1,8 +1,8 @@
 """Manages the connections to the operator's database: transactions with timeouts, prepared statements, and errors.
 
-Every transaction is at least `REPEATABLE READ`, so all its statements see one snapshot. The transaction does not see
-rows that are inserted later, and it fails on rows that are changed later. A leader that is paused for an hour between
-comparing and deleting therefore touches nothing that was written in the meantime (I5).
+A cleanup's transaction is at least `REPEATABLE READ`, so all its statements see one snapshot. It does not see rows that
+are inserted later, and it fails on rows that are changed later. A leader that is paused for an hour between comparing
+and deleting therefore touches nothing that was written in the meantime (I5). References use `read_committed` instead.
 
 A table that is rewritten after the snapshot was taken appears empty in it (see "Caveats" in PostgreSQL's chapter on
 concurrency). The tables cannot be locked in advance, because only the server can determine which tables a statement
@@ -19,7 +19,7 @@ import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -30,6 +30,7 @@ from garbagetruck.base.printing import HIDDEN, redact_secrets
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
+from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, row_addresses, syntax
 from garbagetruck.cluster.handlers.sql.errors import (
@@ -386,7 +387,7 @@ class Connections:
             connect_timeout_s=parse_duration_ms(options.connect_timeout) / 1_000,
             answer_timeout_s=statement_ms / 1_000 + ANSWER_MARGIN_S,
             writable=True,
-            harmless=(*_ROW_ERRORS, AttemptError, Keep, NotStarted, NotYet),
+            harmless=(*_ROW_ERRORS, AttemptError, Keep, NotStarted, NotYet, RowsUnknownError),
             resets_sessions=True,
             in_transaction={
                 "statement_timeout": str(statement_ms),
@@ -401,6 +402,7 @@ class Connections:
             },
         )
         self._pool = Pool(pooled)
+        self._wait_s = pooled.connect_timeout_s + pooled.answer_timeout_s
         self.database_id = ""
         """The database's id from the latest call of `identify`. Empty if it is unknown."""
         self._transactions = 0
@@ -438,21 +440,35 @@ class Connections:
         Database errors are raised as `AttemptError`. `WrongStore` is raised if the server is a standby, or if
         `database_id` is given and does not match. Other exceptions from the block propagate unchanged.
         """
+        # If all connections are busy, this waits for one until the attempt's deadline cancels it.
+        opening = self._pool.transaction(ISOLATION, readonly=readonly, database_id=database_id)
+        async with self._translating_errors(opening) as connection:
+            yield Transaction(connection, kinds)
+
+    def read_committed(self) -> AbstractAsyncContextManager[Any]:
+        """Like `transaction`, but yield the driver's connection, on which each statement sees all earlier commits.
+
+        The database must have the id that `identify` last returned.
+        """
+        opening = self._pool.transaction("read_committed", wait_s=self._wait_s, database_id=self.database_id)
+        return self._translating_errors(opening)
+
+    @asynccontextmanager
+    async def _translating_errors(self, opening: AbstractAsyncContextManager[Any]) -> AsyncIterator[Any]:
         begun = False
         committing = False
         self._transactions += 1
         try:
-            # If all connections are busy, this waits for one until the attempt's deadline cancels it.
-            async with self._pool.transaction(ISOLATION, readonly=readonly, database_id=database_id) as connection:
+            async with opening as connection:
                 begun = True
-                yield Transaction(connection, kinds)
+                yield connection
                 committing = True
         except Exception as error:
             if not begun:
                 self._is_identified = False
             if isinstance(error, WrongServerError):
                 raise WrongStore(str(error)) from None
-            failure = self._translate_error(error)
+            failure = self.translate_error(error)
             if failure is None:
                 raise
             # If the commit fails because of particular rows, as with a deferred constraint, nothing was committed.
@@ -471,7 +487,7 @@ class Connections:
         self._secrets = (password,)
         return password
 
-    def _translate_error(self, error: BaseException) -> AttemptError | None:
+    def translate_error(self, error: BaseException) -> AttemptError | None:
         """Convert a database or connection error into an `AttemptError`. Return None for any other exception."""
         match error:
             case asyncpg.ClientConfigurationError():

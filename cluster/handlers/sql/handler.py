@@ -41,6 +41,7 @@ from garbagetruck.cluster.handlers.interface import (
     Store,
     WrongStore,
 )
+from garbagetruck.cluster.handlers.references import RowDatabase
 from garbagetruck.cluster.handlers.row_batches import BatchedIdentity
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, queries
@@ -54,6 +55,7 @@ from garbagetruck.cluster.handlers.sql.options import (
     describe_stores,
     read_password,
 )
+from garbagetruck.cluster.handlers.sql.references.database import SqlRowDatabase
 from garbagetruck.cluster.handlers.sql.steps import run_steps
 from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
 
@@ -75,6 +77,10 @@ class SqlHandler(Handler):
         self._stores = describe_stores(options, catalogue)
         self._run_blocking = run_blocking
         self._connections: Connections | None = None
+        self.row_databases: Mapping[str, RowDatabase] = {
+            each.name: SqlRowDatabase(each, lambda: self._connections) for each in catalogue.declarations
+        }
+        """The rows of each declaration, by its name. While the handler is not running, every call of theirs fails."""
 
     @property
     def declarations(self) -> Sequence[Declaration]:

@@ -1,0 +1,166 @@
+"""Decides, in one transaction, whether files may be deleted (I19).
+
+1. It tries the locks that writers' triggers share. Once it has a value's lock, every transaction that wrote the value
+   has ended, and the next one waits for this commit.
+2. It looks for rows and entries, with a snapshot that is younger than the locks.
+3. It deletes the pending rows, and looks again: confirming a pending row changes no value, and so takes no such lock.
+4. It writes the tombstones, which the writers that waited will find.
+"""
+
+import asyncio
+import random
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from garbagetruck.base.references import Declaration, Holding
+from garbagetruck.cluster.handlers.references import Answer, Decision
+from garbagetruck.cluster.handlers.sql.references import spellings
+from garbagetruck.cluster.handlers.sql.references.batch import STATEMENT_MS_MAX, Batch
+from garbagetruck.cluster.handlers.sql.references.transactions import Verified
+
+LOCKS_MAX = 512
+"""The number of values that one transaction locks. Further files are left to the next transaction."""
+GROUP_DELETION_MS_MAX = 500
+"""How long the pending rows of several files may take to delete. After that, they are deleted file by file."""
+DELETING_S_MAX = 1.0
+"""The time after which no further deletion of pending rows is begun. The files that are left are BUSY."""
+ROW_REMAINS = "a trigger or a rule keeps the row, or writes its value again"
+
+
+class _File(NamedTuple):
+    """The values of one resource, and their other spellings."""
+
+    values: tuple[str, ...]
+    similar: tuple[str, ...]
+
+    @property
+    def spellings(self) -> tuple[str, ...]:
+        return self.values + self.similar
+
+    def combine(self, found: Mapping[str, Holding]) -> Holding:
+        return spellings.combine([found[each] for each in self.values], [found[each] for each in self.similar])
+
+
+def split(files: Sequence[Sequence[str]]) -> Iterator[Sequence[Sequence[str]]]:
+    """Yield the files in parts that each fit into one transaction."""
+    part: list[Sequence[str]] = []
+    locks = 0
+    for values in files:
+        needed = len(_spell(values, is_unicode=True).spellings)
+        if part and locks + needed > LOCKS_MAX:
+            yield part
+            part = []
+            locks = 0
+        part.append(values)
+        locks += needed
+    if part:
+        yield part
+
+
+class Question:
+    """A question about some files. Call one of its methods, once."""
+
+    def __init__(self, transaction: Verified, declaration: Declaration, files: Sequence[Sequence[str]]) -> None:
+        is_unicode = transaction.connection.get_settings().server_encoding == "UTF8"
+        self._files = [_spell(values, is_unicode=is_unicode) for values in files]
+        self._batch = Batch(transaction.connection, declaration, _list_spellings(self._files))
+        self._translate_error = transaction.translate_error
+
+    async def look_up(self) -> list[Holding]:
+        await self._batch.bind()
+        found = await self._batch.look(self._batch.values, counts_taken=True)
+        return [file.combine(found) for file in self._files]
+
+    async def ask(self) -> list[Decision]:
+        await self._batch.bind()
+        busy = await self._batch.try_locks()
+        found = await self._batch.look(self._batch.values)
+        return [_answer(file.combine(found), is_busy=not busy.isdisjoint(file.spellings)) for file in self._files]
+
+    async def decide(self) -> list[Decision]:
+        decisions = dict(zip(self._files, await self.ask(), strict=True))
+        free = [file for file, decision in decisions.items() if decision.answer is Answer.FREE]
+        cleared = [file for file in free if not decisions[file].holding.pending_columns]
+        pending = [file for file in free if decisions[file].holding.pending_columns]
+        problems = await self._delete_pending_rows(pending, cleared)
+        if problems:
+            found = await self._batch.look(_list_spellings(problems))
+            for file, problem in problems.items():
+                decisions[file] = _answer(file.combine(found), is_busy=True, problem=problem)
+        if values := _list_values(file for file in free if file not in problems):
+            await self._batch.write_tombstones(values)
+            await self._batch.finish_taken_entries(values)
+        return [decisions[file] for file in self._files]
+
+    async def _delete_pending_rows(self, files: Sequence[_File], cleared: Sequence[_File]) -> dict[_File, str]:
+        """Delete the pending rows of `files`, and return those for which that failed or was not tried, with the reason.
+
+        A group that fails is split, until the files at fault are found. `cleared` are the free files without such rows.
+        """
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + DELETING_S_MAX
+        problems: dict[_File, str] = {}
+        # The order is random, so that a file that uses up the time does not come before the same others every time.
+        groups = [random.sample(files, len(files))] if files else []
+        while groups and now_s() < deadline_s:
+            group = groups.pop()
+            began_s = now_s()
+            problem = await self._try_deletion(group, cleared)
+            was_slow = now_s() - began_s >= GROUP_DELETION_MS_MAX / 1_000
+            if problem is None:
+                cleared = [*cleared, *group]
+            elif len(group) == 1:
+                problems[group[0]] = problem
+            elif was_slow:
+                groups += [[file] for file in group]
+            else:
+                middle = len(group) // 2
+                groups += [group[:middle], group[middle:]]
+        return problems | {file: "" for group in groups for file in group}
+
+    async def _try_deletion(self, group: Sequence[_File], cleared: Sequence[_File]) -> str | None:
+        """Delete the pending rows of a group of files. If that fails, undo it, and return the reason."""
+        timeout_ms = STATEMENT_MS_MAX if len(group) == 1 else GROUP_DELETION_MS_MAX
+        try:
+            await self._batch.delete_pending_rows(_list_values(group), timeout_ms)
+        except Exception as error:
+            failure = self._translate_error(error)
+            if failure is None:
+                raise
+            await self._batch.undo_deletion()
+            is_row_locked = getattr(error, "sqlstate", None) == "55P03"
+            return "" if is_row_locked else str(failure)
+        # The application's own triggers may have written any value, so the files that were cleared are looked at, too.
+        files = [*cleared, *group]
+        await self._batch.remove_own_entries(_list_values(files))
+        if await self._is_any_referred_to(files):
+            await self._batch.undo_deletion()
+            return ROW_REMAINS
+        await self._batch.keep_deletion()
+        return None
+
+    async def _is_any_referred_to(self, files: Sequence[_File]) -> bool:
+        found = await self._batch.look(_list_spellings(files))
+        holdings = (file.combine(found) for file in files)
+        return any(holding.is_held or holding.pending_columns for holding in holdings)
+
+
+def _answer(holding: Holding, *, is_busy: bool, problem: str = "") -> Decision:
+    if holding.is_held:
+        return Decision(Answer.HELD, holding)
+    if is_busy:
+        return Decision(Answer.BUSY, holding, problem)
+    return Decision(Answer.FREE, holding)
+
+
+def _spell(values: Sequence[str], *, is_unicode: bool) -> _File:
+    similar = [each for value in values for each in spellings.list_spellings(value, is_unicode=is_unicode)[1:]]
+    return _File(tuple(values), tuple(similar))
+
+
+def _list_values(files: Iterable[_File]) -> list[str]:
+    return [value for file in files for value in file.values]
+
+
+def _list_spellings(files: Iterable[_File]) -> list[str]:
+    return [value for file in files for value in file.spellings]

@@ -1,0 +1,40 @@
+"""The other spellings with which a row holds a file, although the database cannot refuse them. This module is pure."""
+
+import unicodedata
+from collections.abc import Iterable, Sequence
+
+from garbagetruck.base.references import Holding
+
+
+def list_spellings(value: str, *, is_unicode: bool) -> list[str]:
+    """Return the value, and then those that differ from it only in Unicode normalisation or by `+` for each space.
+
+    `is_unicode` says whether the database can store every character.
+    """
+    forms = [value]
+    if is_unicode and not value.isascii():
+        forms += [unicodedata.normalize("NFC", value), unicodedata.normalize("NFD", value)]
+    forms += [form.replace(" ", "+") for form in forms]
+    return list(dict.fromkeys(forms))
+
+
+def combine(exact: Sequence[Holding], similar: Sequence[Holding]) -> Holding:
+    """Return what holds a resource, given what was found for its values and for their other spellings.
+
+    Another spelling can only hold. Its pending rows and its tombstone may belong to another file.
+    """
+    every = [*exact, *similar]
+    if len(every) == 1:
+        return every[0]
+    return Holding(
+        columns=_unite(each.columns for each in every),
+        pending_columns=_unite(each.pending_columns for each in exact),
+        undo_left_ms=max((each.undo_left_ms for each in every if each.undo_left_ms is not None), default=None),
+        awaits_approval=any(each.awaits_approval for each in every),
+        is_excepted=any(each.is_excepted for each in every),
+        has_tombstone=any(each.has_tombstone for each in exact),
+    )
+
+
+def _unite(groups: Iterable[Sequence[str]]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(label for group in groups for label in group))
