@@ -22,7 +22,7 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.reader_limits import ALARM, RefusalKey
 from garbagetruck.cluster.api.row_files import RowFile
-from garbagetruck.cluster.errors import MemoryLow, StorageLow
+from garbagetruck.cluster.errors import MemoryLow, OperatingError, OutcomeUnknown, StorageLow
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Outcome, Reason, Refused
@@ -30,6 +30,7 @@ from garbagetruck.v1 import lease_pb2
 
 AnyAcquireRequest = lease_pb2.AcquireRequest | lease_pb2.AcquireItem
 
+ALARM_REASONS = ("STORAGE_LOW", "MEMORY_LOW")
 OTHER_RESOURCE = "a resource that this program cannot lease has the file, such as a reader's in another namespace"
 PRESENCE_PROBLEMS = {
     Presence.FOLDER: "it is a folder, and rows hold only files; call `use` on each of its files",
@@ -63,12 +64,12 @@ async def commit(
     items = [_plan(call, request, operation) for request, operation in zip(requests, operations, strict=True)]
     for position, refusal in refusals.items():
         items[position].result = refusal
-    await _send(call, [each for each in items if each.result is None])
+    await _send(call, [each for each in items if each.result is None], is_first=True)
     repeated = [each for each in items if _should_try_other_form(call, each)]
     for each in repeated:
         each.is_protection = not each.is_protection
-    await _send(call, repeated)
-    await _confirm_files(call, [each for each in items if each.is_protection and not each.asked.lost_generation])
+    await _send(call, repeated, is_first=False)
+    await asyncio.gather(*(_confirm_file(call, each) for each in items if each.is_protection))
     return [_build_result(call, each) for each in items]
 
 
@@ -110,15 +111,19 @@ def _is_left_to_rows(call: Call, operation: AcquireLease) -> bool:
     return row_files.is_left_to_rows(call.node.machine.resource(call.namespace, operation.resource))
 
 
-async def _send(call: Call, items: Sequence[_Item]) -> None:
-    """Commit each item's operation, and store its result."""
+async def _send(call: Call, items: Sequence[_Item], *, is_first: bool) -> None:
+    """Commit each item's operation, and store its result.
+
+    Only the call's first commit may fail the whole call, because such an error says that nothing was applied.
+    """
     results: Sequence[Outcome | CallError]
     try:
         results = await call.commit_items([each.operation for each in items])
-    except (StorageLow, MemoryLow) as alarm:
-        if not any(each.file for each in items):
+    except OperatingError as error:
+        is_alarm = isinstance(error, StorageLow | MemoryLow)
+        if is_first and not (is_alarm and any(each.file for each in items)):
             raise
-        results = [errors.from_operating_error(alarm)] * len(items)
+        results = [errors.from_operating_error(error, repeatable=bool(each.asked.request_id)) for each in items]
     for item, result in zip(items, results, strict=True):
         item.result = result
 
@@ -136,17 +141,24 @@ def _should_try_other_form(call: Call, item: _Item) -> bool:
     return refusal.reason is Reason.RESOURCE_NOT_FOUND and not was_cleaned and _is_left_to_rows(call, item.asked)
 
 
-async def _confirm_files(call: Call, protections: Sequence[_Item]) -> None:
-    """Release and refuse each granted protection whose file was deleted before it, or is no file."""
-    granted = [(each, each.file, each.result) for each in protections if isinstance(each.result, LeaseGranted)]
-    presences = await asyncio.gather(*(row_files.inspect(call, file) for _, file, _ in granted if file))
-    useless = []
-    for (item, file, outcome), presence in zip(granted, presences, strict=True):
-        if file and presence is not Presence.FILE:
-            useless.append(outcome.lease.id)
-            item.result = _refuse_reader(call, file, PRESENCE_PROBLEMS[presence])
-    if useless:
-        await call.commit((ReleaseLeases(call.entered_ms, call.namespace, tuple(useless)),))
+async def _confirm_file(call: Call, item: _Item) -> None:
+    """Release and refuse a granted protection if its file was deleted before it, or is no file.
+
+    A lease that a restore has lost is spared, because its file may still have to be written.
+    """
+    granted = item.result
+    if item.file is None or not isinstance(granted, LeaseGranted) or item.asked.lost_generation:
+        return
+    presence = await row_files.inspect(call, item.file)
+    if presence is Presence.FILE:
+        return
+    try:
+        await call.commit((ReleaseLeases(call.entered_ms, call.namespace, (granted.lease.id,)),))
+    except OperatingError:
+        unknown = OutcomeUnknown("the lease protects no file, and may not have been released")
+        item.result = errors.from_operating_error(unknown, repeatable=bool(item.asked.request_id))
+    else:
+        item.result = _refuse_reader(call, item.file, PRESENCE_PROBLEMS[presence])
 
 
 def _build_result(call: Call, item: _Item) -> Outcome | CallError:
@@ -157,7 +169,7 @@ def _build_result(call: Call, item: _Item) -> Outcome | CallError:
     if item.asked.generation:
         # The holder's resource was forgotten, but its file is untouched. That is what it has asked to be sure of.
         return replace(result, generation=item.asked.generation) if isinstance(result, LeaseGranted) else result
-    if isinstance(result, CallError):
+    if isinstance(result, CallError) and result.answer.reason in ALARM_REASONS:
         return _refuse_reader(call, item.file, ALARM)
     if isinstance(result, Refused) and result.reason is Reason.QUOTA_EXCEEDED:
         return _refuse_reader(call, item.file, result.message)

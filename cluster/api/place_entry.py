@@ -13,8 +13,11 @@ the error for an outage.
 import asyncio
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.base.references import PlaceFacts
+from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.machine.features import Features
@@ -41,6 +44,13 @@ async def find_refusals(call: Call, operations: Sequence[AcquireLease]) -> dict[
         if not (lacks_record and call.node.machine.features.references and loop.time() < until_s):
             return refusals
         await asyncio.sleep(POLL_S)
+
+
+async def require_admission(call: Call, cleanup: CleanupSpec) -> None:
+    """Raise `CallError` if a new resource with this cleanup would be refused."""
+    example = AcquireLease(0, call.namespace, "", "", "", "", 0, cleanup=cleanup)
+    for refusal in (await find_refusals(call, (example,))).values():
+        raise errors.from_refusal(replace(refusal, field="place"))
 
 
 def _list_refusals(call: Call, operations: Sequence[AcquireLease]) -> dict[int, Refused]:

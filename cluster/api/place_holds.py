@@ -4,6 +4,8 @@ Such a file has no resource, or only one that ends with its readers. So the node
 the hold on that resource, and releases the lease. If the node dies in between, the lease expires, and deletes nothing.
 """
 
+from contextlib import suppress
+
 from msgspec.structs import replace
 
 from garbagetruck.base.targets import is_location
@@ -11,6 +13,7 @@ from garbagetruck.base.units import MINUTE_MS
 from garbagetruck.cluster.api import errors, owners, row_files
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.row_files import RowFile
+from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, ReleaseLeases, RemoveHold
@@ -38,7 +41,8 @@ async def place_hold(call: Call, operation: PlaceHold) -> ResourceChanged:
         await _require_file(call, file)
         return await owners.submit_for_resource(call, operation)
     finally:
-        await call.commit((ReleaseLeases(call.entered_ms, call.namespace, (asked.lease_id,)),))
+        with suppress(OperatingError):  # The lease then expires, and the caller must still learn of its hold.
+            await call.commit((ReleaseLeases(call.entered_ms, call.namespace, (asked.lease_id,)),))
 
 
 async def address_removal(call: Call, operation: RemoveHold) -> RemoveHold:

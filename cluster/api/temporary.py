@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.api import errors, places, readers, row_files, rows, tickets, translate
+from garbagetruck.cluster.api import errors, place_entry, places, readers, row_files, rows, tickets, translate
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
@@ -86,10 +86,13 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         folder = _choose_handler(call, request.place, for_folders=for_folders)
     else:
         folder = _find_default_folder(call, for_folders=for_folders)
-    new_target = folder.child(ANY_NAME).resolve_cleanup(call).target
-    if for_folders and (held := call.node.references.find_place_of(new_target)):
-        raise errors.from_reason("INVALID_ARGUMENT", f"{describe_folder(held)}; {NO_TEMP_DIR}", field="place")
-    if machine.find_ownership(new_target).is_part:
+    new_cleanup = folder.child(ANY_NAME).resolve_cleanup(call)
+    if held := call.node.references.find_place_of(new_cleanup.target):
+        if for_folders:
+            raise errors.from_reason("INVALID_ARGUMENT", f"{describe_folder(held)}; {NO_TEMP_DIR}", field="place")
+        # The acquire would be refused, too. But the client may send that to a leader that knows no places.
+        await place_entry.require_admission(call, new_cleanup)
+    if machine.find_ownership(new_cleanup.target).is_part:
         problem = f"{folder.location} lies within a leased folder, and needs no `with` block; use `work.path / name`"
         message = places.invalid_place_error(call, problem, for_folders=for_folders).message + _lost_keep_hint(call)
         raise errors.from_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))

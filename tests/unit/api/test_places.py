@@ -12,7 +12,7 @@ from garbagetruck.base.references import Holding, PlaceFacts
 from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.client.records.overview import Limits
 from garbagetruck.cluster.api import reader_limits, readers
-from garbagetruck.cluster.errors import StorageLow
+from garbagetruck.cluster.errors import NoLeader, StorageLow
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.operations import (
@@ -254,6 +254,17 @@ async def test_retried_acquire_of_a_reader_is_applied_once(api):
     assert (await caller.acquire(URL, existing=True, request_id="r")).id == first.id
 
 
+async def test_batch_that_has_granted_a_lease_does_not_fail_as_a_whole(api):
+    def fail_the_next():
+        api.gateway.failure = NoLeader("the leader has gone") if api.gateway.machine.count_totals().resources else None
+
+    before_each_acquire(api, fail_the_next)
+    asked = {"holder": "admin", "ttl_ms": 60_000}
+    items = [{"resource": "other", **asked}, {"resource": URL, "existing": True, "generation": 77, **asked}]
+    results = (await Caller(api.channel, "admin")("BatchAcquire", items=items)).results
+    assert [each.HasField("lease") for each in results] == [True, False]
+
+
 async def test_reader_does_not_stop_the_use_of_a_prefix(api):
     api.bucket.objects.add(None)  # The fake looks for a prefix under this key.
     async with api.reader.use(URL):
@@ -351,7 +362,7 @@ async def test_i14_keep_wins_over_a_dropped_row(api, keeper):
     async with api.admin.use(URL), getattr(api, keeper).use(URL) as photo:
         await photo.keep()
     assert isinstance(drop(api), DroppedKept)
-    assert await outcome(api.reader.use(URL)) in ("entered", "leased")
+    assert await outcome(api.reader.use(URL)) == "entered"
     assert owner(api) is None
 
 
@@ -438,6 +449,8 @@ async def test_i19_no_new_name_before_the_place_is_recorded(unrecorded):
     with pytest.raises(FeatureNotEnabled, match="until the cluster has recorded"):
         async with unrecorded.admin.temp_file(PLACE):
             pass
+    place = {"root": "s3://media", "path": "ours/photos"}
+    assert await Caller(unrecorded.channel, "admin").reason("FindFolder", place=place) == "FEATURE_NOT_ENABLED"
     assert await outcome(unrecorded.admin.temp_file("s3://media/ours/")) == "leased"
 
 
