@@ -22,7 +22,7 @@ import tomlkit
 
 from garbagetruck.cluster.handlers.sql.references.migration import format_migration, format_removal
 from garbagetruck.cluster.handlers.sql.references.options import read_declarations
-from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres
+from garbagetruck.storage.embedded.server import HOST, USER, EmbeddedPostgres, beside_python
 from tests import programs
 
 OWNER, APPLICATION, CLEANER = "owner", "application", "cleaner"
@@ -47,9 +47,10 @@ PHOTOS = {
 
 @contextmanager
 def postgres_server(folder_of_programs=None, *, durable=False, options=None):
-    """A running server. The variable TEST_POSTGRES_PROGRAMS also chooses its programs."""
-    named = folder_of_programs or os.environ.get("TEST_POSTGRES_PROGRAMS")
-    binaries = programs.postgres(Path(named) if named else None)
+    """A running server. The default programs are those in TEST_POSTGRES_PROGRAMS, the pinned ones, or the machine's."""
+    folders = [folder_of_programs, os.environ.get("TEST_POSTGRES_PROGRAMS"), *beside_python()]
+    named = next(filter(None, folders), None)
+    binaries = programs.postgres(Path(named).resolve() if named else None)
     # Not in pytest's own folder, which is closed to the account that the server has when tests run as root.
     folder = Path(tempfile.mkdtemp(prefix="garbagetruck-postgres-"))
     folder.chmod(0o711)

@@ -41,7 +41,7 @@ from garbagetruck.cluster.handlers.interface import (
     Store,
     WrongStore,
 )
-from garbagetruck.cluster.handlers.references import RowDatabase
+from garbagetruck.cluster.handlers.references import RowDatabase, RowsUnknownError
 from garbagetruck.cluster.handlers.row_batches import BatchedIdentity
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, queries
@@ -55,6 +55,7 @@ from garbagetruck.cluster.handlers.sql.options import (
     describe_stores,
     read_password,
 )
+from garbagetruck.cluster.handlers.sql.references import verification
 from garbagetruck.cluster.handlers.sql.references.database import SqlRowDatabase
 from garbagetruck.cluster.handlers.sql.steps import run_steps
 from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
@@ -89,7 +90,7 @@ class SqlHandler(Handler):
 
     @override
     def check(self) -> Sequence[str]:
-        """Connect to the database, have it parse and plan every statement, and return the problems found.
+        """Have the database plan every statement, verify its references, and return the problems found.
 
         This blocks, and must not be called from an event loop.
         """
@@ -212,6 +213,8 @@ class SqlHandler(Handler):
                 self._check_password_file()
                 for statement in self._catalogue.statements.values():
                     problems += await _find_statement_problems(connections, statement)
+                for declaration in self.declarations:
+                    problems += await _find_declaration_problems(connections, declaration)
         except (AttemptError, HandlerSettingsError, WrongStore) as error:
             problems.append(str(error))
         except TimeoutError:
@@ -238,6 +241,21 @@ async def _find_statement_problems(connections: Connections, statement: Statemen
         except AttemptError as error:
             problems.append(f"statements.{statement.name}.{option}: {error}")
     return problems
+
+
+async def _find_declaration_problems(connections: Connections, declaration: Declaration) -> list[str]:
+    """Return why the database is not as declared. An error that affects the whole database is raised instead."""
+    async with connections.transaction({}, readonly=True) as transaction:
+        await transaction.check_snapshot()
+    option = f"references.{declaration.name}"
+    try:
+        async with connections.read_committed() as connection:
+            await verification.verify_tables(connection, declaration)
+            option += ".pending"
+            await verification.check_pending(connection, declaration)
+    except (AttemptError, RowsUnknownError) as error:
+        return [f"{option}: {error}"]
+    return []
 
 
 def _add_limit_advice(statement: Statement, error: AttemptError) -> AttemptError:

@@ -38,6 +38,7 @@ IF to_regclass('{PLACES}') IS NULL THEN
         exceptions text[] NOT NULL,
         columns text[] NOT NULL,
         guards text[] NOT NULL,
+        created_in xid8 NOT NULL DEFAULT pg_current_xact_id(),
         blind_truncations bigint NOT NULL DEFAULT 0
     );
 END IF;

@@ -85,7 +85,10 @@ class _Place(msgspec.Struct):
     prefix: str
     exceptions: list[str]
     guards: list[str]
+    created_in: str
+    """The transaction that first migrated the place. Removing and migrating it again loses its entries."""
     blind_truncations: int
+    """How often TRUNCATE ran under a snapshot that may have hidden rows, which then got no entries."""
 
 
 class _Function(msgspec.Struct):
@@ -237,13 +240,14 @@ class _Inspection:
 
         FORMAT: the cluster stores this text.
         """
-        assert self._catalog.place is not None, "a database without a record of the place is in doubt"
+        place = self._catalog.place
+        assert place is not None, "a database without a record of the place is in doubt"
         columns = set()
         for guard, family in self._families:
             column = self._tables[family[0]].find_column(guard.column.name)
             assert column is not None, "a table without the column is in doubt"
             columns.add((family[0], column.number))
-        facts = [sorted(columns), self._catalog.own_tables, self._catalog.place.blind_truncations]
+        facts = [sorted(columns), self._catalog.own_tables, place.created_in, place.blind_truncations]
         return hashlib.sha256(json.dumps(facts).encode()).hexdigest()[:32]
 
     def _doubt_record(self) -> Iterator[str]:

@@ -1,0 +1,642 @@
+-- GarbageTruck's references of the handler app: notes, photos (format 1).
+--
+-- Run this as the owner of the tables. It is one statement, so it takes effect completely or not at all. Run it
+-- again after rebuilding a table, and print it again after changing a declaration.
+--
+-- It locks each table while it checks the rows and builds an index. For a large table, first run the following
+-- statements, each in a transaction of its own. They hold no long lock, and the script then reads no rows.
+-- Leave out CREATE INDEX if an index begins with the column.
+--
+--     CREATE INDEX CONCURRENTLY garbagetruck_notes_notes_path_ec3c7885_index ON "notes" ("Path");
+--     ALTER TABLE "notes" ADD CONSTRAINT garbagetruck_notes_notes_path_ec3c7885 CHECK (CASE
+--         WHEN "Path" = '' THEN true
+--         WHEN starts_with("Path", '')
+--             THEN substr("Path", 1) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]'
+--             AND ascii(right("Path", 1)) <> ALL (
+--                 '{32,160,5760,8192,8193,8194,8195,8196,8197,8198,8199,8200,8201,8202,8232,8233,8239,8287,12288,65279}'::integer[])
+--         ELSE "Path" IS NULL
+--     END) NOT VALID;
+--     ALTER TABLE "notes" VALIDATE CONSTRAINT garbagetruck_notes_notes_path_ec3c7885;
+--
+--     CREATE INDEX CONCURRENTLY garbagetruck_photos_photos_key_b2ea50d4_index ON "photos" ("key");
+--     ALTER TABLE "photos" ADD CONSTRAINT garbagetruck_photos_photos_key_b2ea50d4 CHECK (CASE
+--         WHEN "key" = '' THEN true
+--         WHEN starts_with("key", 'defaults/') THEN "key" !~ '(^|/)[.][.](/|$)'
+--         WHEN starts_with("key", 'photos/')
+--             THEN substr("key", 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]'
+--             AND ascii(right("key", 1)) <> ALL (
+--                 '{32,160,5760,8192,8193,8194,8195,8196,8197,8198,8199,8200,8201,8202,8232,8233,8239,8287,12288,65279}'::integer[])
+--         ELSE "key" IS NULL
+--     END) NOT VALID;
+--     ALTER TABLE "photos" VALIDATE CONSTRAINT garbagetruck_photos_photos_key_b2ea50d4;
+--
+--     CREATE INDEX CONCURRENTLY garbagetruck_photos_avatars_key_43c37b31_index ON "public"."avatars" ("key");
+--     ALTER TABLE "public"."avatars" ADD CONSTRAINT garbagetruck_photos_avatars_key_43c37b31 CHECK (CASE
+--         WHEN "key" = '' THEN true
+--         WHEN starts_with("key", 'defaults/') THEN "key" !~ '(^|/)[.][.](/|$)'
+--         WHEN starts_with("key", 'photos/')
+--             THEN substr("key", 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]'
+--             AND ascii(right("key", 1)) <> ALL (
+--                 '{32,160,5760,8192,8193,8194,8195,8196,8197,8198,8199,8200,8201,8202,8232,8233,8239,8287,12288,65279}'::integer[])
+--         ELSE "key" IS NULL
+--     END) NOT VALID;
+--     ALTER TABLE "public"."avatars" VALIDATE CONSTRAINT garbagetruck_photos_avatars_key_43c37b31;
+
+DO $garbagetruck$
+BEGIN
+
+IF to_regclass('garbagetruck.places') IS NOT NULL THEN
+    IF EXISTS (SELECT FROM garbagetruck.places WHERE format > 1) THEN
+        RAISE 'a newer GarbageTruck has migrated this database'
+            USING HINT = 'Print this SQL again with that version.';
+    END IF;
+END IF;
+
+-- What all places share. The application needs no right in this schema. -------------------------------------------
+
+IF to_regnamespace('garbagetruck') IS NULL THEN
+    CREATE SCHEMA garbagetruck;
+END IF;
+
+-- What each place was declared as. A guard is the name of one column's CHECK, function and triggers.
+IF to_regclass('garbagetruck.places') IS NULL THEN
+    CREATE TABLE garbagetruck.places (
+        name text PRIMARY KEY,
+        format integer NOT NULL,
+        handler text NOT NULL,
+        prefix text NOT NULL,
+        exceptions text[] NOT NULL,
+        columns text[] NOT NULL,
+        guards text[] NOT NULL,
+        created_in xid8 NOT NULL DEFAULT pg_current_xact_id(),
+        blind_truncations bigint NOT NULL DEFAULT 0
+    );
+END IF;
+
+-- The rights outside this schema that a migration has granted, so that its reverse revokes no others.
+IF to_regclass('garbagetruck.grants') IS NULL THEN
+    CREATE TABLE garbagetruck.grants (
+        relation regclass,
+        privilege text,
+        grantee text,
+        PRIMARY KEY (relation, privilege, grantee)
+    );
+END IF;
+
+DO $$
+BEGIN
+    -- Values that rows have dropped. Such an entry holds its file for the undo window.
+    IF pg_catalog.to_regclass('garbagetruck.dropped') IS NULL THEN
+        CREATE TABLE garbagetruck.dropped (
+            id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+            place text NOT NULL,
+            value text NOT NULL,
+            dropped_at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
+            dropped_in xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(),
+            stage text NOT NULL DEFAULT 'holding',
+            is_approved boolean NOT NULL DEFAULT false,
+            retry_at timestamptz
+        );
+        CREATE INDEX dropped_by_value ON garbagetruck.dropped (pg_catalog.hashtextextended(value, 0), id);
+        CREATE INDEX dropped_by_time ON garbagetruck.dropped (place, stage, is_approved, dropped_at, id);
+        CREATE INDEX dropped_by_retry ON garbagetruck.dropped (place, retry_at) WHERE retry_at IS NOT NULL;
+    END IF;
+
+    -- Values whose files were deleted within the last day. No row can take one.
+    IF pg_catalog.to_regclass('garbagetruck.tombstones') IS NULL THEN
+        CREATE TABLE garbagetruck.tombstones (
+            place text NOT NULL,
+            value text NOT NULL,
+            deleted_at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp()
+        );
+        CREATE UNIQUE INDEX tombstones_by_value ON garbagetruck.tombstones (pg_catalog.hashtextextended(value, 0), place);
+        CREATE INDEX tombstones_by_time ON garbagetruck.tombstones (deleted_at);
+        ALTER TABLE garbagetruck.tombstones REPLICA IDENTITY FULL;
+    END IF;
+
+    -- Spans of time in which more than rows_max values were dropped. Their entries wait for an approval.
+    IF pg_catalog.to_regclass('garbagetruck.excesses') IS NULL THEN
+        CREATE TABLE garbagetruck.excesses (
+            id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+            place text NOT NULL,
+            starts_at timestamptz NOT NULL,
+            ends_at timestamptz NOT NULL,
+            rows_max bigint NOT NULL,
+            is_closed boolean NOT NULL
+        );
+    END IF;
+END
+$$;
+
+-- Called when a row begins to refer to a file. It fails like a foreign key if the file is deleted.
+CREATE OR REPLACE FUNCTION garbagetruck.refer(in_place text, new_value text) RETURNS void
+LANGUAGE plpgsql AS $function$
+DECLARE
+    locks integer := coalesce(nullif(current_setting('garbagetruck.locks', true), ''), '0');
+    is_deleted boolean := false;
+BEGIN
+    -- Until this transaction ends, the cluster cannot decide about the file. After 16 values, one lock on the
+    -- whole place stands for all others. Rolling back to a savepoint takes back both the locks and their count.
+    IF locks < 16 THEN
+        PERFORM set_config('garbagetruck.locks', (locks + 1)::text, true), pg_advisory_xact_lock_shared(
+            pg_catalog.hashtextextended((in_place || '/' || new_value) COLLATE pg_catalog."C", 0));
+    ELSE
+        PERFORM pg_advisory_xact_lock_shared(pg_catalog.hashtextextended((in_place) COLLATE pg_catalog."C", 1));
+    END IF;
+    IF current_setting('transaction_isolation') = 'read committed' THEN
+        is_deleted := EXISTS (SELECT FROM garbagetruck.tombstones tombstone WHERE tombstone.place = in_place AND pg_catalog.hashtextextended(tombstone.value, 0) = pg_catalog.hashtextextended((new_value) COLLATE pg_catalog."C", 0));
+    ELSE
+        -- An older snapshot hides a new tombstone from SELECT, but not from the unique index.
+        BEGIN
+            INSERT INTO garbagetruck.tombstones (place, value) VALUES (in_place, new_value);
+            RAISE SQLSTATE 'GT000';
+        EXCEPTION
+            WHEN SQLSTATE 'GT000' THEN NULL;
+            WHEN unique_violation THEN is_deleted := true;
+        END;
+    END IF;
+    IF is_deleted THEN
+        RAISE foreign_key_violation USING
+            MESSAGE = format('GarbageTruck has deleted the file %L, so no row can refer to it', new_value),
+            HINT = 'Store the file under a new name. If you have put it back, first run: '
+                || format('DELETE FROM garbagetruck.tombstones WHERE place = %L AND value = %L', in_place, new_value);
+    END IF;
+END
+$function$;
+REVOKE ALL ON FUNCTION garbagetruck.refer FROM PUBLIC;
+
+GRANT USAGE ON SCHEMA garbagetruck TO "cleaner";
+GRANT SELECT, UPDATE, DELETE ON garbagetruck.dropped TO "cleaner";
+GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.tombstones TO "cleaner";
+GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.excesses TO "cleaner";
+GRANT SELECT ON garbagetruck.places TO "cleaner";
+
+-- Steps of this script, which it drops at its end -----------------------------------------------------------------
+
+-- Removes the guards of a place, except those to keep.
+CREATE FUNCTION garbagetruck.drop_guards(in_handler text, in_place text, kept text[]) RETURNS void
+LANGUAGE plpgsql AS $step$
+DECLARE
+    recorded garbagetruck.places;
+    guard text;
+    relation regclass;
+BEGIN
+    SELECT * INTO recorded FROM garbagetruck.places WHERE name = in_place;
+    IF recorded.handler <> in_handler THEN
+        RAISE 'the handler % already has references named % in this database', recorded.handler, in_place
+            USING HINT = 'Give the declaration another name. If you have renamed the handler, first run: '
+                || format('UPDATE garbagetruck.places SET handler = %L WHERE name = %L', in_handler, in_place);
+    END IF;
+    FOR guard IN SELECT unnest(recorded.guards) EXCEPT SELECT unnest(kept) LOOP
+        EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I() CASCADE', guard);
+        LOOP
+            SELECT conrelid INTO relation FROM pg_constraint WHERE conname = guard AND coninhcount = 0;
+            EXIT WHEN NOT FOUND;
+            EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
+        END LOOP;
+    END LOOP;
+END
+$step$;
+
+-- Gives a column its CHECK and an index, unless it has them, and verifies the existing rows.
+CREATE FUNCTION garbagetruck.prepare_column(relation regclass, column_name text, guard text, condition text)
+RETURNS void LANGUAGE plpgsql AS $step$
+DECLARE
+    label text := format('%s.%I', relation, column_name);
+    attribute pg_attribute;
+    other text;
+    offenders bigint;
+    index_name text := guard || '_index';
+BEGIN
+    IF NOT EXISTS (SELECT FROM pg_class WHERE oid = relation AND relkind IN ('r', 'p') AND relpersistence = 'p') THEN
+        RAISE '% is not an ordinary, logged table', relation
+            USING HINT = 'Declare the table behind a view, and make an unlogged one logged.';
+    END IF;
+    SELECT * INTO attribute FROM pg_attribute WHERE attrelid = relation AND attname = column_name;
+    IF NOT FOUND THEN
+        RAISE 'there is no column %', label USING HINT = 'Correct `columns`, in which upper and lower case differ.';
+    END IF;
+    IF attribute.atttypid NOT IN ('text'::regtype, 'varchar'::regtype)
+        OR NOT (SELECT collisdeterministic FROM pg_collation WHERE oid = attribute.attcollation) THEN
+        RAISE '% does not compare names byte by byte', label
+            USING HINT = 'Change its type to text or varchar, with a deterministic collation.';
+    END IF;
+    SELECT name INTO other FROM garbagetruck.places JOIN pg_constraint ON conname = ANY (guards)
+    WHERE conrelid = relation AND conkey[1] = attribute.attnum AND guard <> ALL (guards);
+    IF FOUND THEN
+        RAISE '% already belongs to the references named %', label, other
+            USING HINT = 'Take it out of that declaration, or remove that with `garbagetruck handler sql --remove`.';
+    END IF;
+
+    -- An existing CHECK stays if it says the same as a new one, so that its rows are not read again.
+    EXECUTE format('ALTER TABLE %s ADD CONSTRAINT garbagetruck_trial CHECK (%s) NOT VALID', relation, condition);
+    IF NOT EXISTS (
+        SELECT FROM pg_constraint kept JOIN pg_constraint trial USING (conrelid, connoinherit)
+        WHERE conrelid = relation AND kept.conname = guard AND trial.conname = 'garbagetruck_trial'
+            AND replace(translate(pg_get_expr(kept.conbin, conrelid), '()', ''), '::text', '')
+                = replace(translate(pg_get_expr(trial.conbin, conrelid), '()', ''), '::text', '')
+    ) THEN
+        IF EXISTS (SELECT FROM pg_constraint WHERE conrelid = relation AND conname = guard) THEN
+            EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
+        END IF;
+        EXECUTE format('ALTER TABLE %s ADD CONSTRAINT %I CHECK (%s) NOT VALID', relation, guard, condition);
+    END IF;
+    EXECUTE format('ALTER TABLE %s DROP CONSTRAINT garbagetruck_trial', relation);
+    BEGIN
+        EXECUTE format('ALTER TABLE %s VALIDATE CONSTRAINT %I', relation, guard);
+    EXCEPTION WHEN check_violation THEN
+        EXECUTE format('SELECT min(%I), count(*) FROM %s WHERE NOT (%s)', column_name, relation, condition)
+        INTO other, offenders;
+        RAISE check_violation USING
+            MESSAGE = format('%s has the value %L, which does not name a file in the place (such rows: %s)',
+                label, other, offenders),
+            DETAIL = format('A value must begin with %L, and go on with a plain path. ',
+                (SELECT prefix FROM garbagetruck.places WHERE guard = ANY (guards)))
+                || 'It cannot have %XX, a question mark, a backslash, a control character, an empty or dot segment, '
+                || 'or white space at its end.',
+            HINT = 'Correct these rows, or change `prefix` or `except` and print this SQL again. To list them, run: '
+                || format('SELECT * FROM %s WHERE NOT (%s)', relation, condition);
+    END;
+
+    IF NOT EXISTS (
+        SELECT FROM pg_index WHERE indrelid = relation AND indkey[0] = attribute.attnum AND indisvalid AND indpred IS NULL
+            AND indcollation[0] = attribute.attcollation AND EXISTS (
+                SELECT FROM pg_opclass class JOIN pg_am method ON method.oid = opcmethod
+                WHERE class.oid = indclass[0] AND amname IN ('btree', 'hash') AND opcintype = 'text'::regtype)
+    ) THEN
+        WHILE EXISTS (SELECT FROM pg_class WHERE relname = index_name) LOOP
+            index_name := guard || '_index' || floor(random() * 1000);
+        END LOOP;
+        EXECUTE format('CREATE INDEX %I ON %s (%I)', index_name, relation, column_name);
+    END IF;
+
+    -- Whoever creates a partition needs this right, because the partition gets the trigger.
+    EXECUTE format('GRANT EXECUTE ON FUNCTION garbagetruck.%I() TO %s',
+        guard, (SELECT relowner::regrole FROM pg_class WHERE oid = relation));
+END
+$step$;
+
+-- Grants a right on a table, and the use of its schema, unless the role has them.
+CREATE FUNCTION garbagetruck.grant_right(in_privilege text, in_relation regclass, in_grantee text) RETURNS void
+LANGUAGE plpgsql AS $step$
+DECLARE
+    its_schema regnamespace := (SELECT relnamespace FROM pg_class WHERE oid = in_relation);
+BEGIN
+    IF NOT has_schema_privilege(in_grantee, its_schema, 'USAGE') THEN
+        EXECUTE format('GRANT USAGE ON SCHEMA %s TO %I', its_schema, in_grantee);
+        INSERT INTO garbagetruck.grants VALUES (in_relation, 'USAGE', in_grantee) ON CONFLICT DO NOTHING;
+    END IF;
+    INSERT INTO garbagetruck.grants SELECT in_relation, privilege, grantee
+    FROM garbagetruck.grants JOIN pg_class ON oid = relation
+    WHERE privilege = 'USAGE' AND relnamespace = its_schema ON CONFLICT DO NOTHING;
+    IF NOT has_table_privilege(in_grantee, in_relation, in_privilege) THEN
+        EXECUTE format('GRANT %s ON %s TO %I', in_privilege, in_relation, in_grantee);
+        INSERT INTO garbagetruck.grants VALUES (in_relation, in_privilege, in_grantee) ON CONFLICT DO NOTHING;
+    END IF;
+END
+$step$;
+
+-- The places ------------------------------------------------------------------------------------------------------
+
+PERFORM garbagetruck.drop_guards('app', 'notes',
+    ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[]);
+-- After a change of the prefix, an earlier entry may name no file in the place.
+IF EXISTS (SELECT FROM garbagetruck.places WHERE name = 'notes' AND prefix <> '') THEN
+    DELETE FROM garbagetruck.dropped WHERE place = 'notes' AND NOT starts_with(value, '');
+END IF;
+INSERT INTO garbagetruck.places (name, format, handler, prefix, exceptions, columns, guards)
+VALUES ('notes', 1, 'app', '', ARRAY[]::text[],
+    ARRAY['notes.Path']::text[],
+    ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[])
+ON CONFLICT (name) DO UPDATE SET format = excluded.format, prefix = excluded.prefix,
+    exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;
+
+PERFORM garbagetruck.drop_guards('app', 'photos',
+    ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[]);
+-- After a change of the prefix, an earlier entry may name no file in the place.
+IF EXISTS (SELECT FROM garbagetruck.places WHERE name = 'photos' AND prefix <> 'photos/') THEN
+    DELETE FROM garbagetruck.dropped WHERE place = 'photos' AND NOT starts_with(value, 'photos/');
+END IF;
+INSERT INTO garbagetruck.places (name, format, handler, prefix, exceptions, columns, guards)
+VALUES ('photos', 1, 'app', 'photos/', ARRAY['defaults/']::text[],
+    ARRAY['photos.key', 'public.avatars.key']::text[],
+    ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[])
+ON CONFLICT (name) DO UPDATE SET format = excluded.format, prefix = excluded.prefix,
+    exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;
+
+-- The column notes.Path -------------------------------------------------------------------------------------------
+
+CREATE OR REPLACE FUNCTION garbagetruck.garbagetruck_notes_notes_path_ec3c7885() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET row_security = off SET enable_seqscan = off
+AS $function$
+DECLARE
+    column_name text;
+    old_value text;
+    new_value text;
+    is_read boolean := false;
+BEGIN
+    -- The CHECK follows the column through a rename, so it tells which one is meant.
+    SELECT (pg_identify_object_as_address('pg_class'::regclass, conrelid, conkey[1])).object_names[3]
+    INTO column_name FROM pg_constraint
+    WHERE conrelid = TG_RELID AND contypid = 0 AND conname = 'garbagetruck_notes_notes_path_ec3c7885';
+    column_name := coalesce(column_name, 'Path');
+
+    IF TG_OP = 'TRUNCATE' THEN
+        SET LOCAL enable_seqscan = on;
+        BEGIN
+            FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
+                IF old_value <> ''
+                    AND substr(old_value, 1) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
+                    INSERT INTO garbagetruck.dropped (place, value) VALUES ('notes', old_value);
+                END IF;
+            END LOOP;
+        EXCEPTION WHEN undefined_column THEN
+            RETURN NULL;
+        END;
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
+            UPDATE garbagetruck.places SET blind_truncations = blind_truncations + 1 WHERE name = 'notes';
+        END IF;
+        RETURN NULL;
+    END IF;
+
+    IF column_name = 'Path' THEN
+        BEGIN
+            old_value := OLD."Path";
+            new_value := NEW."Path";
+            is_read := true;
+        EXCEPTION WHEN datatype_mismatch OR undefined_column THEN
+            NULL;  -- This session still has a plan for the column's earlier type, or the column is dropped.
+        END;
+    END IF;
+    IF NOT is_read THEN
+        BEGIN
+            EXECUTE format('SELECT ($1).%1$I::text, ($2).%1$I::text', column_name)
+            INTO old_value, new_value USING OLD, NEW;
+        EXCEPTION WHEN undefined_column THEN
+            RETURN NULL;
+        END;
+    END IF;
+
+    IF old_value IS DISTINCT FROM new_value THEN
+        IF new_value <> '' THEN
+            PERFORM garbagetruck.refer('notes', new_value);
+        END IF;
+        IF old_value <> ''
+            AND substr(old_value, 1) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
+            INSERT INTO garbagetruck.dropped (place, value) VALUES ('notes', old_value);
+        END IF;
+    END IF;
+    RETURN NULL;
+END
+$function$;
+REVOKE ALL ON FUNCTION garbagetruck.garbagetruck_notes_notes_path_ec3c7885() FROM PUBLIC;
+
+PERFORM garbagetruck.prepare_column('"notes"', 'Path', 'garbagetruck_notes_notes_path_ec3c7885',
+$check$
+CASE
+    WHEN "Path" = '' THEN true
+    WHEN starts_with("Path", '')
+        THEN substr("Path", 1) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]'
+        AND ascii(right("Path", 1)) <> ALL (
+            '{32,160,5760,8192,8193,8194,8195,8196,8197,8198,8199,8200,8201,8202,8232,8233,8239,8287,12288,65279}'::integer[])
+    ELSE "Path" IS NULL
+END
+$check$);
+
+DROP TRIGGER IF EXISTS garbagetruck_notes_notes_path_ec3c7885 ON "notes";
+CREATE TRIGGER garbagetruck_notes_notes_path_ec3c7885 AFTER INSERT OR UPDATE OR DELETE ON "notes"
+    FOR EACH ROW EXECUTE FUNCTION garbagetruck.garbagetruck_notes_notes_path_ec3c7885();
+DROP TRIGGER IF EXISTS garbagetruck_notes_notes_path_ec3c7885_truncate ON "notes";
+CREATE TRIGGER garbagetruck_notes_notes_path_ec3c7885_truncate BEFORE TRUNCATE ON "notes"
+    EXECUTE FUNCTION garbagetruck.garbagetruck_notes_notes_path_ec3c7885();
+ALTER TABLE "notes" ENABLE ALWAYS TRIGGER garbagetruck_notes_notes_path_ec3c7885,
+    ENABLE ALWAYS TRIGGER garbagetruck_notes_notes_path_ec3c7885_truncate;
+
+PERFORM garbagetruck.grant_right('SELECT', '"notes"', 'cleaner');
+
+-- The column photos.key -------------------------------------------------------------------------------------------
+
+CREATE OR REPLACE FUNCTION garbagetruck.garbagetruck_photos_photos_key_b2ea50d4() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET row_security = off SET enable_seqscan = off
+AS $function$
+DECLARE
+    column_name text;
+    old_value text;
+    new_value text;
+    is_read boolean := false;
+BEGIN
+    -- The CHECK follows the column through a rename, so it tells which one is meant.
+    SELECT (pg_identify_object_as_address('pg_class'::regclass, conrelid, conkey[1])).object_names[3]
+    INTO column_name FROM pg_constraint
+    WHERE conrelid = TG_RELID AND contypid = 0 AND conname = 'garbagetruck_photos_photos_key_b2ea50d4';
+    column_name := coalesce(column_name, 'key');
+
+    IF TG_OP = 'TRUNCATE' THEN
+        SET LOCAL enable_seqscan = on;
+        BEGIN
+            FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
+                IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
+                    AND substr(old_value, 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
+                    INSERT INTO garbagetruck.dropped (place, value) VALUES ('photos', old_value);
+                END IF;
+            END LOOP;
+        EXCEPTION WHEN undefined_column THEN
+            RETURN NULL;
+        END;
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
+            UPDATE garbagetruck.places SET blind_truncations = blind_truncations + 1 WHERE name = 'photos';
+        END IF;
+        RETURN NULL;
+    END IF;
+
+    IF column_name = 'key' THEN
+        BEGIN
+            old_value := OLD."key";
+            new_value := NEW."key";
+            is_read := true;
+        EXCEPTION WHEN datatype_mismatch OR undefined_column THEN
+            NULL;  -- This session still has a plan for the column's earlier type, or the column is dropped.
+        END;
+    END IF;
+    IF NOT is_read THEN
+        BEGIN
+            EXECUTE format('SELECT ($1).%1$I::text, ($2).%1$I::text', column_name)
+            INTO old_value, new_value USING OLD, NEW;
+        EXCEPTION WHEN undefined_column THEN
+            RETURN NULL;
+        END;
+    END IF;
+
+    IF old_value IS DISTINCT FROM new_value THEN
+        IF starts_with(new_value, 'photos/') AND NOT starts_with(new_value, 'defaults/') THEN
+            PERFORM garbagetruck.refer('photos', new_value);
+        END IF;
+        IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
+            AND substr(old_value, 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
+            INSERT INTO garbagetruck.dropped (place, value) VALUES ('photos', old_value);
+        END IF;
+    END IF;
+    RETURN NULL;
+END
+$function$;
+REVOKE ALL ON FUNCTION garbagetruck.garbagetruck_photos_photos_key_b2ea50d4() FROM PUBLIC;
+
+PERFORM garbagetruck.prepare_column('"photos"', 'key', 'garbagetruck_photos_photos_key_b2ea50d4',
+$check$
+CASE
+    WHEN "key" = '' THEN true
+    WHEN starts_with("key", 'defaults/') THEN "key" !~ '(^|/)[.][.](/|$)'
+    WHEN starts_with("key", 'photos/')
+        THEN substr("key", 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]'
+        AND ascii(right("key", 1)) <> ALL (
+            '{32,160,5760,8192,8193,8194,8195,8196,8197,8198,8199,8200,8201,8202,8232,8233,8239,8287,12288,65279}'::integer[])
+    ELSE "key" IS NULL
+END
+$check$);
+
+DROP TRIGGER IF EXISTS garbagetruck_photos_photos_key_b2ea50d4 ON "photos";
+CREATE TRIGGER garbagetruck_photos_photos_key_b2ea50d4 AFTER INSERT OR UPDATE OR DELETE ON "photos"
+    FOR EACH ROW EXECUTE FUNCTION garbagetruck.garbagetruck_photos_photos_key_b2ea50d4();
+DROP TRIGGER IF EXISTS garbagetruck_photos_photos_key_b2ea50d4_truncate ON "photos";
+CREATE TRIGGER garbagetruck_photos_photos_key_b2ea50d4_truncate BEFORE TRUNCATE ON "photos"
+    EXECUTE FUNCTION garbagetruck.garbagetruck_photos_photos_key_b2ea50d4();
+ALTER TABLE "photos" ENABLE ALWAYS TRIGGER garbagetruck_photos_photos_key_b2ea50d4,
+    ENABLE ALWAYS TRIGGER garbagetruck_photos_photos_key_b2ea50d4_truncate;
+
+PERFORM garbagetruck.grant_right('SELECT', '"photos"', 'cleaner');
+PERFORM garbagetruck.grant_right('DELETE', '"photos"', 'cleaner');
+
+-- The column public.avatars.key -----------------------------------------------------------------------------------
+
+CREATE OR REPLACE FUNCTION garbagetruck.garbagetruck_photos_avatars_key_43c37b31() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp SET row_security = off SET enable_seqscan = off
+AS $function$
+DECLARE
+    column_name text;
+    old_value text;
+    new_value text;
+    is_read boolean := false;
+BEGIN
+    -- The CHECK follows the column through a rename, so it tells which one is meant.
+    SELECT (pg_identify_object_as_address('pg_class'::regclass, conrelid, conkey[1])).object_names[3]
+    INTO column_name FROM pg_constraint
+    WHERE conrelid = TG_RELID AND contypid = 0 AND conname = 'garbagetruck_photos_avatars_key_43c37b31';
+    column_name := coalesce(column_name, 'key');
+
+    IF TG_OP = 'TRUNCATE' THEN
+        SET LOCAL enable_seqscan = on;
+        BEGIN
+            FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
+                IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
+                    AND substr(old_value, 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
+                    INSERT INTO garbagetruck.dropped (place, value) VALUES ('photos', old_value);
+                END IF;
+            END LOOP;
+        EXCEPTION WHEN undefined_column THEN
+            RETURN NULL;
+        END;
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
+            UPDATE garbagetruck.places SET blind_truncations = blind_truncations + 1 WHERE name = 'photos';
+        END IF;
+        RETURN NULL;
+    END IF;
+
+    IF column_name = 'key' THEN
+        BEGIN
+            old_value := OLD."key";
+            new_value := NEW."key";
+            is_read := true;
+        EXCEPTION WHEN datatype_mismatch OR undefined_column THEN
+            NULL;  -- This session still has a plan for the column's earlier type, or the column is dropped.
+        END;
+    END IF;
+    IF NOT is_read THEN
+        BEGIN
+            EXECUTE format('SELECT ($1).%1$I::text, ($2).%1$I::text', column_name)
+            INTO old_value, new_value USING OLD, NEW;
+        EXCEPTION WHEN undefined_column THEN
+            RETURN NULL;
+        END;
+    END IF;
+
+    IF old_value IS DISTINCT FROM new_value THEN
+        IF starts_with(new_value, 'photos/') AND NOT starts_with(new_value, 'defaults/') THEN
+            PERFORM garbagetruck.refer('photos', new_value);
+        END IF;
+        IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
+            AND substr(old_value, 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
+            INSERT INTO garbagetruck.dropped (place, value) VALUES ('photos', old_value);
+        END IF;
+    END IF;
+    RETURN NULL;
+END
+$function$;
+REVOKE ALL ON FUNCTION garbagetruck.garbagetruck_photos_avatars_key_43c37b31() FROM PUBLIC;
+
+PERFORM garbagetruck.prepare_column('"public"."avatars"', 'key', 'garbagetruck_photos_avatars_key_43c37b31',
+$check$
+CASE
+    WHEN "key" = '' THEN true
+    WHEN starts_with("key", 'defaults/') THEN "key" !~ '(^|/)[.][.](/|$)'
+    WHEN starts_with("key", 'photos/')
+        THEN substr("key", 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]'
+        AND ascii(right("key", 1)) <> ALL (
+            '{32,160,5760,8192,8193,8194,8195,8196,8197,8198,8199,8200,8201,8202,8232,8233,8239,8287,12288,65279}'::integer[])
+    ELSE "key" IS NULL
+END
+$check$);
+
+DROP TRIGGER IF EXISTS garbagetruck_photos_avatars_key_43c37b31 ON "public"."avatars";
+CREATE TRIGGER garbagetruck_photos_avatars_key_43c37b31 AFTER INSERT OR UPDATE OR DELETE ON "public"."avatars"
+    FOR EACH ROW EXECUTE FUNCTION garbagetruck.garbagetruck_photos_avatars_key_43c37b31();
+DROP TRIGGER IF EXISTS garbagetruck_photos_avatars_key_43c37b31_truncate ON "public"."avatars";
+CREATE TRIGGER garbagetruck_photos_avatars_key_43c37b31_truncate BEFORE TRUNCATE ON "public"."avatars"
+    EXECUTE FUNCTION garbagetruck.garbagetruck_photos_avatars_key_43c37b31();
+ALTER TABLE "public"."avatars" ENABLE ALWAYS TRIGGER garbagetruck_photos_avatars_key_43c37b31,
+    ENABLE ALWAYS TRIGGER garbagetruck_photos_avatars_key_43c37b31_truncate;
+
+PERFORM garbagetruck.grant_right('SELECT', '"public"."avatars"', 'cleaner');
+
+-- Tidying up ------------------------------------------------------------------------------------------------------
+
+-- Drop the indexes, and revoke the rights, that a migration made for columns which have no guard any more.
+DECLARE
+    stale record;
+BEGIN
+    FOR stale IN
+        SELECT indexrelid::regclass AS name FROM pg_index JOIN pg_class ON oid = indexrelid
+        WHERE relname ~ '^garbagetruck_[a-z0-9_]*_[0-9a-f]{8}_index[0-9]*$' AND NOT relispartition AND NOT EXISTS (
+            SELECT FROM pg_constraint
+            WHERE conrelid = indrelid AND conkey[1] = indkey[0] AND conname ~ '^garbagetruck_[a-z0-9_]*_[0-9a-f]{8}$')
+    LOOP
+        EXECUTE format('DROP INDEX %s', stale.name);
+    END LOOP;
+    FOR stale IN
+        WITH ended AS (
+            DELETE FROM garbagetruck.grants WHERE NOT EXISTS (
+                SELECT FROM pg_constraint JOIN garbagetruck.places ON conname = ANY (guards) WHERE conrelid = relation)
+            RETURNING *)
+        SELECT ended.*, relnamespace::regnamespace AS its_schema
+        FROM ended JOIN pg_class ON oid = relation JOIN pg_roles ON rolname = grantee
+    LOOP
+        IF stale.privilege IN ('SELECT', 'DELETE') THEN
+            EXECUTE format('REVOKE %s ON %s FROM %I', stale.privilege, stale.relation, stale.grantee);
+        ELSIF NOT EXISTS (
+            SELECT FROM garbagetruck.grants JOIN pg_class ON oid = relation
+            WHERE privilege = 'USAGE' AND grantee = stale.grantee AND relnamespace = stale.its_schema
+        ) THEN
+            EXECUTE format('REVOKE USAGE ON SCHEMA %s FROM %I', stale.its_schema, stale.grantee);
+        END IF;
+    END LOOP;
+END;
+
+DROP FUNCTION garbagetruck.drop_guards, garbagetruck.prepare_column, garbagetruck.grant_right;
+
+END
+$garbagetruck$;
