@@ -209,4 +209,8 @@ def _describe_file_without_holder(subject: Subject, holding: Holding, presence: 
 
 
 def describe_wait(place: PlaceFacts) -> str:
-    return f"; but nothing in {place.location} is cleaned for now: {place.problem}" if place.problem else ""
+    """Return a clause, with its semicolon, that says why this node would clean nothing in the place, or ""."""
+    why = place.problem
+    if place.rebuilt_wait_ms and not why:
+        why = f"its tables were created again, so it waits for {format_remaining(place.rebuilt_wait_ms)} more"
+    return f"; but nothing in {place.location} is cleaned for now: {why}" if why else ""

@@ -72,10 +72,11 @@ async def inspect_targets(
 def _find_files_in_places(call: Call, cleanups: Mapping[int, CleanupSpec]) -> dict[int, str]:
     """Return the targets of those cleanups that delete a file in a place, by their position in the request."""
     references = call.node.references
+    prefixes = tuple(f"{each.target}/" for each in references.list_places() if each.target)
     return {
         position: each.target
         for position, each in cleanups.items()
-        if references.find_place_of(each.target) and not find_place_of_folder(references, each)
+        if each.target.startswith(prefixes) and not find_place_of_folder(references, each)
     }
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, Protocol
 
-from garbagetruck.base.references import Declaration, Excess, Holding
+from garbagetruck.base.references import Declaration, Excess, Holding, Outlook
 
 
 class RowsUnknownError(Exception):
@@ -74,6 +74,10 @@ class RowDatabase(Protocol):
 
     async def look_up(self, values: Sequence[str]) -> Mapping[str, Holding]:
         """Return what holds each value now. This changes nothing, and is no basis for a deletion."""
+        ...
+
+    async def look_ahead(self, within_ms: int) -> Outlook:
+        """Return the files whose undo windows end within this time. This changes nothing."""
         ...
 
     async def sample(self, count: int) -> Sequence[str]:

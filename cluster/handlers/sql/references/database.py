@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from garbagetruck.base.references import Declaration, Excess, Holding
+from garbagetruck.base.references import Declaration, Excess, Holding, Outlook
 from garbagetruck.cluster.handlers import STOPPED
 from garbagetruck.cluster.handlers.references import Answer, Decision, Drop, Review, RowsUnknownError
-from garbagetruck.cluster.handlers.sql.references import approvals, decisions, sampling
+from garbagetruck.cluster.handlers.sql.references import approvals, decisions, outlook, sampling
 from garbagetruck.cluster.handlers.sql.references.counting import Count, Counting
 from garbagetruck.cluster.handlers.sql.references.decisions import Question
 from garbagetruck.cluster.handlers.sql.references.entries import ROWS_PER_STATEMENT_MAX, Entries
@@ -52,6 +52,10 @@ class SqlRowDatabase:
             async with self._transactions.begin() as transaction:
                 holdings += await Question(transaction, self._declaration, files).look_up()
         return dict(zip(values, holdings, strict=True))
+
+    async def look_ahead(self, within_ms: int) -> Outlook:
+        async with self._transactions.begin() as transaction:
+            return await outlook.look_ahead(transaction.connection, self._declaration, within_ms)
 
     async def sample(self, count: int) -> Sequence[str]:
         async with self._transactions.begin() as transaction:
