@@ -160,12 +160,17 @@ def _errors(*reasons):
     return [{"index": at, "status": _refusal(reason)} for at, reason in enumerate(reasons) if reason]
 
 
+UNKNOWN_NUMBER = 1_000
+"""A value that no enum has. The number after a release's last one will not do, since the next release may use it."""
+
+
 def _each_value(message, name):
     """An item for each value of an enum, and for one that a later version may add."""
 
     def items(request):
         kind = request.DESCRIPTOR.file.pool.FindMessageTypeByName(f"garbagetruck.v1.{message}")
-        return [{name: number} for number in range(len(kind.fields_by_name[name].enum_type.values) + 1)]
+        known = range(len(kind.fields_by_name[name].enum_type.values))
+        return [{name: number} for number in (*known, UNKNOWN_NUMBER)]
 
     return items
 

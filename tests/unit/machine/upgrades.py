@@ -21,8 +21,8 @@ from tests.support.machine_driver import MachineDriver, announcements, leader_de
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import TTLS_MS, WEIGHTS, Walker
 
-SWEEPS_MAX = 100
-"""One sweep may end a single lease."""
+SWEEPS_MAX = 300
+"""One sweep may fire a single timer, and the wait for a silent holder alone takes 90 of them."""
 
 
 @dataclass

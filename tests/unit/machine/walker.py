@@ -320,7 +320,9 @@ class Walker:
         return NoteTables(self.rng.choice(PLACES), self.rng.choice(("1,2", "1,3")))
 
     def trust_tables(self) -> Operation:
-        return TrustTables(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES))
+        seen_ms = [each.rebuilt_ms for each in self.replicas.leader.recorded_places()]
+        rebuilt_ms = self.rng.choice((0, 1, *seen_ms))
+        return TrustTables(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES), rebuilt_ms)
 
     def end_place(self) -> Operation:
         return EndPlace(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES))
