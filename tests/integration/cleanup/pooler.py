@@ -16,16 +16,19 @@ def pooler(database, reachable_folder, mode, dropped=""):
 
 
 @asynccontextmanager
-async def pooler_of(server, role, reachable_folder, mode, dropped="", size=1):
-    """Runs one with `size` server connections for each user, which all clients share. Gives its port."""
+async def pooler_of(server, role, reachable_folder, mode, dropped="", size=1, *, database="postgres", users=None):
+    """Runs one with `size` server connections for each user, which all clients share. Gives its port.
+
+    `users` has the passwords of further roles.
+    """
     program = programs.program("pgbouncer")
     folder = reachable_folder / secrets.token_hex(4)
     folder.mkdir()
-    users = {USER: server.password_file.read_text(), role: "of-a-reader"}
+    users = {USER: server.password_file.read_text(), role: "of-a-reader", **(users or {})}
     (folder / "users").write_text("".join(f'"{name}" "{password}"\n' for name, password in users.items()))
     port = reserved_port()
     (folder / "ini").write_text(
-        f"[databases]\npostgres = host={HOST} port={server.port}\n[pgbouncer]\nlisten_addr = {HOST}\n"
+        f"[databases]\n{database} = host={HOST} port={server.port}\n[pgbouncer]\nlisten_addr = {HOST}\n"
         f"listen_port = {port}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {folder}/users\n"
         f"pool_mode = {mode}\ndefault_pool_size = {size}\nignore_startup_parameters = {dropped}\n"
     )

@@ -126,11 +126,12 @@ class Batch:
         stages = f"{HOLDING}, {TAKEN}" if counts_taken else HOLDING
         is_wanted = fragments.is_entry_of(self._declaration, "gt_entry", _VALUE, f"gt_entry.stage IN ({stages})")
         left_ms = f"{fragments.to_ms('dropped_at')} + {self._declaration.undo_window_ms} - {fragments.to_ms(NOW)}"
+        # OFFSET keeps the planner from going through all entries in the order of their ids.
         return f"""SELECT GREATEST(0, {left_ms}) AS left_ms, stage = {HOLDING} AND NOT is_approved AND EXISTS (
                 SELECT FROM {EXCESSES} gt_span
                 WHERE gt_span.place = gt_entry.place AND starts_at <= dropped_at AND dropped_at < ends_at
             ) AS awaits_approval
-            FROM {DROPPED} gt_entry WHERE {is_wanted} ORDER BY gt_entry.id DESC LIMIT 1"""
+            FROM (SELECT * FROM {DROPPED} gt_entry WHERE {is_wanted} OFFSET 0) gt_entry ORDER BY id DESC LIMIT 1"""
 
     def _lock_entries(self, values: Collection[str], condition: str) -> str:
         """Return an array of the ids of these values' entries. It leaves out those that a handover is changing."""

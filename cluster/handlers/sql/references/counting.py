@@ -107,9 +107,10 @@ class Counting:
         """Count the rows that name a file, but only as far as it matters for the default limit and this peak."""
         if self._declaration.rows_max is not None or peak <= rows_max.DEFAULT_ROWS_MAX_MIN:
             return 0
+        declaration = self._declaration
         rows = " UNION ALL ".join(
-            f"SELECT FROM {quote_table(column)} WHERE {fragments.names_a_file(self._declaration, quote_name(column.name))}"
-            for column in self._declaration.columns
+            f"SELECT FROM {quote_table(column)} WHERE {fragments.names_a_file(declaration, quote_name(column.name))}"
+            for column in declaration.columns
         )
         sql = f"SELECT pg_catalog.count(*) FROM ({rows} LIMIT {peak * rows_max.ROWS_PER_DROP}) gt_rows"
         return int(await connection.fetchval(sql))

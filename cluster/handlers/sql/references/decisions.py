@@ -16,7 +16,7 @@ from garbagetruck.base.references import Declaration, Holding
 from garbagetruck.cluster.handlers.references import Answer, Decision
 from garbagetruck.cluster.handlers.sql.references import spellings
 from garbagetruck.cluster.handlers.sql.references.batch import STATEMENT_MS_MAX, Batch
-from garbagetruck.cluster.handlers.sql.references.transactions import Verified
+from garbagetruck.cluster.handlers.sql.references.transactions import Verified, describe_failure
 
 LOCKS_MAX = 512
 """The number of values that one transaction locks. Further files are left to the next transaction."""
@@ -25,6 +25,7 @@ GROUP_DELETION_MS_MAX = 500
 DELETING_S_MAX = 1.0
 """The time after which no further deletion of pending rows is begun. The files that are left are BUSY."""
 ROW_REMAINS = "a trigger or a rule keeps the row, or writes its value again"
+_LOCK_NOT_AVAILABLE = "55P03"
 
 
 class _File(NamedTuple):
@@ -128,8 +129,8 @@ class Question:
             if failure is None:
                 raise
             await self._batch.undo_deletion()
-            is_row_locked = getattr(error, "sqlstate", None) == "55P03"
-            return "" if is_row_locked else str(failure)
+            is_row_locked = getattr(error, "sqlstate", None) == _LOCK_NOT_AVAILABLE
+            return "" if is_row_locked else describe_failure(failure)
         # The application's own triggers may have written any value, so the files that were cleared are looked at, too.
         files = [*cleared, *group]
         await self._batch.remove_own_entries(_list_values(files))

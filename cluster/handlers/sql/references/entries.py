@@ -23,7 +23,7 @@ from garbagetruck.cluster.handlers.sql.references.fragments import (
 )
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_text
 from garbagetruck.cluster.handlers.sql.references.rows_max import Span, find_gaps
-from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, EXCESSES, TOMBSTONES
+from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, EXCESSES, TOMBSTONES, hash_value
 
 ROWS_PER_STATEMENT_MAX = 10_000
 """The number of entries or tombstones that one statement examines or changes. The caller repeats it for the rest."""
@@ -32,10 +32,12 @@ ROWS_PER_STATEMENT_MAX = 10_000
 def is_void(declaration: Declaration, entry: str) -> str:
     """Return the condition that the entry with the alias `entry` is void."""
     value = f"{entry}.value"
-    is_newer = fragments.is_entry_of(declaration, "gt_newer", value, f"gt_newer.stage = {HOLDING}")
+    is_holding = fragments.is_entry_of(declaration, "gt_newer", value, f"gt_newer.stage = {HOLDING}")
+    # The ids are compared together with the hash, so that only the index of values can serve.
+    is_newer = f"(pg_catalog.hashtextextended(gt_newer.value, 0), gt_newer.id) > ({hash_value(value)}, {entry}.id)"
     reasons = [
         f"NOT {fragments.names_a_file(declaration, value)}",
-        f"EXISTS (SELECT FROM {DROPPED} gt_newer WHERE {is_newer} AND gt_newer.id > {entry}.id OFFSET 0)",
+        f"EXISTS (SELECT FROM {DROPPED} gt_newer WHERE {is_holding} AND {is_newer} OFFSET 0)",
         *(fragments.has_holding_row(declaration, column, value) for column in declaration.columns),
     ]
     return f"({' OR '.join(reasons)})"
@@ -88,7 +90,8 @@ class Entries:
         # An entry that was handed over counts together with those that were dropped within a day of it.
         oldest_waiting = f"LEAST({NOW}, (SELECT pg_catalog.min(dropped_at) FROM {DROPPED} WHERE {is_waiting}))"
         counted_since = f"{oldest_waiting} - {to_interval(DAY_MS + MINUTE_MS)}"
-        is_empty = f"NOT EXISTS (SELECT FROM {DROPPED} WHERE {is_waiting} AND dropped_at >= starts_at AND dropped_at < ends_at)"
+        is_in_span = "dropped_at >= starts_at AND dropped_at < ends_at"
+        is_empty = f"NOT EXISTS (SELECT FROM {DROPPED} WHERE {is_waiting} AND {is_in_span})"
         purges = (
             (DROPPED, f"{here} AND stage = {HANDED_OVER} AND is_approved"),
             (DROPPED, f"{here} AND stage = {HANDED_OVER} AND NOT is_approved AND dropped_at < {counted_since}"),
@@ -135,15 +138,16 @@ class Entries:
 
     def _mark_as_taken(self) -> str:
         """Return the statement that takes the entries $1, and deletes their values' older entries and those in $2."""
-        is_older = fragments.is_entry_of(self._declaration, "gt_older", "gt_taken.value", "gt_older.id <> ALL ($1)")
+        is_left_behind = "gt_older.id < gt_taken.id AND gt_older.id <> ALL ($1)"
+        is_older = fragments.is_entry_of(self._declaration, "gt_older", "gt_taken.value", is_left_behind)
+        due_at = f"dropped_at + {to_interval(self._declaration.undo_window_ms)}"
         return f"""WITH gt_taken AS (
-                UPDATE {DROPPED}
-                SET stage = {TAKEN}, retry_at = LEAST({NOW}, dropped_at + {to_interval(self._declaration.undo_window_ms)})
-                WHERE id = ANY ($1::bigint[]) AND stage = {HOLDING} RETURNING id, value
+                UPDATE {DROPPED} SET stage = {TAKEN}, retry_at = LEAST({NOW}, {due_at})
+                WHERE id = ANY ($1::bigint[]) AND (stage = {HOLDING}) IS TRUE RETURNING id, value
             )
             DELETE FROM {DROPPED} WHERE id = ANY ($2::bigint[] || ARRAY(
                 SELECT gt_found.id FROM gt_taken, LATERAL (
-                    SELECT id FROM {DROPPED} gt_older WHERE {is_older} AND gt_older.id < gt_taken.id OFFSET 0
+                    SELECT id FROM {DROPPED} gt_older WHERE {is_older} OFFSET 0
                 ) gt_found
             ))"""
 

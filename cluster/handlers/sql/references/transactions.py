@@ -23,10 +23,9 @@ if TYPE_CHECKING:
 IDLE_MS_MAX = 3_000
 """How long a frozen node keeps its locks. After that, the server ends its session."""
 
-# All lookups go through indexes, even while a table's statistics are out of date, as after a mass deletion.
-_SETTINGS = f"""SET LOCAL idle_in_transaction_session_timeout = {IDLE_MS_MAX};
-SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
+_PLANNER_SETTINGS = """SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off; SET LOCAL plan_cache_mode = force_custom_plan"""
+"""These keep all lookups on their indexes, even while a table's statistics are out of date."""
 
 
 class Verified(NamedTuple):
@@ -60,7 +59,14 @@ class Transactions:
                 found = await verify_tables(connection, self._declaration)
                 if tables is not None and found != tables:
                     raise RowsUnknownError(f"a table of the references {self._declaration.name} was created again")
-                await connection.execute(_SETTINGS)
+                idle_setting = f"SET LOCAL idle_in_transaction_session_timeout = {IDLE_MS_MAX}"
+                await connection.execute(f"{idle_setting}; {_PLANNER_SETTINGS}")
                 yield Verified(connection, found, connections.translate_error)
         except (AttemptError, WrongStore) as error:
-            raise RowsUnknownError(str(error), may_have_committed=isinstance(error, CommitUnknownError)) from None
+            may_have_committed = isinstance(error, CommitUnknownError)
+            raise RowsUnknownError(describe_failure(error), may_have_committed=may_have_committed) from None
+
+
+def describe_failure(error: AttemptError | WrongStore) -> str:
+    """Return the message of an error, without the advice that only suits the handler's own statements."""
+    return "; ".join(clause for clause in str(error).split("; ") if "`batches_max`" not in clause)
