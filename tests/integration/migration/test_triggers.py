@@ -31,9 +31,20 @@ PLAIN = [
     "日本.png",
     "a:b",
 ]
-BAD = [
-    *["", "/a", "a/", "a//b", ".", "..", "./a", "../a", "a/../b", "a/.", "a/.."],
-    *["caf%C3%A9", "a%2fb", "a?v=2", "a\\b", "a\nb", "a\n", "a\t", "a\x7f", "a\x85b", "a ", "a\xa0", "a\u3000"],
+BAD_SEGMENTS = ["", "/a", "a/", "a//b", ".", "..", "./a", "../a", "a/../b", "a/.", "a/.."]
+BAD_CHARACTERS = [
+    "a%C3%A9",
+    "a%2fb",
+    "a?v=2",
+    "a\\b",
+    "a\nb",
+    "a\n",
+    "a\t",
+    "a\x7f",
+    "a\x85b",
+    "a ",
+    "a\xa0",
+    "a\u3000",
 ]
 
 
@@ -52,8 +63,10 @@ async def accepted(database, values):
 async def test_only_plain_values_are_stored(server, prefix):
     async with application_database(server, {"photos": PHOTOS | {"prefix": prefix}}) as database:
         plain = [prefix + each for each in PLAIN]
-        others = ["/photos/a", "https://cdn.example/photos/a", *(["a", "Photos/a", "media/photos/a"] if prefix else [])]
-        bad = [prefix + each for each in BAD if prefix + each]
+        others = ["/photos/a", "https://cdn.example/photos/a"]
+        if prefix:
+            others += ["a", "Photos/a", "media/photos/a"]
+        bad = [prefix + each for each in BAD_SEGMENTS + BAD_CHARACTERS if prefix + each]
         assert await accepted(database, [None, "", *plain, *bad, *others]) == [None, "", *plain]
         await database.application.execute("DELETE FROM photos")
         assert await entries(database) == sorted(plain)
@@ -263,6 +276,10 @@ async def test_truncate_under_an_old_snapshot_counts_as_a_rebuild(database):
 
 
 async def test_only_a_trigger_writes_entries(database):
+    await database.owner.execute(
+        f"{database.removal} ALTER DEFAULT PRIVILEGES GRANT USAGE ON SCHEMAS TO application;"
+        f"ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO application; {database.migration}"
+    )
     function = f"garbagetruck.{guard_name(database)}()"
     for role in (database.application, database.cleaner):
         await role.execute("CREATE TEMPORARY TABLE own (key text)")

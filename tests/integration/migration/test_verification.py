@@ -7,7 +7,9 @@ import subprocess
 import asyncpg
 import pytest
 
+from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql.references.verification import verify_tables
 from tests import programs
@@ -42,6 +44,7 @@ REPAIRED_BY_THE_MIGRATION = {
     "ALTER FUNCTION garbagetruck.{guard} SECURITY INVOKER": "was changed",
     "ALTER FUNCTION garbagetruck.{guard} RESET search_path": "was changed",
     "ALTER FUNCTION garbagetruck.refer STABLE": "garbagetruck.refer is missing or was changed",
+    "GRANT EXECUTE ON FUNCTION garbagetruck.{guard} TO PUBLIC": "every role may execute",
     "DROP FUNCTION garbagetruck.refer": "garbagetruck.refer is missing",
     "REVOKE DELETE ON photos FROM cleaner": "lacks DELETE on photos",
     "REVOKE SELECT ON avatars FROM cleaner": "avatars",
@@ -109,7 +112,7 @@ async def test_doubt_names_its_cause(database, mishap):
 
 async def test_row_security_is_a_doubt_even_where_the_handler_allows_it(database):
     await database.owner.execute("ALTER TABLE photos ENABLE ROW LEVEL SECURITY")
-    with pytest.raises(Exception, match="row-level security applies to photos"):
+    with pytest.raises(RowsUnknownError, match="row-level security applies to photos"):
         await verify_tables(database.cleaner, database.declarations[0])
 
 
@@ -190,6 +193,30 @@ async def test_partitions_are_guarded(server):
         assert not await database.owner.fetch("SELECT FROM pg_constraint WHERE conname LIKE 'garbagetruck%'")
 
 
+async def test_owner_adds_a_partition_after_another_role_has_migrated(server):
+    async with application_database(server, tables=PARTITIONED, migrate=False) as database:
+        async with database.connect("garbagetruck") as superuser:
+            await superuser.execute(database.migration)
+        await database.owner.execute("CREATE TABLE p2 PARTITION OF photos FOR VALUES IN (2)")
+        assert not await doubt(database)
+
+
+async def test_probe_needs_only_a_database_that_answers(database):
+    await database.owner.execute(database.removal)
+    handler = make_sql_handler_factory(run_directly)(database.handler_options(), "app")
+    await handler.start()
+    try:
+        await handler.probe()
+        async with database.connect("garbagetruck") as superuser:
+            await superuser.execute(f"REVOKE CONNECT ON DATABASE {database.name} FROM PUBLIC")
+        await handler.stop()
+        await handler.start()
+        with pytest.raises(AttemptError, match="permission denied"):
+            await handler.probe()
+    finally:
+        await handler.stop()
+
+
 async def test_verified_tables_cannot_be_replaced(database):
     await database.owner.execute("SET lock_timeout = 10")
     async with database.cleaner.transaction():
@@ -197,6 +224,16 @@ async def test_verified_tables_cannot_be_replaced(database):
         for statement in ("TRUNCATE avatars", "ALTER TABLE photos RENAME key TO k", "DROP TABLE garbagetruck.dropped"):
             with pytest.raises(asyncpg.LockNotAvailableError):
                 await database.owner.execute(statement)
+
+
+async def test_partition_that_is_newer_than_the_snapshot_is_a_doubt(server):
+    async with application_database(server, tables=PARTITIONED) as database:
+        async with database.cleaner.transaction(isolation="repeatable_read"):
+            await database.cleaner.execute("SELECT 1")
+            await database.owner.execute("CREATE TABLE p2 PARTITION OF photos FOR VALUES IN (2)")
+            with pytest.raises(RowsUnknownError, match="try again"):
+                await verify_tables(database.cleaner, database.declarations[0])
+        assert not await doubt(database)
 
 
 async def test_verification_is_too_cheap_to_be_compiled(database):
@@ -224,6 +261,29 @@ async def test_restore_by_the_owner_is_a_rebuild(database, tmp_path):
     assert await identity(database) != before
     await database.application.execute("DELETE FROM photos")
     assert await entries(database) == ["photos/1", "photos/2"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("jobs", ["1", "2"])
+async def test_no_moment_of_a_restore_passes_without_its_rows(database, tmp_path, jobs):
+    await database.application.execute("INSERT INTO photos (key) SELECT 'photos/' || generate_series(1, 20000)")
+    folder = database.server.programs
+    address = ["--dbname", database.dsn(OWNER)]
+    dump = [folder / "pg_dump", "--format", "custom", "--file", tmp_path / "dump", *address]
+    await asyncio.to_thread(subprocess.run, dump, check=True)
+    restore = [folder / "pg_restore", "--clean", "--jobs", jobs, tmp_path / "dump", *address]
+    restoring = asyncio.create_task(asyncio.to_thread(subprocess.run, restore, check=True))
+    doubts = 0
+    while not restoring.done():
+        try:
+            async with database.cleaner.transaction():
+                await verify_tables(database.cleaner, database.declarations[0])
+                assert await database.cleaner.fetchval("SELECT count(*) FROM photos") == 20_000
+        except RowsUnknownError:
+            doubts += 1
+    await restoring
+    assert doubts
+    assert not await doubt(database)
 
 
 async def test_config_check_verifies_each_declaration(database):

@@ -5,7 +5,8 @@
 --
 -- It locks each table while it checks the rows and builds an index. For a large table, first run the following
 -- statements, each in a transaction of its own. They hold no long lock, and the script then reads no rows.
--- Leave out CREATE INDEX if an index begins with the column.
+-- Leave out CREATE INDEX if an index begins with the column. If the table is partitioned, create an index on
+-- each partition instead. After a change of the declaration, first drop the earlier CHECK.
 --
 --     CREATE INDEX CONCURRENTLY garbagetruck_notes_notes_path_ec3c7885_index ON "notes" ("Path");
 --     ALTER TABLE "notes" ADD CONSTRAINT garbagetruck_notes_notes_path_ec3c7885 CHECK (CASE
@@ -270,7 +271,13 @@ BEGIN
         EXECUTE format('CREATE INDEX %I ON %s (%I)', index_name, relation, column_name);
     END IF;
 
-    -- Whoever creates a partition needs this right, because the partition gets the trigger.
+    -- No role may use the function in a trigger of its own, whatever the default privileges are. Only the table's
+    -- owner needs the right, because a new partition gets the trigger.
+    FOR other IN
+        SELECT grantee::regrole FROM pg_proc, aclexplode(proacl) WHERE proname = guard AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION garbagetruck.%I() FROM %s CASCADE', guard, other);
+    END LOOP;
     EXECUTE format('GRANT EXECUTE ON FUNCTION garbagetruck.%I() TO %s',
         guard, (SELECT relowner::regrole FROM pg_class WHERE oid = relation));
 END

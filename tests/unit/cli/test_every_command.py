@@ -74,7 +74,7 @@ LOCAL = (
     OFFLINE
     | {"up", "serve", "bench", "version", "config check", "config show", "config example", "tls init", "tls renew"}
     | {"chaos list", "chaos run", "chaos simulate", "chaos mutants"}
-    | {"access token", "docs", "init"}
+    | {"access token", "docs", "init", "handler sql"}
 )
 """Commands that are no call to a cluster, and so have none of the common flags."""
 NOT_OURS = {"help", "install_completion", "show_completion"}

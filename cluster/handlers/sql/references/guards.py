@@ -146,23 +146,7 @@ BEGIN
     WHERE conrelid = TG_RELID AND contypid = 0 AND conname = '{self.name}';
     column_name := coalesce(column_name, {declared});
 
-    IF TG_OP = 'TRUNCATE' THEN
-        SET LOCAL enable_seqscan = on;
-        BEGIN
-            FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
-                IF {self._is_entry("old_value", indent=20)} THEN
-                    INSERT INTO {tables.DROPPED} (place, value) VALUES ({place}, old_value);
-                END IF;
-            END LOOP;
-        EXCEPTION WHEN undefined_column THEN
-            RETURN NULL;
-        END;
-        IF current_setting('transaction_isolation') <> 'read committed' THEN
-            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
-            UPDATE {PLACES} SET blind_truncations = blind_truncations + 1 WHERE name = {place};
-        END IF;
-        RETURN NULL;
-    END IF;
+{self._format_truncation()}
 
     IF column_name = {declared} THEN
         BEGIN
@@ -192,6 +176,28 @@ BEGIN
     END IF;
     RETURN NULL;
 END"""
+
+    def _format_truncation(self) -> str:
+        """Return the part of the body that treats TRUNCATE as a DELETE of every row."""
+        place = quote_text(self.declaration.name)
+        return f"""\
+    IF TG_OP = 'TRUNCATE' THEN
+        SET LOCAL enable_seqscan = on;
+        BEGIN
+            FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
+                IF {self._is_entry("old_value", indent=20)} THEN
+                    INSERT INTO {tables.DROPPED} (place, value) VALUES ({place}, old_value);
+                END IF;
+            END LOOP;
+        EXCEPTION WHEN undefined_column THEN
+            RETURN NULL;
+        END;
+        IF current_setting('transaction_isolation') <> 'read committed' THEN
+            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
+            UPDATE {PLACES} SET blind_truncations = blind_truncations + 1 WHERE name = {place};
+        END IF;
+        RETURN NULL;
+    END IF;"""
 
     def _names_a_file(self, value: str) -> str:
         """Return the condition that a value names a file in the place which may ever be deleted."""

@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Iterator
 from functools import lru_cache
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -50,7 +51,8 @@ SELECT json_build_object(
         SELECT FROM pg_index WHERE indexrelid = to_regclass('{tables.UNIQUE_TOMBSTONES}') AND indisunique AND indisvalid),
     'functions', ARRAY(
         SELECT json_build_object('name', proname, 'body', prosrc, 'is_definer', prosecdef,
-            'is_volatile', provolatile = 'v', 'settings', coalesce(proconfig, '{{}}'))
+            'is_volatile', provolatile = 'v', 'settings', coalesce(proconfig, '{{}}'),
+            'is_public', has_function_privilege('public', oid, 'EXECUTE'))
         FROM functions),
     'triggers', ARRAY(
         SELECT json_build_object('name', tgname, 'table', tgrelid::bigint, 'table_name', tgrelid::regclass::text,
@@ -96,6 +98,7 @@ class _Function(msgspec.Struct):
     body: str
     is_definer: bool
     is_volatile: bool
+    is_public: bool
     settings: list[str]
 
 
@@ -222,6 +225,8 @@ class _Inspection:
 
     def find_doubts(self) -> Iterator[str]:
         yield from self._doubt_record()
+        if not self._tables.keys() >= set(chain(self._catalog.own_tables, *self._catalog.families)):
+            yield "a table or a partition was created while the database was being verified; try again"
         yield from self._doubt_own_tables()
         yield from self._doubt_function(guards.REFER, guards.REFER_BODY, is_trigger=False)
         for guard, family in self._families:
@@ -339,6 +344,8 @@ class _Inspection:
         )
         if not is_intact:
             yield f"the function {tables.SCHEMA}.{name} is missing or was changed; {self._remedy}"
+        elif found[0].is_public:
+            yield f"every role may execute the function {tables.SCHEMA}.{name}; {self._remedy}"
 
     def _doubt_strays(self, guard: Guard, family: list[int]) -> Iterator[str]:
         """A table that was renamed and replaced keeps its triggers, and may still have the only rows of some files."""
