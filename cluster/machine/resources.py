@@ -401,7 +401,7 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
         ends,
         why if is_recorded else resource.why,
         grace_ms=resource.grace_ms if state.features.retiming else grace_ms,
-        due_ms=0 if resource.key in state.kept.rows else due_ms,
+        due_ms=0 if state.kept.rows and resource.key in state.kept.rows else due_ms,
     )
     state.emit(
         EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.describe_orphaned(orphan.due_ms)

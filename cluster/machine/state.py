@@ -599,9 +599,19 @@ class State:
         """
         index = self.event_index = self.event_index + 1
         events = self.events
-        at_ms = self.clock_ms
         event = Event(
-            index, at_ms, kind, namespace, resource, lease_id, session_id, holder, token, detail, outcome, outcomes
+            index,
+            self.clock_ms,
+            kind,
+            namespace,
+            resource,
+            lease_id,
+            session_id,
+            holder,
+            token,
+            detail,
+            outcome,
+            outcomes,
         )
         events.append(event)
         while len(events) > self.bounds.events_max:
@@ -790,8 +800,7 @@ class State:
 
         Only `transitions` may call this.
         """
-        key = (resource.namespace, resource.name)
-        self.resources.put(key, resource)
+        self.resources.put((resource.namespace, resource.name), resource)
         if resource.state is not old.state:
             self.generations.remove((old.namespace, old.state), old.generation)
             self.generations.add((resource.namespace, resource.state), resource.generation)
@@ -870,16 +879,16 @@ class State:
         Return False for a resource from before the latest restore, because the restore may have lost another holder's
         lease on it. Also return False in a place, where the grace is the time in which a row can still be committed.
         """
+        is_unshared = resource.is_scratch and resource.drawn_in == self.incarnation
         if self.places.rows and any(self.places.find_around(each.target) for each in resource.cleanups):
             return False
-        is_unshared = resource.is_scratch and resource.drawn_in == self.incarnation
         return is_unshared and not resource.leases and were_all_leases_released(resource.ends)
 
     def will_be_cleaned(self, resource: Resource) -> bool:
         """Return True if the resource has a cleanup, has not been made permanent, and does not only protect."""
         if resource.cleanup is None or resource.only_protects:
             return False
-        return (resource.namespace, resource.name) not in self.kept.rows
+        return not self.kept.rows or resource.key not in self.kept.rows
 
     def may_lose_target(self, resource: Resource) -> bool:
         """Return True if the resource's target may be deleted once its leases and holds have ended.
