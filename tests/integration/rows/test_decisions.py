@@ -10,7 +10,7 @@ import pytest
 from garbagetruck.base.references import UNDO_WINDOW_MS, Holding
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.handlers.references import Answer, RowsUnknownError
-from garbagetruck.cluster.handlers.sql.references import decisions, transactions
+from garbagetruck.cluster.handlers.sql.references import decisions
 from garbagetruck.cluster.handlers.sql.references.batch import Batch
 from garbagetruck.storage.embedded.server import USER
 from tests.integration.rows.place import LEVELS, after_step, name_values, open_place, start_handler
@@ -19,6 +19,11 @@ from tests.support.waiting import eventually
 
 A, B, C = "photos/a", "photos/b", "photos/c"
 INSERT = "INSERT INTO avatars (key) VALUES ($1)"
+
+
+@pytest.fixture(autouse=True)
+def _time_for_a_busy_machine(monkeypatch):
+    monkeypatch.setattr(decisions, "DELETING_S_MAX", 60)
 
 
 async def test_look_up_says_what_holds_each_value(place):
@@ -131,6 +136,17 @@ async def test_a_writer_waits_for_the_decision_and_then_fails_like_a_foreign_key
         await writes[0]
 
 
+@pytest.mark.parametrize("level", LEVELS)
+async def test_writers_of_the_same_values_do_not_wait_for_each_other(place, level):
+    values = name_values(20)
+    async with place.database.connect() as other:
+        for connection in (place.database.application, other):
+            await connection.execute(f"BEGIN ISOLATION LEVEL {level}; SET LOCAL lock_timeout = 1")
+            await connection.execute("INSERT INTO avatars (key) SELECT unnest($1::text[])", values)
+            assert await connection.execute("DELETE FROM avatars") == "DELETE 20"
+            assert await place.answers(*values) == ["busy"] * 20
+
+
 async def test_a_tombstone_lasts_a_day_from_the_latest_decision(place):
     await place.decide(A, B)
     await place.rows.age(DAY_MS - HOUR_MS)
@@ -177,7 +193,6 @@ async def test_the_decision_is_read_committed_and_durable_whatever_the_defaults_
 
 
 async def test_a_frozen_leader_blocks_a_writer_only_briefly(place, monkeypatch):
-    monkeypatch.setattr(transactions, "IDLE_MS_MAX", 500)
     after_step(monkeypatch, Batch, "write_tombstones", lambda: place.run(INSERT, A))
 
     with pytest.raises(RowsUnknownError):
@@ -260,7 +275,6 @@ async def test_a_locked_pending_row_does_not_fail_its_batch(place):
 
 async def test_pending_rows_that_are_too_slow_together_are_deleted_one_by_one(place, monkeypatch):
     monkeypatch.setattr(decisions, "GROUP_DELETION_MS_MAX", 20)
-    monkeypatch.setattr(decisions, "DELETING_S_MAX", 60)
     await place.insert(A, B, C, state="pending")
     await place.database.owner.execute(KEEP_B.format("PERFORM pg_sleep(0.05); RETURN OLD"))
 
@@ -277,6 +291,14 @@ async def test_a_pending_row_that_is_too_slow_alone_says_so(place, monkeypatch):
     assert (free.answer, stopped.answer) == (Answer.FREE, Answer.BUSY)
     assert "statement timeout" in stopped.problem
     assert "batches_max" not in stopped.problem
+
+
+async def test_pending_rows_for_which_no_time_is_left_stay_with_their_files(place, monkeypatch):
+    monkeypatch.setattr(decisions, "DELETING_S_MAX", 0)
+    await place.insert(B, state="pending")
+
+    assert await place.answers(A, B) == ["free", "busy"]
+    assert await place.tombstones() == [A]
 
 
 async def test_a_pending_row_drops_the_values_of_its_other_columns(server):
