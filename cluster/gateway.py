@@ -18,7 +18,7 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, MemberRecord
-from garbagetruck.cluster.machine.operations import ClientOperation
+from garbagetruck.cluster.machine.operations import ClientOperation, RecordPlace
 from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import history_pb2
@@ -78,7 +78,9 @@ class Gateway(Protocol):
         """
         ...
 
-    async def submit(self, operations: Sequence[ClientOperation], *, timeout_s: float) -> Sequence[Outcome]:
+    async def submit(
+        self, operations: Sequence[ClientOperation | RecordPlace], *, timeout_s: float
+    ) -> Sequence[Outcome]:
         """Replicate and apply the operations in order, and return one outcome for each.
 
         The operations share one log entry if it has room for them. `timeout_s` must be positive. Raises a subclass of

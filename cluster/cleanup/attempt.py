@@ -40,6 +40,7 @@ from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, CleanupMeter
+from garbagetruck.cluster.cleanup.references.rulings import Claimed, Course, Ruling, mark_as_touched
 from garbagetruck.cluster.cleanup.registry import (
     HandlerDisabledError,
     HandlerFaultError,
@@ -77,6 +78,7 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.row_batches import BatchedCall, BatchedIdentity, Tally
+from garbagetruck.cluster.handlers.sparing import SparingCall
 from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, CachedIdentity, Doubted, Locked, TimedWait
 from garbagetruck.cluster.machine.cleanups import GONE_OUTCOMES
 from garbagetruck.cluster.machine.endings import End
@@ -208,6 +210,8 @@ class Attempt:
         self._claimed_ns = 0
         self._may_delete = False
         """True while the handler may delete: from the start of `clean` until it returns, times out or is cancelled."""
+        self._has_changed_rows = False
+        """True if the decision about the rows that refer to the target has changed their database, or may have."""
         self._report: ReportCleanup | None = None
 
     def is_handler_unchanged(self) -> bool:
@@ -419,6 +423,19 @@ class Attempt:
         assert self._claim is not None, "the claim must have been granted"
         return self._claim
 
+    def describe_for_gate(self) -> Claimed | None:
+        """Return what the gate must know to ask for rows that hold the target. None if `clean` will not be called."""
+        if not isinstance(self._observation, str):
+            return None
+        return Claimed(self._resource, self._observation, self._registered.may_keep(self.parameters) is not False)
+
+    def handle_ruling(self, ruling: Ruling) -> bool:
+        """Return True if the gate lets the cleanup run. Otherwise set `self.operation` to a report that says why."""
+        self._has_changed_rows = ruling.has_changed_rows
+        if ruling.course is not Course.CLEAN:
+            self._log_and_store_report(ruling.to_report(self._resource, self._granted_claim.token))
+        return ruling.course is Course.CLEAN
+
     def needs_cleaning(self, *, is_in_time: bool) -> bool:
         """Return True if the handler's `clean` should be called now that the claim is granted.
 
@@ -444,11 +461,12 @@ class Attempt:
         clock_ms: int,
         remaining_s: Callable[[], float],
         nearest_kept: Callable[[str], str],
+        count_removable: Callable[[str], int | None] | None = None,
     ) -> CleanupCall:
         """Build the argument for the handler's `clean`.
 
         `nearest_kept` is a function that takes a target. It returns the target itself if that is kept, or else the
-        closest kept folder above it, or else "".
+        closest kept folder above it, or else "". `count_removable` is `Gate.count_removable_folders`.
         """
         resource = self._resource
         claim = self._granted_claim
@@ -457,7 +475,11 @@ class Attempt:
         kept = nearest_kept(spec.target.rpartition("/")[0])
         target = self._context.registry.get_current_target(spec)
         within_kept = target.removesuffix(spec.target.removeprefix(kept)) if kept else ""
-        make_call = CleanupCall if self._tally is None else partial(BatchedCall, tally=self._tally)
+        make_call: Callable[..., CleanupCall] = CleanupCall
+        if self._tally is not None:
+            make_call = partial(BatchedCall, tally=self._tally)
+        elif count_removable and (removable := count_removable(spec.target.rpartition("/")[0])) is not None:
+            make_call = partial(SparingCall, folders_removable=removable)
         return make_call(
             cluster_id=cluster_id,
             namespace=resource.namespace,
@@ -546,6 +568,8 @@ class Attempt:
         The report is first converted to a form that every member of the cluster can read. It is not stored if the
         leadership has ended.
         """
+        if self._has_changed_rows:
+            report = mark_as_touched(report)
         if (outcome := GONE_OUTCOMES.get(report.result)) is not None:
             if outcome is ALREADY_GONE and isinstance(self._observation, str):
                 outcome = self._resource.next_outcome_if_gone(self._observation)

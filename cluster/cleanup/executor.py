@@ -7,6 +7,8 @@ Invariants (I1, I4, I8):
 - Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate. Attempts
   that run on workers have separate limits (`workers/dispatch.py`). A fast `file` or `s3` handler without configured
   slots may run more attempts, as far as its `Pace` allows.
+- An attempt that waits long for the database of a place gives up its slot, and finishes without one
+  (`references/gate.py`).
 - While clients are writing, a handler's backlog is cleaned in small steps, unless the backlog grows or a disk has less
   free space than its configured floor.
 - A resource has at most one attempt at a time.
@@ -37,6 +39,8 @@ from garbagetruck.cluster.cleanup.handler_list import HandlerList
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
 from garbagetruck.cluster.cleanup.pipeline import Pipeline
+from garbagetruck.cluster.cleanup.references.gate import Gate
+from garbagetruck.cluster.cleanup.references.watch import Watches
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog, Pace, Rates, Slots, Turns
 from garbagetruck.cluster.cleanup.workers.absences import AbsenceWatch
@@ -67,6 +71,7 @@ class _Leadership:
     epoch: int
     context: AttemptContext = field(init=False)
     pipeline: Pipeline = field(init=False)
+    gate: Gate | None = None
     over: bool = False
     draining: bool = False
     wake: asyncio.Event = field(default_factory=asyncio.Event)
@@ -90,6 +95,7 @@ class _Started(NamedTuple):
     handler: str
     release: Callable[[], None]
     at_ns: int
+    has_slot: bool = True
 
 
 class CleanupExecutor:
@@ -100,7 +106,7 @@ class CleanupExecutor:
 
     `node_id` identifies the executor in claims. `monotonic_ns` must include suspended time (`CLOCK_BOOTTIME`), because
     a claim also expires while the host sleeps. `on_fatal` stops the node after a bug in the executor; it may be called
-    more than once.
+    more than once. Without `watches`, the executor knows no place whose files are held by rows.
     """
 
     def __init__(
@@ -114,7 +120,9 @@ class CleanupExecutor:
         random: random.Random,
         on_fatal: Callable[[BaseException], None],
         meter: CleanupMeter | None = None,
+        watches: Watches | None = None,
     ) -> None:
+        self._watches = watches
         self._ledger = ledger
         self._registry = registry
         self._settings = settings
@@ -186,11 +194,23 @@ class CleanupExecutor:
             watch=self._watch,
             monotonic_ns=self._monotonic_ns,
         )
+        if self._watches is not None:
+            leadership.gate = Gate(
+                self._watches,
+                ledger=self._ledger,
+                busy=self._busy,
+                on_end=partial(self._free_resource, leadership),
+                wake=self._wake_dispatch_loop,
+                spawn=partial(self._spawn_task, leadership.batches),
+                monotonic_ns=self._monotonic_ns,
+            )
         leadership.pipeline = Pipeline(
             leadership.context,
             random=self._random,
             spawn=partial(self._spawn_task, leadership.batches),
             on_end=partial(self._on_attempt_ended, leadership),
+            gate=leadership.gate,
+            on_stalled=self._give_up_slot,
         )
         self._watch.reset_counts()
         _ = self._spawn_task(leadership.loops, self._run_dispatch_loop(leadership))
@@ -388,6 +408,8 @@ class CleanupExecutor:
         self, handler: str, waiting: Mapping[str, Iterator[Resource]], has_room: Callable[[], bool]
     ) -> Iterator[Resource]:
         """Yield, in fair order, the waiting resources that may get an attempt, while the handler may start more."""
+        if self._leadership is not None and self._leadership.gate is not None:
+            waiting = self._leadership.gate.sift(waiting)
         found = self._turns.iter_in_fair_order(
             handler, waiting, lambda: has_room() and self._may_start_attempt(handler)
         )
@@ -451,15 +473,34 @@ class CleanupExecutor:
     # -- ends -------------------------------------------------------------------------------------------------
 
     def _on_attempt_ended(self, leadership: _Leadership, attempt: Attempt, then: Next) -> None:
-        key, handler, release, started_ns = self._started.pop(attempt)
-        release()
-        self._turns.record_end(handler, key[0])
-        self._adjust_running_count(handler, -1)
-        if (pace := self._paces.get(handler)) and then is Next.CLEANED:
-            now_ns = self._monotonic_ns()
-            pace.record_success(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
-        elif pace:
-            pace.record_failure()
+        started = self._started.pop(attempt)
+        if started.has_slot:
+            self._release_slot(started)
+            if (pace := self._paces.get(started.handler)) and then is Next.CLEANED:
+                now_ns = self._monotonic_ns()
+                pace.record_success(max(1, now_ns - started.at_ns) / NS_PER_S, now_ns / NS_PER_S)
+            elif pace:
+                pace.record_failure()
+        self._free_resource(leadership, started.key, then)
+
+    def _give_up_slot(self, attempt: Attempt) -> None:
+        """Let another cleanup have the attempt's slot. How the attempt ends then says nothing about its handler."""
+        started = self._started.get(attempt)
+        if started is None or not started.has_slot:
+            return
+        registered = self._registry.find(started.handler)
+        if registered is not None and not isinstance(registered.handler, WorkerHandler):  # a worker is still needed
+            self._started[attempt] = started._replace(has_slot=False)
+            self._release_slot(started)
+            self._wake_dispatch_loop()
+
+    def _release_slot(self, started: _Started) -> None:
+        started.release()
+        self._turns.record_end(started.handler, started.key[0])
+        self._adjust_running_count(started.handler, -1)
+
+    def _free_resource(self, leadership: _Leadership, key: ResourceKey, then: Next) -> None:
+        """Allow new attempts for a resource, at once or after a delay."""
         if then is Next.REST and not leadership.over:
             rest_s = self._settings.rest_ms / 1_000
             self._resting[key] = asyncio.get_running_loop().call_later(rest_s, self._end_retry_delay, key)

@@ -16,7 +16,9 @@ from garbagetruck.cluster.machine.operations import (
     DiscardAbsent,
     KeepCleanup,
     NoteAbsentHost,
+    NoteTables,
     OpenBreaker,
+    OrphanDropped,
     PostponeCleanup,
     ReportCleanup,
 )
@@ -24,7 +26,15 @@ from garbagetruck.cluster.machine.outcomes import Outcome
 from garbagetruck.cluster.machine.queries import Page
 
 CleanupOperation = (
-    ClaimCleanup | ReportCleanup | PostponeCleanup | KeepCleanup | OpenBreaker | NoteAbsentHost | DiscardAbsent
+    ClaimCleanup
+    | ReportCleanup
+    | PostponeCleanup
+    | KeepCleanup
+    | OpenBreaker
+    | NoteAbsentHost
+    | DiscardAbsent
+    | NoteTables
+    | OrphanDropped
 )
 
 

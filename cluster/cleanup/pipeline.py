@@ -14,6 +14,8 @@ Invariants:
 - Leadership and the deadline are checked before the handler starts, and before each deletion
   (`CleanupCall.may_proceed`). A report deletes nothing, so a leader that briefly cannot confirm its leadership still
   proposes it.
+- A cleanup in or around a place whose files are held by rows has a further step between its claim and its deletion, in
+  which the gate decides (I19).
 
 This module does not deal with interpreting results (`attempt.py`), or with choosing which attempts run and how many
 (`executor.py`).
@@ -22,13 +24,15 @@ This module does not deal with interpreting results (`attempt.py`), or with choo
 import asyncio
 import contextlib
 import random
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import cache, partial
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.ledger import ProposalError
+from garbagetruck.cluster.cleanup.references.gate import Gate, LaneKey
+from garbagetruck.cluster.cleanup.references.rulings import Claimed
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.batches import OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.machine.indexes import parent_paths
@@ -41,7 +45,8 @@ class Pipeline:
     """Runs cleanup attempts through their steps, for as long as this node stays the leader in one Raft term.
 
     Use it on the executor's event loop. `spawn` starts a task that is cancelled when the leadership ends. `on_end` is
-    called whenever an attempt ends.
+    called whenever an attempt ends. `on_stalled` is called, perhaps repeatedly, for an attempt that the gate keeps
+    waiting or has stopped, and that therefore should not occupy a slot.
     """
 
     def __init__(
@@ -51,7 +56,11 @@ class Pipeline:
         random: random.Random,
         spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]],
         on_end: Callable[[Attempt, Next], None],
+        gate: Gate | None,
+        on_stalled: Callable[[Attempt], None],
     ) -> None:
+        self._gate = gate
+        self._on_stalled = on_stalled
         self._context = context
         self._random = random
         self._spawn = spawn
@@ -114,7 +123,45 @@ class Pipeline:
                 claimed.append(attempt)
             else:
                 self._end_attempt(attempt, then)
+        if self._gate is not None and self._gate.has_places():
+            claimed = self._send_to_gate(self._gate, claimed, until_ns)
         await self._clean(claimed, until_ns)
+
+    def _send_to_gate(self, gate: Gate, batch: Batch, until_ns: int) -> Batch:
+        """Move the attempts in or around a place on to the gate's decision, and return the others."""
+        others: Batch = []
+        lanes: dict[LaneKey, dict[Attempt, Claimed]] = {}
+        for attempt in batch:
+            claimed = attempt.describe_for_gate()
+            if claimed is not None and (lane := gate.find_lane(claimed.resource)):
+                lanes.setdefault(lane, {})[attempt] = claimed
+            else:
+                others.append(attempt)
+        for lane, described in lanes.items():
+            step = partial(self._decide, gate, lane, described, until_ns)
+            for attempt in described:
+                self._enqueue_for_step(attempt, step)
+        return others
+
+    async def _decide(
+        self, gate: Gate, lane: LaneKey, described: Mapping[Attempt, Claimed], until_ns: int, batch: Batch
+    ) -> None:
+        """Let the gate decide whether rows hold the claimed targets, and clean those that it lets pass."""
+
+        def give_up_slots() -> None:
+            for attempt in batch:
+                self._on_stalled(attempt)
+
+        claimed = [described[each] for each in batch]
+        rulings = await gate.decide(lane, claimed, partial(self._remaining_s, until_ns), give_up_slots)
+        passed: Batch = []
+        for attempt, ruling in zip(batch, rulings, strict=True):
+            if attempt.handle_ruling(ruling):
+                passed.append(attempt)
+            else:
+                self._on_stalled(attempt)
+                self._enqueue_for_step(attempt, self._report)
+        await self._clean(passed, until_ns)
 
     async def _clean(self, batch: Batch, until_ns: int) -> None:
         """Let the handler clean each claimed target before the deadline `until_ns`, and move the attempts on to
@@ -138,7 +185,11 @@ class Pipeline:
         founded_ms = ledger.founded_ms()
         clock_ms = ledger.clock_ms()
         nearest_kept = cache(self._find_nearest_kept_target)  # the targets of a batch often share their folder
-        calls = [each.build_call(cluster_id, founded_ms, clock_ms, remaining_s, nearest_kept) for each in to_call]
+        gate = self._gate
+        removable = cache(gate.count_removable_folders) if gate is not None and gate.has_places() else None
+        calls = [
+            each.build_call(cluster_id, founded_ms, clock_ms, remaining_s, nearest_kept, removable) for each in to_call
+        ]
         await self._call_handler(
             to_call, partial(clean_all, [each.handler for each in to_call], calls), remaining_s(), on_cleaned
         )

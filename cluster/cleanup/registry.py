@@ -210,6 +210,8 @@ class HandlerRegistry:
         """The task that polls the stores of each handler that has started successfully, by handler name."""
         self.on_enabled: Callable[[], None] = lambda: None
         """A callback that runs when a handler becomes ready, and after every change of the handlers."""
+        self.on_changed: Callable[[], None] = lambda: None
+        """A callback that runs before `on_enabled`, whenever the handlers, their stores or their health may differ."""
         self.on_seen: Callable[[], None] = lambda: None
         """A callback that runs when the handlers' stores may have changed. The callback must call
         `set_store_comparisons`.
@@ -473,6 +475,10 @@ class HandlerRegistry:
         """Return True if the cluster has recorded this handler's stores."""
         return name in self._recorded
 
+    def is_undecided(self, name: str) -> bool:
+        """Return True if the handler has new stores, on which the voters have yet to agree."""
+        return name in self._undecided
+
     def poll_now(self, name: str) -> None:
         """Trigger an immediate poll of the handler's stores."""
         if (registered := self._handlers.get(name)) and (polled := self._polled_stores.get(id(registered.handler))):
@@ -566,6 +572,7 @@ class HandlerRegistry:
                 _log.error("cleanup_handler_disabled", handler=name, reason=reason, remedy=remedy)
             elif reason is None and was != NOT_STARTED:
                 _log.info("cleanup_handler_enabled", handler=name)
+        self.on_changed()
         self.on_enabled()
 
     # -- changes while the node runs --------------------------------------------------------------------------

@@ -10,7 +10,7 @@ Invariants:
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import endings, keeps, resources, sentences, transitions, validation
+from garbagetruck.cluster.machine import endings, keeps, resources, sentences, stores, transitions, validation
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import ALREADY_GONE, Cause, RecordedPlace, Resource, ResourceKey, Why
 from garbagetruck.cluster.machine.operations import EndPlace, NoteTables, RecordPlace, TrustTables
@@ -35,6 +35,7 @@ def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused
         why = f"{place.location} is recorded for the references {place.name!r} of handler {place.handler!r}"
         return Refused(Reason.STORES_DIFFER, f"{why}; end those with `handler accept`", "target")
     state.places.put(place.target, replace(place, location=operation.location))
+    stores.record_use_of(state, operation.handler)  # so that its database and declarations are recorded, too
     return Acknowledged()
 
 

@@ -18,7 +18,13 @@ def record_handler_use(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
     """
     for each in cleanups:
         if each.handler not in state.stores.rows:
-            state.stores.put(each.handler, HandlerStores(each.handler))
+            record_use_of(state, each.handler)
+
+
+def record_use_of(state: State, handler: str) -> None:
+    """Record that a handler is in use, unless that is known."""
+    if handler not in state.stores.rows:
+        state.stores.put(handler, HandlerStores(handler))
 
 
 def record_earlier_handler_uses(state: State) -> None:

@@ -30,6 +30,9 @@ from garbagetruck.cluster.backup.archiving.service import NodeSnapshots, Snapsho
 from garbagetruck.cluster.backup.storage_setup import format_storage_location
 from garbagetruck.cluster.cleanup.adapters import NodeLedger, RegistryResolver, build_node_registry, collect_disk_usage
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
+from garbagetruck.cluster.cleanup.references.places import Places
+from garbagetruck.cluster.cleanup.references.service import NodeReferences
+from garbagetruck.cluster.cleanup.references.watch import Watches
 from garbagetruck.cluster.cleanup.reloading import HandlerReloader
 from garbagetruck.cluster.cleanup.root_watch import RootWatch
 from garbagetruck.cluster.cleanup.store_watch import StoreWatch
@@ -240,6 +243,17 @@ class NodeParts:
         self._build_cleanup_components(settings, identity, core, world, tuning)
         self._build_peer_components(settings, identity, core, world)
         self._build_gateway(identity, core)
+        self.references = NodeReferences(
+            self._place_watches,
+            registry=world.handlers,
+            machine=core.machine,
+            ledger=self.ledger,
+            gateway=self.gateway,
+            leads=lambda: core.leadership.leading,
+            has_caught_up=lambda: core.enrolment.registered,
+            run_blocking=world.threads.run_blocking,
+            draw_id=make_id_generator(world.random),
+        )
         self.memory = MemoryAlarm(
             world.memory, core.machine, world.clocks.monotonic_ns, self.mesh.announce_memory_alarm
         )
@@ -294,6 +308,7 @@ class NodeParts:
             disabled_reasons=tuple(sorted(self.world.handlers.disabled_reasons.items())),
             absent_workers=tuple((each.name, each.waiting_for_worker) for each in handlers if each.waiting_for_worker),
             discarding_handlers=self.executor.listing.list_discarding_handlers() if leading else (),
+            places=tuple(self.references.list_places()),
             handlers=handlers,
             memory_low=self.memory.is_on,
             access=core.access.status(),
@@ -344,6 +359,7 @@ class NodeParts:
             proved_within_ms=settings.raft.election_timeout_ms_max,
             held=lambda: core.digests.holds_cleanups or (self.storage is not None and self.storage.holds_cleanups),
         )
+        self._place_watches = Watches(Places(world.handlers, core.machine), self.ledger, world.handlers)
         self.executor = CleanupExecutor(
             node_id=identity.node_id,
             ledger=self.ledger,
@@ -360,6 +376,7 @@ class NodeParts:
             random=world.random,
             on_fatal=world.on_fatal,
             meter=core.metrics.cleanups,
+            watches=self._place_watches,
         )
         self.root_watch = RootWatch(
             cluster_id=identity.cluster_id,
@@ -483,6 +500,7 @@ def build_api_server(node: NodeParts) -> ApiServer:
         members=SettingsMemberCheck(settings),
         snapshots=node.snapshots,
         history=None if node.storage is None else HistoryReader(node.storage.get_open_history),
+        references=node.references,
         access=core.access,
         budget=core.budget,
         draw_id=make_id_generator(world.random),

@@ -95,6 +95,10 @@ class Node(NodeParts):
         await self._open_ports()
         self.tasks.start(self.majority_watch.run(), "majority-watch")
         self.tasks.start(self.finder.run(), "member-finder")
+        self._watch_places()
+
+    def _watch_places(self) -> None:
+        self.tasks.start(self.references.run(), "references")
 
     def _watch_stores(self) -> None:
         self.world.handlers.on_seen = self.store_watch.compare

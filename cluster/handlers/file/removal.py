@@ -101,6 +101,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     rename_no_replace,
 )
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep, SizedIdentity
+from garbagetruck.cluster.handlers.sparing import SparingCall
 
 STAMP = "user.garbagetruck.fencing_token"
 """The extended attribute in which a writer may store its lease's fencing token, in decimal digits."""
@@ -420,10 +421,11 @@ class Removal:
         from removing it.
         """
         parents = self.place.parents
+        removable = self.call.folders_removable if isinstance(self.call, SparingCall) else len(parents)
         with contextlib.suppress(OSError, ForbiddenError, OvertakenError), self._fence as table:
             table.admit_token(self.place.target, self.call.fencing_token)
             table.flush()
-            for depth in reversed(range(len(parents))):
+            for depth in range(len(parents))[::-1][:removable]:
                 above = folders.open_folder(parents[:depth])
                 if above is not None and self.call.may_proceed():
                     with contextlib.suppress(FileNotFoundError):

@@ -211,7 +211,7 @@ SCHEME = "s3"
 KEY_BYTES_MAX = 1_024
 UPLOAD_ID_BYTES_MAX = 512
 
-_UPLOADS = "%2Fupload"
+UPLOADS_SEGMENT = "%2Fupload"
 """The path segment in a target that separates an unfinished upload's id from its key.
 
 No key can produce this segment: it starts with an encoded slash, but keys are split at their slashes before they are
@@ -248,7 +248,7 @@ class Place:
         """
         segments = [quote(each, safe="") for each in self.key.rstrip("/").split("/")]
         if self.upload_id:
-            segments += [_UPLOADS, quote(self.upload_id, safe="").replace(".", "%2E")]
+            segments += [UPLOADS_SEGMENT, quote(self.upload_id, safe="").replace(".", "%2E")]
         return f"{SCHEME}:/{store}/{self.bucket}/{'/'.join(segments)}"
 
 

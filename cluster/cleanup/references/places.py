@@ -1,0 +1,220 @@
+"""The table of the places that this node declares or the cluster has recorded, with what is wrong with each (I19).
+
+Invariants:
+
+- The table is never older than the handlers or the replicated state: it is rebuilt when it is read after a change.
+- A place guards its files as soon as it is declared or recorded, even if it has a problem.
+
+This module performs no I/O. It does not deal with what a place's database says (`watch.py`).
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Protocol, runtime_checkable
+
+from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
+from garbagetruck.base.references import Declaration
+from garbagetruck.cluster.cleanup.references.locating import Located, NoTargetError, Roots, Route, Site, locate
+from garbagetruck.cluster.cleanup.references.naming import overlaps
+from garbagetruck.cluster.cleanup.registry import (
+    HandlerDisabledError,
+    HandlerFaultError,
+    HandlerRegistry,
+    Registered,
+    UnknownHandlerError,
+)
+from garbagetruck.cluster.cleanup.wrappers import Retirable
+from garbagetruck.cluster.handlers.interface import InvalidParametersError
+from garbagetruck.cluster.handlers.references import RowDatabase
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.model import RecordedPlace
+
+PlaceKey = tuple[str, str]
+"""The names of a handler and of one of its declarations."""
+
+_EVERY_FILE = "file:"
+
+
+@runtime_checkable
+class HasReferences(Protocol):
+    """A handler that can declare places, as the `sql` handler does."""
+
+    @property
+    def declarations(self) -> Sequence[Declaration]: ...
+
+    @property
+    def row_databases(self) -> Mapping[str, RowDatabase]: ...
+
+    async def start(self) -> None: ...
+
+    async def stop(self) -> None: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Place:
+    """One place as this node sees it. If it has no problem, it is declared and recorded, and has a site."""
+
+    handler: str
+    name: str
+    location: str
+    target: str
+    """Empty if the place matches no single store."""
+    guarded: tuple[str, ...]
+    """The targets in and around which nothing is deleted without regard to this place."""
+    declaration: Declaration | None = None
+    database: RowDatabase | None = None
+    site: Site | None = None
+    recorded: RecordedPlace | None = None
+    problem: str = ""
+    """Why this node cleans nothing in the place, whatever its database would say."""
+
+    @property
+    def key(self) -> PlaceKey:
+        return self.handler, self.name
+
+    @property
+    def label(self) -> str:
+        """The place as messages name it: by its table in the configuration."""
+        return f"handlers.{self.handler}.references.{self.name}"
+
+    def touches(self, target: str) -> bool:
+        """Return True if the target is in or around this place."""
+        return any(overlaps(target, each) for each in self.guarded)
+
+
+def list_declarations(handlers: Sequence[Registered]) -> Iterator[tuple[Declaration, HasReferences]]:
+    """Yield each declaration of these handlers, with its handler."""
+    for each in handlers:
+        handler = each.handler.inner if isinstance(each.handler, Retirable) else each.handler
+        if each.built_in and isinstance(handler, HasReferences):
+            yield from ((declaration, handler) for declaration in handler.declarations)
+
+
+def list_roots(handlers: Sequence[Registered]) -> Roots:
+    """Return the handlers' roots. Those with a trash come first, because the first of equal roots deletes."""
+    ordered = sorted(handlers, key=lambda each: not each.settings.options.get("trash"))
+    return [(each.settings.name, root) for each in ordered for root in each.handler.list_temporary_roots()]
+
+
+class Places:
+    """This node's table of places. Runs on the node's main loop."""
+
+    def __init__(self, registry: HandlerRegistry, machine: Machine) -> None:
+        self._registry = registry
+        self._machine = machine
+        self._places: tuple[Place, ...] = ()
+        self._built_from: object = None
+        self._routes: dict[str, Route] = {}
+        """The paths to which the symbolic links in a declared path lead, by that path."""
+        self.unmatched_paths: tuple[str, ...] = ()
+        """The declared paths that lie in no root as they are written, so that their links must be followed."""
+        self.handlers_changed = asyncio.Event()
+        registry.on_changed = self._note_changed_handlers
+
+    def list_all(self) -> tuple[Place, ...]:
+        """Return every place. This is fast unless something has changed."""
+        sources = (self._machine.features.references, self._machine.recorded_places())
+        if sources != self._built_from:
+            self._built_from = sources
+            self._places = self._build_places()
+        return self._places
+
+    def find_declared(self, key: PlaceKey) -> Place | None:
+        return next((each for each in self.list_all() if each.key == key and each.declaration), None)
+
+    def find_record(self, target: str) -> RecordedPlace | None:
+        return next((each.recorded for each in self.list_all() if each.recorded and each.target == target), None)
+
+    def is_still_usable(self, place: Place) -> bool:
+        """Return True if the place has no problem now, and its database and target are still the same."""
+        now = self.find_declared(place.key)
+        return now is not None and not now.problem and now.database is place.database and now.target == place.target
+
+    def set_route(self, path: str, route: Route) -> None:
+        """Note the paths to which the symbolic links in one of `unmatched_paths` lead."""
+        if self._routes.get(path) != route:
+            self._routes[path] = route
+            self._built_from = None
+
+    def _derive_target(self, handler: str, parameters: Mapping[str, str]) -> str:
+        """Return the target that the cluster stores for a cleanup. Raises `NoTargetError`."""
+        try:
+            return self._registry.canonical_target(handler, parameters)
+        except (InvalidParametersError, HandlerDisabledError, HandlerFaultError, UnknownHandlerError) as error:
+            raise NoTargetError(str(error)) from error
+
+    def _note_changed_handlers(self) -> None:
+        self._built_from = None
+        self.handlers_changed.set()
+
+    def _build_places(self) -> tuple[Place, ...]:
+        recorded = {each.target: each for each in self._machine.recorded_places()}
+        self.unmatched_paths = ()
+        places = []
+        for declaration, handler in list_declarations(self._registry.handlers):
+            place = self._build_declared_place(declaration, handler.row_databases.get(declaration.name))
+            own = [each for each in recorded.values() if (each.handler, each.name) == place.key]
+            # A place that cannot be located just now, as while its store is down, is taken to be the recorded one.
+            if record := next((each for each in own if place.target in ("", each.target)), None):
+                guarded = tuple(dict.fromkeys((*place.guarded, record.target)))
+                place = replace(place, target=record.target, guarded=guarded, recorded=recorded.pop(record.target))
+            places.append(place)
+        places += map(_build_undeclared_place, recorded.values())
+        return tuple(replace(each, problem=each.problem or self._find_problem(each, places)) for each in places)
+
+    def _build_declared_place(self, declaration: Declaration, database: RowDatabase | None) -> Place:
+        located = self._locate(declaration.place)
+        return Place(
+            handler=declaration.handler,
+            name=declaration.name,
+            location=declaration.place,
+            target=located.target,
+            guarded=located.guarded,
+            declaration=declaration,
+            database=database,
+            site=located.site,
+            problem=located.problem and f"{located.problem}; {located.remedy}",
+        )
+
+    def _locate(self, location: str) -> Located:
+        roots = list_roots(self._registry.handlers)
+        located = locate(location, None, roots, self._derive_target)
+        if not (located.matches_nothing and location.startswith("/")):
+            return located
+        self.unmatched_paths += (location,)
+        if location in self._routes:
+            return locate(location, self._routes[location], roots, self._derive_target)
+        return replace(located, guarded=(_EVERY_FILE,))  # a symbolic link may lead into any root
+
+    def _find_problem(self, place: Place, places: Sequence[Place]) -> str:
+        """Return why this node cannot clean in a place that it has located or that is recorded, or ""."""
+        accept = format_inline(PROGRAM, "handler", "accept", *argument_words(place.handler))
+        others = [each for each in places if each is not place]
+        if namesake := next((each for each in others if each.key == place.key), None):
+            locations = " and ".join(sorted((place.location, namesake.location)))
+            return f"the declaration's place has changed, so it has two ({locations}); put it back, or run {accept}"
+        if place.declaration is None:
+            return f"this node lacks the declaration; add it to the node's configuration, or end it with {accept}"
+        if rival := next((each for each in others if each.target and place.touches(each.target)), None):
+            return f"it overlaps {rival.location} of {rival.label}; only one declaration can decide about a file"
+        if not self._machine.features.references:
+            return "rows can hold files only when every member is upgraded; finish the upgrade"
+        if place.recorded is None:
+            return "the cluster has not recorded the place yet"
+        if reason := self._registry.disabled.get(place.handler):
+            return f"the handler {place.handler!r} is disabled: {reason}"
+        if place.database is None or self._registry.is_undecided(place.handler):
+            return f"the nodes have not agreed yet on the database of the handler {place.handler!r}"
+        return ""
+
+
+def _build_undeclared_place(record: RecordedPlace) -> Place:
+    return Place(
+        handler=record.handler,
+        name=record.name,
+        location=record.location,
+        target=record.target,
+        guarded=(record.target,),
+        recorded=record,
+    )

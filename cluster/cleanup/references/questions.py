@@ -1,0 +1,180 @@
+"""Asks the databases about the files of a batch of resources, and turns their answers into rulings (I19).
+
+Invariants:
+
+- The question covers every remaining cleanup of a resource that is in a place, whatever its handler. So a row that
+  holds one file ends all cleanups of the resource.
+- A resource gets the ruling CLEAN from `decide` only if the database has written the tombstone of the file that is
+  deleted next.
+- No folder or prefix in or around a place gets that ruling from `decide`.
+- Nothing is changed in a database for a file that may still stay: one that is kept, or that comes after a step whose
+  handler may keep the resource.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from garbagetruck.base.references import Holding
+from garbagetruck.cluster.cleanup.ledger import Ledger
+from garbagetruck.cluster.cleanup.references import naming
+from garbagetruck.cluster.cleanup.references.places import Place
+from garbagetruck.cluster.cleanup.references.rulings import CLEAN, Claimed, Course, Ruling
+from garbagetruck.cluster.cleanup.references.watch import QUESTION_S_MAX, Watch, Watches, call_database
+from garbagetruck.cluster.handlers.references import Answer, Decision, RowsUnknownError
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource
+
+BUSY = "a transaction that is still open may refer to the file"
+
+
+def find_places(resource: Resource, places: Sequence[Place]) -> list[Place]:
+    """Return the places in or around which the resource has a cleanup left."""
+    targets = [each.target for each in resource.cleanups_left]
+    return [place for place in places if any(map(place.touches, targets))]
+
+
+def wait_for(place: Place, reason: str, *, has_changed_rows: bool = False) -> Ruling:
+    return Ruling(Course.WAIT, f"rows decide about {place.location}, but {reason}", has_changed_rows=has_changed_rows)
+
+
+async def ask(resources: Sequence[Resource], watches: Watches) -> list[Ruling]:
+    """Return a ruling for each resource before its claim, and change nothing."""
+    rulings = [CLEAN] * len(resources)
+    for place in watches.places.list_all():
+        positions = _select(resources, rulings, place)
+        if positions:
+            files = [_list_values(place, resources[at].cleanups_left) for at in positions]
+            for at, ruling in zip(positions, await _ask_place(place, files, watches), strict=True):
+                rulings[at] = ruling
+    return rulings
+
+
+async def decide(
+    claimed: Sequence[Claimed], watches: Watches, ledger: Ledger, remaining_s: Callable[[], float]
+) -> list[Ruling]:
+    """Return the final ruling for each claimed resource. `remaining_s` returns the time left of their claims."""
+    places = watches.places.list_all()
+    resources = [each.resource for each in claimed]
+    rulings = [_check_places(each, places) for each in claimed]
+    deleted = [_list_deleted_cleanups(each, ledger) for each in claimed]
+    # Only files that go are decided about, and in one place at a time. The others are asked about before that.
+    unasked = [
+        at
+        for at, resource in enumerate(resources)
+        if rulings[at] is CLEAN
+        and (len(deleted[at]) < len(resource.cleanups_left) or len(find_places(resource, places)) > 1)
+    ]
+    for at, ruling in zip(unasked, await ask([resources[at] for at in unasked], watches), strict=True):
+        rulings[at] = ruling
+    for place in places:
+        files = {at: _list_values(place, deleted[at]) for at in _select(resources, rulings, place)}
+        files = {at: values for at, values in files.items() if values}
+        if files:
+            found = await _decide_in_place(watches.get(place), [*files.values()], remaining_s)
+            for at, ruling in zip(files, found, strict=True):
+                rulings[at] = replace(ruling, has_changed_rows=True) if rulings[at].has_changed_rows else ruling
+    return rulings
+
+
+def _select(resources: Sequence[Resource], rulings: Sequence[Ruling], place: Place) -> list[int]:
+    """Return the positions of the resources that touch the place, and that no ruling has stopped so far."""
+    return [
+        at for at, each in enumerate(resources) if rulings[at].course is Course.CLEAN and find_places(each, [place])
+    ]
+
+
+def _list_values(place: Place, cleanups: Sequence[CleanupSpec]) -> list[str]:
+    """Return the values with which rows would refer to the files that these cleanups delete in the place."""
+    if place.declaration is None or not place.target:
+        return []
+    files = (each for each in cleanups if naming.is_within(each.target, place.target) and not naming.names_prefix(each))
+    return [*{place.declaration.to_value(naming.to_path(each.target, place.target)): None for each in files}]
+
+
+def _list_deleted_cleanups(claimed: Claimed, ledger: Ledger) -> list[CleanupSpec]:
+    """Return the resource's remaining cleanups that will delete their file if no row holds it."""
+    left = claimed.resource.cleanups_left
+    certain = left[:1] if claimed.may_keep else left
+    return [each for each in certain if not (naming.is_upload(each.target) or ledger.is_kept(each.target))]
+
+
+def _check_places(claimed: Claimed, places: Sequence[Place]) -> Ruling:
+    """Return the ruling that follows without any database: from a place's problem, or because a folder would go."""
+    cleanup = claimed.resource.cleanup
+    assert cleanup is not None, "a claimed resource must have a cleanup"
+    for place in find_places(claimed.resource, places):
+        if place.problem:
+            return wait_for(place, place.problem)
+        is_around = not naming.is_within(cleanup.target, place.target)
+        if place.touches(cleanup.target) and naming.deletes_folder(cleanup, claimed.identity, is_around=is_around):
+            reason = (
+                f"no folder or prefix in or around {place.location} is deleted, because rows may refer to files in it"
+                f" ({place.label}); lease single files there, and end this cleanup with `cleanup discard`"
+            )
+            return Ruling(Course.REFUSE, reason)
+    return CLEAN
+
+
+async def _ask_place(place: Place, files: Sequence[Sequence[str]], watches: Watches) -> list[Ruling]:
+    if place.problem:
+        return [wait_for(place, place.problem)] * len(files)
+    watch = watches.get(place)
+    named = [each for each in files if each]
+    if not named:
+        return [CLEAN] * len(files)
+    try:
+        tables = await watch.get_tables()
+        decisions = await call_database(watch.database.ask(named, tables))
+    except RowsUnknownError as error:
+        watch.set_failure(str(error))
+        return [wait_for(place, str(error))] * len(files)
+    reason = watch.find_reason_not_to_delete()
+    if_free = wait_for(place, reason) if reason else CLEAN
+    rulings = (_to_ruling(place, each, if_free) for each in decisions)
+    return [next(rulings) if each else CLEAN for each in files]
+
+
+async def _decide_in_place(
+    watch: Watch, files: Sequence[Sequence[str]], remaining_s: Callable[[], float]
+) -> list[Ruling]:
+    def may_commit() -> bool:
+        return remaining_s() > 0 and watch.is_usable() and not watch.find_reason_not_to_delete()
+
+    place = watch.place
+    try:
+        tables = await call_database(_prepare_decision(watch), _limit_s(remaining_s))
+    except RowsUnknownError as error:
+        return [wait_for(place, str(error))] * len(files)
+    if not may_commit():
+        reason = watch.find_reason_not_to_delete() or "the claim has run out, or the leader or its handlers changed"
+        return [wait_for(place, reason)] * len(files)
+    try:
+        decisions = await call_database(watch.database.decide(files, tables, may_commit), _limit_s(remaining_s))
+    except RowsUnknownError as error:
+        return [wait_for(place, str(error), has_changed_rows=error.may_have_committed)] * len(files)
+    if_free = Ruling(Course.CLEAN, has_changed_rows=True)
+    return [_to_ruling(place, each, if_free) for each in decisions]
+
+
+async def _prepare_decision(watch: Watch) -> str:
+    tables = await watch.get_tables()
+    await watch.take_sample()
+    return tables
+
+
+def _limit_s(remaining_s: Callable[[], float]) -> float:
+    """Return the timeout of a call under a claim, which leaves time to delete and to report."""
+    return min(QUESTION_S_MAX, remaining_s() / 2)
+
+
+def _to_ruling(place: Place, decision: Decision, if_free: Ruling) -> Ruling:
+    if decision.answer is Answer.HELD:
+        return Ruling(Course.FORGET, _describe_holding(decision.holding))
+    return if_free if decision.answer is Answer.FREE else wait_for(place, decision.problem or BUSY)
+
+
+def _describe_holding(holding: Holding) -> str:
+    if holding.columns:
+        return f"a row refers to the file in {', '.join(holding.columns)}"
+    if holding.is_excepted:
+        return "the option `except` of its place covers the file"
+    return "a row that was deleted or changed holds the file until its undo window ends"
