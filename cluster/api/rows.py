@@ -149,6 +149,8 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, undo_u
     """Return a clause that says what holds the file, and what becomes of it."""
     if presence is Presence.ABSENT and holding.is_held:
         return f"{describe_file(subject, holding, Presence.UNKNOWN, undo_until_wall_ms)}; but the file does not exist"
+    if presence is Presence.FILE and holding.is_held and subject.was_cleaned:
+        return f"the file exists again, and {describe_file(subject, holding, Presence.UNKNOWN, undo_until_wall_ms)}"
     columns = " and ".join(holding.columns)
     if subject.tracking is Tracking.KEPT:
         rows = f"a row refers to it in {columns}" if columns else "no row holds it"
@@ -188,7 +190,7 @@ def _describe_entry(subject: Subject, holding: Holding, undo_until_wall_ms: int)
     cleaned = "it is cleaned" if subject.tracking is Tracking.UNTRACKED else "it is cleaned once it is not in use"
     if holding.undo_left_ms:
         return f"a deleted or changed row holds it: {window}, and then {cleaned}"
-    return f"its row was deleted or changed, and {window}, so {cleaned}"
+    return f"its row was deleted or changed, and {window}, so now {cleaned}"
 
 
 def _describe_file_without_holder(subject: Subject, holding: Holding, presence: Presence) -> str:

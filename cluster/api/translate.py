@@ -25,6 +25,7 @@ from garbagetruck.cluster.machine.expectations import copy_as_if_released
 from garbagetruck.cluster.machine.model import (
     KEPT,
     AnswerKind,
+    Cause,
     CleanupOutcome,
     CleanupSpec,
     EndReason,
@@ -706,6 +707,8 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
         return since + kept
     if resource.only_protects:
         return f"{'held' if resource.holds else 'no longer in use'}; {ONLY_PROTECTS}"
+    if resource.why is not None and resource.why.cause is Cause.DROPPED and not story.ended_leases:
+        since += ", because its row was deleted or changed, and the undo window is over"
     if resource.moved_away and resource.kept_as:
         since = f"keep_as has moved it away, and its old name has been {since}"
     if resource.steps is not None and resource.steps.done:
