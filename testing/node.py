@@ -36,6 +36,7 @@ from garbagetruck.testing.files import PlainFiles
 from garbagetruck.testing.handlers import AnyHandlers, CallTest, build_function_handler_registration
 from garbagetruck.testing.messages import ClusterError
 from garbagetruck.testing.process import HOST
+from garbagetruck.testing.rows import Rows, anchor_places
 from garbagetruck.testing.skipping import Skip, SkippingClock, SkippingMachine, Time
 from garbagetruck.testing.temporary import Folders
 from garbagetruck.testing.throwaway import NoNetwork, UnsyncedDisk
@@ -90,6 +91,7 @@ class TestNode(Node):
         super().__init__(self._load_settings({}, {}), identity, self._build_world(folder, on_fatal), Tuning())
         assert isinstance(self.core.machine, SkippingMachine)
         self.machine = self.core.machine
+        self._rows = Rows(self)
         self.worker_calls = _AnyWorker(self.worker_calls, self._handlers)
 
     def _load_settings(self, tables: Mapping[str, Any], environ: Mapping[str, str]) -> NodeSettings:
@@ -151,6 +153,10 @@ class TestNode(Node):
         A test changes its handlers on purpose, and has no operator to approve the change.
         """
 
+    @override
+    def _watch_places(self) -> None:
+        """Run nothing in the background, because files must go only during `advance`. See `Rows`."""
+
     async def set_api_port_open(self, *, is_open: bool) -> None:
         if is_open and self._api is None:
             self._api = build_api_server(self)
@@ -170,7 +176,8 @@ class TestNode(Node):
         self.machine.silent |= request.silent_sessions
         for name, per_host in request.workers.items():
             self._handlers.register_worker_handler(name, per_host=per_host)
-        await Skip(self, self.machine, self._time, request.workers).run(request.duration_ms)
+        self._rows.require_usable_places()
+        await Skip(self, self.machine, self._time, request.workers, self._rows).run(request.duration_ms)
 
     def crash(self, holder: str | None) -> None:
         """Stop keeping this holder's sessions alive, or all sessions if `holder` is None.
@@ -196,7 +203,7 @@ class TestNode(Node):
         given = request.tables
         if request.file is not None:
             given = read_handlers_file(Path(request.file), has_file_handler=False)
-        tables = self._tables | dict(given)
+        tables = self._tables | anchor_places(given, self.root)
         settings = self._load_settings(tables, os.environ).handlers.values()
         new_handlers = [
             build_function_handler_registration(each, self._call_function_in_test_process)
@@ -222,6 +229,7 @@ class TestNode(Node):
                 )
         await self._handlers.add_or_replace(new_handlers)
         self._tables = tables
+        await self._rows.adopt_places()
 
 
 class _AnyWorker(WorkerCalls):

@@ -19,6 +19,7 @@ from garbagetruck.cluster.machine.model import EventType, Resource
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.testing.messages import Attempt, ClusterError
+from garbagetruck.testing.rows import Rows
 
 ROUNDING_MS = 10
 """A deadline up to this many milliseconds after the end of an `advance` is still processed by that `advance`.
@@ -161,7 +162,10 @@ class Skip:
     process.
     """
 
-    def __init__(self, node: NodeParts, machine: SkippingMachine, time: Time, own_workers: Collection[str]) -> None:
+    def __init__(
+        self, node: NodeParts, machine: SkippingMachine, time: Time, own_workers: Collection[str], rows: Rows
+    ) -> None:
+        self._rows = rows
         self._own_workers = own_workers
         self._node = node
         self._machine = machine
@@ -174,24 +178,26 @@ class Skip:
         time = self._time
         end_ms = time.skipped_ms + duration_ms
         machine.until_ms = end_ms
+        row_stops_ms = self._rows.list_stops_ms(time.skipped_ms, end_ms)
         try:
             wait_ms = WAIT_MS_MIN
             while True:
                 seen = machine.event_index
                 await self._run_due_work()
                 wait_ms = WAIT_MS_MIN if machine.event_index > seen else 2 * wait_ms
-                next_ms = self._next_stop_ms(end_ms, wait_ms)
+                next_ms = self._next_stop_ms(end_ms, wait_ms, row_stops_ms)
                 if next_ms is None:
                     return
+                await self._rows.pass_time(next_ms - time.skipped_ms)
                 time.skipped_ms = next_ms
         finally:
             machine.until_ms = None
 
-    def _next_stop_ms(self, end_ms: int, wait_ms: int) -> int | None:
+    def _next_stop_ms(self, end_ms: int, wait_ms: int, row_stops_ms: Collection[int]) -> int | None:
         """Return the cluster time to jump to next, or None if this `advance` is complete."""
         now_ms = self._time.skipped_ms
         deadline_ms = self._machine.first_deadline_ms(end_ms + ROUNDING_MS)
-        stops = [end_ms]
+        stops = [end_ms, *row_stops_ms]
         if deadline_ms is not None and deadline_ms <= end_ms + ROUNDING_MS:
             stops.append(max(deadline_ms, now_ms + 1))
         stops += [
@@ -210,6 +216,7 @@ class Skip:
             await queue.probe()
             if machine.has_sweep_backlog():
                 continue
+            await self._node.references.catch_up()
             await self._wait_for_workers()
             await self._node.executor.run_until_idle()
             if not machine.has_sweep_backlog():

@@ -29,6 +29,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.following import FilesVersion, fingerprint_files
 from garbagetruck.base.printing import truncate_message
 from garbagetruck.base.reasons import WarningReason, get_warning_reason
+from garbagetruck.cluster.cleanup.references.checks import find_place_problems
 from garbagetruck.cluster.cleanup.registry import RETRY_S_MAX, RETRY_S_MIN, HandlerRegistry, Registered
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import LoadedSettings
@@ -163,6 +164,8 @@ class HandlerReloader:
                 return None
             settings = replace(self._at_start.settings, handlers=handlers)
             wanted = await self._run_blocking(partial(self._make_registry, settings))
+            if not only:  # a problem of a place must not keep a rotated secret from being read
+                await self._run_blocking(partial(_require_valid_places, wanted))
             versions = await self._run_blocking(partial(_read_watched_file_versions, wanted.handlers))
             if await self._run_blocking(read_versions) != found:
                 return _ChangedMeanwhile()
@@ -234,6 +237,12 @@ class HandlerReloader:
             after = page.next_after
             if not after:
                 return
+
+
+def _require_valid_places(wanted: HandlerRegistry) -> None:
+    """Raise `HandlerSettingsError` if a place whose files rows hold is declared wrongly. Does blocking I/O."""
+    for problem in find_place_problems(wanted):
+        raise problem
 
 
 def _read_file_versions(loaded: LoadedSettings, running: Sequence[Registered]) -> object:

@@ -32,6 +32,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.children import python
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.printing import printable
+from garbagetruck.cluster.cleanup.references.checks import check_places
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import list_settings, load_settings
 from garbagetruck.cluster.handlers.file.handler import list_configured_root_paths
@@ -141,6 +142,7 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
                 if options.fresh:  # the earlier `up` may have been killed before it could release its roots
                     _release_file_roots(cluster.nodes[0])
                 greeting = layout.write_node_configs(cluster, options, storage)
+                _require_valid_places(cluster.nodes[0])
                 supervisor = Supervisor(
                     cluster,
                     restart=options.restart,
@@ -156,6 +158,14 @@ def up(options: UpOptions, *, new_cluster_id: str, out: TextIO | None = None, er
     except UpError as error:
         print(_format_for_terminal(str(error)), file=err)
         return EXIT_USAGE if isinstance(error, UpUsageError) else EXIT_FAILED
+
+
+def _require_valid_places(node: LocalNode) -> None:
+    """Raise `UpError` if a place whose files rows hold is declared wrongly. A node would start, and clean nothing."""
+    with contextlib.suppress(SettingsError):  # the nodes report that
+        settings = load_settings(node.config, build_node_environment(os.environ)).settings
+        if problems := check_places(settings.handlers, look=False):
+            raise UpError("\n".join(map(str, problems)))
 
 
 def _release_file_roots(node: LocalNode) -> None:

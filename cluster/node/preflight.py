@@ -26,7 +26,8 @@ from garbagetruck.cluster.backup.storage_setup import (
     history_warnings,
     open_storage,
 )
-from garbagetruck.cluster.cleanup.adapters import check_handlers, list_configured_stores
+from garbagetruck.cluster.cleanup.adapters import check_handlers, list_configured_stores, to_config_problem
+from garbagetruck.cluster.cleanup.references.checks import check_places
 from garbagetruck.cluster.config.checks import (
     Problem,
     SettingsError,
@@ -78,6 +79,7 @@ def check_configuration(
         *problems,
         *check_incarnation(loaded, warn=warn),
         *check_handlers(settings.handlers, data_dir=settings.node.data_dir, cluster_id=settings.cluster.id),
+        *map(to_config_problem, check_places(settings.handlers, look=True)),
     ]
 
 

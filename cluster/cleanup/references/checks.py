@@ -16,13 +16,29 @@ from garbagetruck.cluster.cleanup.references.locating import Located, NoTargetEr
 from garbagetruck.cluster.cleanup.references.places import HasReferences, list_declarations, list_roots
 from garbagetruck.cluster.cleanup.references.sample import SAMPLE_ROWS, Observe, WrongPlaceError, verify_sample
 from garbagetruck.cluster.cleanup.references.watch import call_database
-from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered, build_registry
 from garbagetruck.cluster.handlers import AttemptError
+from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED
 from garbagetruck.cluster.handlers.references import RowsUnknownError
-from garbagetruck.cluster.handlers.settings import HandlerSettingsError
+from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 
 _FILE = "file:"
+
+
+def check_places(handlers: Mapping[str, HandlerSettings], *, look: bool) -> list[HandlerSettingsError]:
+    """Return what is wrong with the places that these handlers declare. With `look`, also sample their rows.
+
+    Nothing is returned while the options of a handler are invalid, because its roots are then unknown.
+    """
+    if not any(each.kind == "sql" and "references" in each.options for each in handlers.values()):
+        return []
+    faults: list[HandlerSettingsError] = []
+    registry = build_registry(handlers.values(), run_blocking=run_directly, faults=faults)
+    if faults:
+        return []
+    problems = [*find_place_problems(registry)]
+    return problems or ([*_find_sample_problems(registry)] if look else [])
 
 
 def find_place_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsError]:
@@ -39,7 +55,7 @@ def find_place_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsEr
             yield _build_error(second, problem, "only one declaration can decide about a file; give each its own place")
 
 
-def find_sample_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsError]:
+def _find_sample_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsError]:
     """Yield a problem for each place whose rows name no existing file. The handlers must not be started.
 
     A database or store that cannot be reached is no problem here, because its handler's own check reports that.

@@ -167,12 +167,15 @@ class NodeReferences:
         async with asyncio.TaskGroup() as group:
             while True:
                 self._places.handlers_changed.clear()
-                keys = [(each.handler, each.name) for each, _ in list_declarations(self._registry.handlers)]
+                keys = self._list_keys()
                 for key in [each for each in tasks if each not in keys]:
                     tasks.pop(key).cancel()
                     self._forget(key)
                 tasks |= {key: group.create_task(self._serve(key)) for key in keys if key not in tasks}
                 await self._places.handlers_changed.wait()
+
+    def _list_keys(self) -> list[PlaceKey]:
+        return [(each.handler, each.name) for each, _ in list_declarations(self._registry.handlers)]
 
     async def _serve(self, key: PlaceKey) -> None:
         holds = Holds(key, places=self._places, machine=self._machine, gateway=self._gateway, draw_id=self._draw_id)
@@ -275,20 +278,32 @@ class NodeReferences:
 
     # -- For the cluster of applications' tests, which runs nothing in the background ---------------------------------
 
+    async def follow_links(self) -> None:
+        for key in self._list_keys():
+            await self._follow_links(key)
+
+    async def record_all(self) -> None:
+        for key in self._list_keys():
+            await self._record(key)
+
     async def catch_up(self) -> None:
         """Do now, and to its end, what `run` would do for each declaration."""
-        for key in [each.key for each in self._places.list_all() if each.declaration]:
-            await self._follow_links(key)
-            await self._record(key)
+        await self.follow_links()
+        await self.record_all()
+        for key in self._list_keys():
             handover = self._find_handover(key)
             if handover is not None and await self._review(handover.watch):
                 await self._hand_over(handover, float("inf"))
 
-    async def age(self, by_ms: int) -> None:
-        """Make the entries and tombstones of each declaration older. Raises `RowsUnavailable`."""
-        for key in [each.key for each in self._places.list_all() if each.declaration]:
-            with _as_unavailable(key[0]):
-                await call_database(self._get_database(key).age(by_ms))
+    def list_configuration_problems(self) -> list[tuple[str, str]]:
+        """Return (label, problem) for each declaration that matches no single store, or cannot be recorded."""
+        unusable = (each for each in self._places.list_all() if each.site is None or each.recorded is None)
+        return [(each.label, each.problem) for each in unusable]
+
+    async def age(self, handler: str, name: str, by_ms: int) -> None:
+        """Make the entries and tombstones of a declaration older. Raises `RowsUnavailable`."""
+        with _as_unavailable(handler):
+            await call_database(self._get_database((handler, name)).age(by_ms), REVIEW_S_MAX)
 
 
 def _note_handover_problem(watch: Watch, reason: str) -> None:

@@ -1,3 +1,5 @@
+"""A place in a folder, its rows, and a leader that knows them."""
+
 import pytest
 
 from tests.unit.cleanup.references.stage import MemoryRows, RowsHandler, declare, register, register_files, staged
