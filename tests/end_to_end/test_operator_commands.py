@@ -3,6 +3,7 @@
 Both are collected from their text. A page's commands are tried one by one here; its own test checks what they do.
 """
 
+import asyncio
 import contextlib
 import json
 import re
@@ -21,6 +22,7 @@ from tests.cluster_fixtures import advised
 from tests.cluster_fixtures.advised import COMMANDS, PAGES
 from tests.cluster_fixtures.initialized import production
 from tests.cluster_fixtures.pages import blocks
+from tests.support.references import create_database, postgres_server
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
@@ -219,8 +221,10 @@ UNSTAGED = [
     "namespace set default",
     "resource hold uploads/42 --for 1d --reason later",
     "resource import garbage.jsonl --ttl 7d",
+    "scan --folder /srv/uploads --cleanup 'file:path={path}'",
     "snapshot list",
     "snapshot save copy.snapshot",
+    "status -o json",
 ]
 
 
@@ -394,6 +398,37 @@ def moved_root(operator):
     operator.run("garbagetruck lease list --resource second -o name | xargs garbagetruck lease release")
     operator.follow(operator.until_told("a target has moved"), "--retarget")
     until_gone(root.with_name("new") / "second")
+
+
+@follows("handler list", "handler approve", "handler accept")
+def deleted_rows(operator):
+    site = operator.site
+    (place := site.root / "photos").mkdir()
+    photos = {"place": f"{place}/", "prefix": "", "columns": ["photos.key"], "undo_window": "1s", "rows_max": 2}
+    with postgres_server() as server:
+        database = asyncio.run(create_database(server, {"photos": photos}))
+        without_rows = (site.folder / "cluster.toml").read_text()
+        (site.folder / "cluster.toml").write_text(without_rows + database.handler_toml(site.desk))
+        site.send()
+        *deleted, saved, leased = files = [place / f"{number}.jpg" for number in range(7)]
+        for each in files:
+            each.touch()
+            database.run("INSERT INTO photos (key) VALUES ($1)", each.name)
+        database.run("DELETE FROM photos WHERE key < $1", saved.name)
+        said = operator.until_told("the files of 5 values are not deleted")
+        assert "needs an approval" in operator.follow(said, "handler list")
+        assert all(each.exists() for each in files)
+        assert "Approved 5 values" in operator.follow(said, "handler approve")
+        until_gone(*deleted)
+
+        lease = operator.app.acquire("leased", ttl="1h", cleanup=f"file:path={leased}")
+        (site.folder / "cluster.toml").write_text(without_rows)
+        site.send()
+        assert "and kept 1 resource" in operator.follow(operator.until_told("no node has that"), "handler accept")
+    operator.app.release(lease)
+    until(lambda: not any(operator.app.resources.list()))
+    assert (saved.exists(), leased.exists(), operator.outcome(f"{STATUS} --strict")[0]) == (True, True, 0)
+    assert '"method": "CleanupService.Approve", "grant": "admin"' in (site.desk / "node.log").read_text()
 
 
 @follows(
