@@ -173,8 +173,8 @@ class PlaceReport:
 
     def _describe_effect(self, node_id: str, place: PlaceFacts | RecordedPlace) -> str:
         if node_id == self._leader_id:
-            return f"nothing is deleted in {_name_place(place)}"
-        return f"nothing would be deleted in {_name_place(place)} if {node_id} became the leader"
+            return f"cleanups wait in {_name_place(place)}"
+        return f"cleanups would wait in {_name_place(place)} if {node_id} became the leader"
 
     def _describe_lack(self, node_id: str, place: RecordedPlace) -> str:
         who = f"the leader, {node_id}," if node_id == self._leader_id else node_id

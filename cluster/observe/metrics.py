@@ -22,6 +22,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from prometheus_client.registry import Collector
 from typing_extensions import override
 
+from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.guard import AccessFacts
@@ -289,25 +290,38 @@ def _collect_handler_metrics(status: NodeStatus) -> Iterable[Metric]:
 
 
 def _collect_place_metrics(status: NodeStatus) -> Iterable[Metric]:
-    # Followers do not ask the databases. A declaration whose place was changed has two places, and one series.
-    places = status.places if status.role is NodeRole.LEADER else ()
-    for kind, name, field, documentation in (
-        (GaugeMetricFamily, "blocked", "is_blocked", "whether nothing is deleted there, for whatever reason"),
-        (GaugeMetricFamily, "entries", "entries", "entries of dropped values that have not become orphans yet"),
-        (GaugeMetricFamily, "values_awaiting_approval", "excess_values", "dropped values that are beyond `rows_max`"),
+    labels = "handler", "place"
+    on_leader = status.places if status.role is NodeRole.LEADER else ()
+    for name, field, documentation in (
+        ("blocked", "is_blocked", "whether cleanups wait there for a reason that `status` gives"),
+        ("entries", "entries", "entries of dropped values that have not become orphans yet"),
+        ("values_awaiting_approval", "excess_values", "dropped values that are beyond `rows_max`"),
     ):
-        family = kind(
-            f"garbagetruck_place_{name}",
-            f"On the leader, by handler and place: {documentation}.",
-            labels=("handler", "place"),
+        gauge = GaugeMetricFamily(
+            f"garbagetruck_place_{name}", f"On the leader, by handler and place: {documentation}.", labels=labels
         )
-        values: dict[tuple[str, str], int] = {}
-        for each in places:
-            labels = each.handler, each.name
-            values[labels] = max(values.get(labels, 0), getattr(each, field))
-        for labels, value in values.items():
-            family.add_metric(labels, value)
-        yield family
+        for key, value in _read_by_declaration(on_leader, field).items():
+            gauge.add_metric(key, value)
+        yield gauge
+    for name, documentation in (
+        ("files_held", "Due cleanups that this node ended because rows hold their files"),
+        ("files_handed_over", "Files of dropped rows that this node made orphans"),
+    ):
+        counter = CounterMetricFamily(
+            f"garbagetruck_place_{name}", f"{documentation}, by handler and place.", labels=labels
+        )
+        for key, value in _read_by_declaration(status.places, name).items():
+            counter.add_metric(key, value)
+        yield counter
+
+
+def _read_by_declaration(places: Iterable[PlaceFacts], field: str) -> dict[tuple[str, str], int]:
+    """Return a field by (handler, name). A declaration whose place was changed has two places, but one series."""
+    values: dict[tuple[str, str], int] = {}
+    for each in places:
+        key = each.handler, each.name
+        values[key] = max(values.get(key, 0), getattr(each, field))
+    return values
 
 
 def _collect_outcome_metrics(machine: Machine) -> Iterable[Metric]:

@@ -150,6 +150,10 @@ class PlaceFacts:
     """The declaration's `undo_window`, or 0 if this node lacks the declaration."""
     namespace: str = ""
     """The declaration's `namespace`, or empty if this node lacks the declaration."""
+    files_held: int = 0
+    """How many due cleanups this node has ended, since it started, because rows hold their files."""
+    files_handed_over: int = 0
+    """How many files of dropped rows this node has made orphans since it started."""
 
     # Only the leader sets the remaining fields.
     entries: int = 0

@@ -211,7 +211,8 @@ class Gate:
                 if isinstance(outcome, Refused):
                     continue
                 failed.remove(resource.key)
-                if ruling.course is Course.FORGET:
+                if ruling.held_in is not None:
+                    self._places.files_held[ruling.held_in] += 1
                     _log.info("cleanup_referenced", namespace=namespace, resource=resource.name, because=ruling.reason)
         return failed
 
@@ -246,6 +247,7 @@ class Gate:
                 rulings = await questions.decide(claimed, self._watches, self._ledger, remaining_s)
         finally:
             lane.deciding -= len(claimed)
+        self._places.files_held.update(each.held_in for each in rulings if each.held_in is not None)
         return [self._schedule(lane, each.resource, ruling) for each, ruling in zip(claimed, rulings, strict=True)]
 
     @contextmanager

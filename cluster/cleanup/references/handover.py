@@ -130,6 +130,7 @@ class Handover:
             (refused if isinstance(outcome, Refused) else finished).append(drop)
             if isinstance(outcome, DroppedOrphaned):
                 self._orphans.add((operation.namespace, operation.resource))
+                self.watch.count_handed_over_file()
         return finished, refused
 
     def _is_leased(self, cleanup: CleanupSpec) -> bool:

@@ -9,6 +9,7 @@ This module performs no I/O. It does not deal with what a place's database says 
 """
 
 import asyncio
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, runtime_checkable
@@ -109,6 +110,10 @@ class Places:
         """The paths to which the symbolic links in a declared path lead, by that path."""
         self.unmatched_paths: tuple[str, ...] = ()
         """The declared paths that lie in no root as they are written, so that their links must be followed."""
+        self.files_held: Counter[PlaceKey] = Counter()
+        """How many due cleanups this node has ended because rows hold their files. It is only for the metrics."""
+        self.files_handed_over: Counter[PlaceKey] = Counter()
+        """Likewise, how many files of dropped rows this node has made orphans."""
         self.handlers_changed = asyncio.Event()
         registry.on_changed = self._note_changed_handlers
 

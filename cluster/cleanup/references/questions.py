@@ -168,7 +168,7 @@ def _limit_s(remaining_s: Callable[[], float]) -> float:
 
 def _to_ruling(place: Place, decision: Decision, if_free: Ruling) -> Ruling:
     if decision.answer is Answer.HELD:
-        return Ruling(Course.FORGET, _describe_holding(decision.holding))
+        return Ruling(Course.FORGET, _describe_holding(decision.holding), held_in=place.key)
     return if_free if decision.answer is Answer.FREE else wait_for(place, decision.problem or BUSY)
 
 

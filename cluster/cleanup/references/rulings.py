@@ -44,6 +44,8 @@ class Ruling:
     again_in_s: float | None = None
     has_changed_rows: bool = False
     """True if pending rows were deleted and tombstones written, or may have been."""
+    held_in: tuple[str, str] | None = None
+    """With FORGET: the key of the place whose rows hold the file."""
 
     def to_operation(self, resource: Resource) -> KeepCleanup | PostponeCleanup:
         """Return what to propose instead of a claim."""

@@ -121,6 +121,9 @@ class Watch:
         if isinstance(outcome, Refused):
             raise RowsUnknownError(outcome.message)
 
+    def count_handed_over_file(self) -> None:
+        self._places.files_handed_over[self.place.key] += 1
+
     def set_failure(self, failure: str) -> None:
         """Note why the database cannot be asked, or with "" that it can. Only a change is logged."""
         if failure and failure != self.failure:

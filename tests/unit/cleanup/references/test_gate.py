@@ -48,6 +48,7 @@ async def test_i19_file_of_a_row_stays_and_is_forgotten(stage, rows, photos):
     assert not isinstance(stage.find("held"), Resource)
     assert not stage.machine.is_kept(f"file:{held}")
     assert rows.tombstones == {"photos/free"}
+    assert stage.references.list_places()[0].files_held == 1
 
 
 async def test_i19_row_that_comes_after_the_first_question_holds_its_file(stage, rows, photos):
@@ -56,6 +57,7 @@ async def test_i19_row_that_comes_after_the_first_question_holds_its_file(stage,
     await stage.clean()
     assert late.exists()
     assert not isinstance(stage.find("late"), Resource)
+    assert stage.references.list_places()[0].files_held == 1
 
 
 async def test_cleanup_now_does_not_overrule_a_row(stage, rows, photos):

@@ -47,6 +47,7 @@ async def test_leased_file_blocks_no_other_and_a_kept_one_stays(stage, rows, dro
     await stage.clean()
     assert [each.exists() for each in (leased, kept, free)] == [True, True, False]
     assert rows.due == [*rows.deferred] == ["photos/leased"]
+    assert stage.references.list_places()[0].files_handed_over == 1
 
 
 async def test_entry_outlasts_a_failed_proposal(stage, rows, drop, monkeypatch):
