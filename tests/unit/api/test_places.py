@@ -25,9 +25,9 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import DroppedKept, DroppedOrphaned, Refused
 from garbagetruck.cluster.references import NoReferences, RowsUnavailable
 from tests.support.orphans import claim
+from tests.unit.api.buckets import DRAWN, Bucket, outcome
 from tests.unit.api.callers import Caller, grant, token
 from tests.unit.api.stand import closed, stand
-from tests.unit.api.test_temporary import DRAWN, Bucket, outcome
 
 PLACE = "s3://media/ours/photos/"
 TARGET = "s3:/media/media/ours/photos"

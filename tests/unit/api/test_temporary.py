@@ -14,11 +14,8 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.client.calls import keeps
 from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.cluster.api import tickets
-from garbagetruck.cluster.api.errors import invalid_parameters
-from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.s3.options import parse_location
 from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.model import CleanupSpec, HandlerStores, ReportResult, StoreRecord, Succession
+from garbagetruck.cluster.machine.model import HandlerStores, ReportResult, StoreRecord, Succession
 from garbagetruck.cluster.machine.operations import RecordStores, ReportCleanup
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.v1.cleanup_spec_pb2 import CleanupSpec as CleanupMessage
@@ -26,40 +23,16 @@ from garbagetruck.v1.temporary_pb2 import KeepRequest, Place
 from tests.support.integrity import state_of
 from tests.support.orphans import claim
 from tests.support.waiting import eventually
+from tests.unit.api.buckets import DRAWN, Bucket, outcome
 from tests.unit.api.callers import Caller, grant, token
-from tests.unit.api.stand import NODES, OnlyFiles, closed, stand
+from tests.unit.api.stand import NODES, closed, stand
 
-DRAWN = "gt0aaaaaaaaaaaaa"
 GRANTS = (
     grant("admin", "admin", holders=["*"], cleanups=["*"])
     + grant("tenant", "client", ["default"], resources=["s3://media/ours/"], cleanups=["s3:/media/media/ours/"])
     + grant("prefixed", "client", ["default"], resources=["app/"], cleanups=["s3:/media/media/ours/"])
     + grant("named", "client", ["default"], cleanups=["s3:/media/media/ours/"], handlers=["media"])
 )
-
-
-class Bucket(OnlyFiles):
-    """The handler `media`, with the real rules for keys."""
-
-    def __init__(self):
-        self.prefixes, self.objects = ["ours/", "theirs/", "secret/"], set()
-
-    def resolve_cleanup(self, handler, parameters):
-        try:
-            target = parse_location(parameters, {"media": self.prefixes}).target(handler)
-        except InvalidParametersError as error:
-            raise invalid_parameters(error.parameter, error.problem, error.remedy) from error
-        return CleanupSpec(handler, tuple(sorted(parameters.items())), target)
-
-    def has_handler(self, handler):
-        return bool(self.prefixes)
-
-    def temporary_roots(self):
-        roots = (TemporaryRoot(location="s3://media", parameters={}, prefix=each) for each in self.prefixes)
-        return [("media", each) for each in roots]
-
-    async def target_exists(self, handler, parameters):
-        return parameters.get("key") in self.objects
 
 
 @pytest.fixture
@@ -72,14 +45,6 @@ async def api(tmp_path, feature_level):
         truck = garbagetruck.connect(f"127.0.0.1:{built.port}", token=token("tenant"), timeout=10)
         built.second_tenant = await trucks.enter_async_context(truck)
         yield built
-
-
-async def outcome(block):
-    try:
-        async with block as thing:
-            return "leased" if thing.lease else "entered"
-    except garbagetruck.GarbageTruckError as error:
-        return f"{error.reason}: {error.message}"
 
 
 def is_kept(api, thing):

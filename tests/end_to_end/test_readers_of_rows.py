@@ -1,0 +1,271 @@
+"""What programs meet in a place whose files rows hold, with real nodes, PostgreSQL and released clients (I19)."""
+
+import asyncio
+import json
+import os
+import secrets
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+
+import pytest
+
+import garbagetruck
+from garbagetruck.client.records.overview import CleanupSettings
+from tests import programs
+from tests.cluster_fixtures.command_line import Line
+from tests.cluster_fixtures.local import STEADY, LocalCluster
+from tests.cluster_fixtures.releases import ROOT, code_of
+from tests.support.references import create_database, postgres_server
+from tests.support.waiting import until
+
+RELEASE = "bae022cc"
+# Each program opens one block, and calls a method for each line of its input. It answers with a line each time.
+PYTHON = """
+import json, sys, garbagetruck
+say = lambda value: print(json.dumps(value), flush=True)
+try:
+    with getattr(garbagetruck, sys.argv[1])(sys.argv[2], ttl=2) as thing:
+        say({"path": str(thing), "leased": thing.lease is not None})
+        for line in sys.stdin:
+            method, *arguments = json.loads(line)
+            say(getattr(thing, method)(*arguments))
+    say("ended")
+except garbagetruck.GarbageTruckError as error:
+    say({"error": error.reason or type(error).__name__, "message": error.message})
+"""
+NODE = """
+const [, client, call, named] = process.argv;
+const camel = (name) => name.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+const say = (value) => console.log(JSON.stringify(value ?? null));
+require(client)[camel(call)](named, { ttlMs: 2000 }, async (thing) => {
+  say({ path: String(thing), leased: thing.lease !== null });
+  for await (const line of require("node:readline").createInterface({ input: process.stdin })) {
+    const [method, ...given] = JSON.parse(line);
+    say(await thing[camel(method)](...given));
+  }
+}).then(() => say("ended"), (error) => say({ error: error.reason || error.kind, message: error.message }));
+"""
+
+
+class Site:
+    """A cluster whose root has the place `photos`, with its database."""
+
+    def __init__(self, cluster, database, truck):
+        self.cluster, self.database, self.truck = cluster, database, truck
+        self.place = cluster.files / "photos"
+
+    def add_photo(self):
+        """Return a file that only its row holds."""
+        path = self.place / f"100% #{secrets.token_hex(4)} (ü).jpg"
+        path.write_text("picture")
+        self.insert(path)
+        return path
+
+    def insert(self, path):
+        self.database.run("INSERT INTO photos (key) VALUES ($1)", str(path))
+
+    def delete(self, path):
+        self.database.run("DELETE FROM photos WHERE key = $1", str(path))
+
+    def assert_outlasts_its_row(self, path):
+        """Delete the row, and wait until the file of a row that was deleted later has gone."""
+        self.delete(path)
+        later = self.add_photo()
+        self.delete(later)
+        until(lambda: not later.exists())
+        assert path.exists()
+
+    def is_tracked(self, path):
+        try:
+            return self.truck.resources.get(str(path)).state != "cleaned"
+        except garbagetruck.ResourceNotFound:
+            return False
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("readers")
+    place = folder / "cluster/files/photos"
+    place.mkdir(parents=True)
+    references = {"photos": {"place": f"{place}/", "columns": ["photos.key"], "undo_window": "1s"}}
+    with postgres_server() as server:
+        database = asyncio.run(create_database(server, references))
+        handlers = folder / "handlers.toml"
+        handlers.write_text(database.handler_toml(folder))
+        with (
+            LocalCluster(folder / "cluster", environ=STEADY, handlers=handlers) as cluster,
+            garbagetruck.connect_sync(cluster.endpoints, timeout=30) as truck,
+        ):
+            asyncio.run(cluster.until_all_serve())
+            truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0, silence_wait_ms=0))
+            yield Site(cluster, database, truck)
+
+
+@pytest.fixture(scope="module")
+def released_code(tmp_path_factory):
+    return code_of(RELEASE, tmp_path_factory.mktemp(RELEASE))
+
+
+class Block:
+    def __init__(self, process):
+        self.process = process
+        self.entry = self._read()
+
+    def _read(self):
+        return json.loads(self.process.stdout.readline())
+
+    def call(self, *words):
+        print(json.dumps(words), file=self.process.stdin, flush=True)
+        return self._read()
+
+    def end(self):
+        self.process.stdin.close()
+        return self._read()
+
+
+LONG = pytest.mark.long
+
+
+@pytest.fixture(
+    params=["released python", pytest.param("released node", marks=LONG), pytest.param("python", marks=LONG)]
+)
+def block(request, site, released_code):
+    code = released_code if request.param.startswith("released") else ROOT
+    environ = os.environ | {"GARBAGETRUCK_ENDPOINTS": site.cluster.endpoints, "GARBAGETRUCK_TIMEOUT": "30s"}
+    if request.param.endswith("node"):
+        command = [programs.program("node"), "-e", NODE, str(code / "client/node")]
+        environ["NODE_PATH"] = str(programs.node_modules("node"))
+    else:
+        command = [sys.executable, "-c", PYTHON]
+        environ |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code)}
+
+    @contextmanager
+    def begin(call, named):
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen([*command, call, str(named)], env=environ, text=True, **pipes) as process:
+            try:
+                yield Block(process)
+            finally:
+                process.kill()
+
+    return begin
+
+
+def test_i19_reader_and_its_ticket_outlast_the_row(site, block):
+    path = site.add_photo()
+    with block("use", path) as reader:
+        assert reader.entry["leased"]
+        site.assert_outlasts_its_row(path)
+        ticket = reader.call("hand_over", "1h")
+        assert reader.end() == "ended"
+    with block("take_over", ticket) as receiver:
+        assert path.exists()
+        assert receiver.end() == "ended"
+    until(lambda: not path.exists())
+    for named in (path, ticket):
+        with block("use", named) as late:
+            assert late.entry["error"] == "GONE"
+
+
+def test_i19_keep_as_copies_out_of_a_place_and_an_old_ticket_still_works(site, block):
+    with block("temp_file", site.place) as writer:
+        path = site.place / writer.entry["path"]
+        site.insert(path)
+        writer.call("keep_as", f"{site.cluster.files}/{secrets.token_hex(4)}")
+        assert path.exists()
+        ticket = writer.call("hand_over", "1h")
+        assert writer.end() == "ended"
+    for _ in range(2):
+        with block("take_over", ticket) as receiver:
+            assert receiver.entry == {"path": str(path), "leased": True}
+            assert receiver.end() == "ended"
+        until(lambda: not site.is_tracked(path))
+    assert path.exists()
+
+
+def test_i19_place_has_no_temporary_or_leased_folder(site, block):
+    with block("temp_dir", site.place) as refused:
+        assert "use `temp_file` there" in refused.entry["message"]
+    folder = site.place / secrets.token_hex(4)
+    folder.mkdir()
+    with block("use", folder) as reader, site.truck.temp_file(folder):
+        assert not reader.entry["leased"]
+    with pytest.raises(garbagetruck.InvalidArgument, match="no folder in or around"):
+        site.truck.acquire("folder", ttl=10, cleanup=garbagetruck.Cleanup("file", path=str(site.place)))
+
+
+@LONG
+def test_i14_keeps_win_over_a_dropped_row(site, block):
+    path = site.add_photo()
+    with block("use", path) as reader:
+        assert reader.call("keep") is None
+        assert reader.end() == "ended"
+    site.assert_outlasts_its_row(path)
+    destination = site.place / secrets.token_hex(4)
+    with block("temp_file", site.place) as writer:
+        assert writer.call("keep_as", str(destination)) is None
+        assert writer.end() == "ended"
+    site.insert(destination)
+    site.assert_outlasts_its_row(destination)
+
+
+@LONG
+@pytest.mark.parametrize("call", ["use", "temp_file"])
+def test_i19_holder_comes_back_after_its_resource_was_forgotten(site, block, call):
+    with block(call, site.add_photo() if call == "use" else site.place) as holder:
+        path = site.place / holder.entry["path"]
+        site.insert(path)
+        generation = site.truck.resources.get(str(path)).generation
+        holder.process.send_signal(signal.SIGSTOP)
+        with suppress(garbagetruck.ResourceNotFound):  # The resource may go by itself.
+            until(lambda: not site.truck.resources.get(str(path)).leases)
+            site.truck.resources.forget(str(path), reason="as for a row", generation=generation)
+        holder.process.send_signal(signal.SIGCONT)
+        until(lambda: site.is_tracked(path))
+        ticket = holder.call("hand_over", "1h")
+        assert holder.end() == "ended"
+    with site.truck.take_over(ticket):
+        site.assert_outlasts_its_row(path)
+    until(lambda: not path.exists())
+
+
+def test_i19_hold_wins_over_a_dropped_row(site):
+    path = site.add_photo()
+    line = Line(site.cluster)
+    line("resource hold --reason lawsuit --hold-id case-7", str(path))
+    site.assert_outlasts_its_row(path)
+    line("resource unhold --yes", str(path), "case-7")
+    until(lambda: not path.exists())
+
+
+@LONG
+def test_i19_readers_race_with_the_handover(site):
+    """Each block sees its file to the end, and `Gone` is final."""
+    paths = [site.add_photo() for _ in range(30)]
+    endpoints = [node.api for node in site.cluster.nodes.values()]
+
+    def read(number):
+        blocks = 0
+        with garbagetruck.connect_sync(endpoints[number % 3], timeout=30) as truck:
+            left = list(paths)
+            while left:
+                path = secrets.choice(left)
+                try:
+                    with truck.use(path) as photo:
+                        assert photo.lease
+                        assert path.read_text() == "picture"
+                        blocks += 1
+                except garbagetruck.Gone:
+                    until(lambda path=path: not path.exists(), 10)
+                    assert not site.database.run("SELECT FROM photos WHERE key = $1", str(path))
+                    left.remove(path)
+        return blocks
+
+    with ThreadPoolExecutor(4) as pool:
+        reading = [pool.submit(read, number) for number in range(4)]
+        for path in paths:
+            site.delete(path)
+        assert all(each.result(timeout=240) for each in reading)
