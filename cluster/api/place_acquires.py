@@ -103,8 +103,10 @@ def _plan(call: Call, request: AnyAcquireRequest, operation: AcquireLease) -> _I
     if not row_files.can_be_protected(call, file, operation.resource):
         return _Item(operation, None)
     # A generation comes first as it was asked for, because only that form passes the limits as a comeback.
-    is_plain = operation.generation or call.node.machine.find_ownership(file.cleanup.target).is_kept
-    return _Item(operation, file, is_protection=not is_plain and _is_left_to_rows(call, operation))
+    if operation.generation or call.node.machine.find_ownership(file.cleanup.target).is_kept:
+        return _Item(operation, file)
+    # A lost lease may replace the resource that the backup has under this name.
+    return _Item(operation, file, is_protection=bool(operation.lost_generation) or _is_left_to_rows(call, operation))
 
 
 def _is_left_to_rows(call: Call, operation: AcquireLease) -> bool:

@@ -1,11 +1,14 @@
-"""A bucket for the API's tests, and the outcome of a real client's block on one of its objects."""
+"""A bucket for the API's tests, the outcome of a real client's block on one of its objects, and restores."""
 
 import garbagetruck
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.api.errors import invalid_parameters
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.s3.options import parse_location
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine import snapshot
+from garbagetruck.cluster.machine.model import CleanupSpec, Succession
+from garbagetruck.cluster.machine.restoring import begin_incarnation
+from tests.support.integrity import state_of
 from tests.unit.api.stand import OnlyFiles
 
 DRAWN = "gt0aaaaaaaaaaaaa"
@@ -41,3 +44,14 @@ async def outcome(block):
             return "leased" if thing.lease else "entered"
     except garbagetruck.GarbageTruckError as error:
         return f"{error.reason}: {error.message}"
+
+
+def restore(api, backup):
+    _, state = snapshot.read(backup)
+    begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
+    api.gateway.machine.restore(state)
+
+
+def backup_of(api):
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 1)
+    return list(snapshot.write(state_of(api.gateway.machine), 1, 1))

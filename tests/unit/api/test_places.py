@@ -25,7 +25,8 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import DroppedKept, DroppedOrphaned, Refused
 from garbagetruck.cluster.references import NoReferences, RowsUnavailable
 from tests.support.orphans import claim
-from tests.unit.api.buckets import DRAWN, Bucket, outcome
+from tests.support.waiting import eventually
+from tests.unit.api.buckets import DRAWN, Bucket, backup_of, outcome, restore
 from tests.unit.api.callers import Caller, grant, token
 from tests.unit.api.stand import closed, stand
 
@@ -297,9 +298,18 @@ async def test_holder_does_not_come_back_for_a_file_that_went(api):
     assert owner(api) is None
 
 
-async def test_i19_reader_protects_again_after_a_restore_has_lost_its_lease(api):
-    await Caller(api.channel, "reader").acquire(URL, lost_generation=77)
-    assert owner(api).only_protects
+@pytest.mark.parametrize("has_upload", [False, True], ids=["untracked", "upload"])
+async def test_i19_reader_protects_again_after_a_restore_has_lost_its_lease(api, has_upload):
+    backup = backup_of(api)
+    if has_upload:
+        await api.admin.release(await api.admin.acquire(URL, ttl=60, cleanup=garbagetruck.Cleanup("media", key=KEY)))
+        backup = backup_of(api)
+        forget(api, URL)
+    async with api.reader.use(URL, ttl=0.5):
+        restore(api, backup)
+        await eventually(lambda: getattr(api.gateway.machine.resource("default", URL), "leases", ()))
+        assert owner(api).only_protects
+    assert owner(api) is None
 
 
 async def test_reader_whose_lease_was_lost_gets_one_although_another_resource_has_the_file(api):

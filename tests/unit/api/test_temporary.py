@@ -14,16 +14,13 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.client.calls import keeps
 from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.cluster.api import tickets
-from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.model import HandlerStores, ReportResult, StoreRecord, Succession
+from garbagetruck.cluster.machine.model import HandlerStores, ReportResult, StoreRecord
 from garbagetruck.cluster.machine.operations import RecordStores, ReportCleanup
-from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.v1.cleanup_spec_pb2 import CleanupSpec as CleanupMessage
 from garbagetruck.v1.temporary_pb2 import KeepRequest, Place
-from tests.support.integrity import state_of
 from tests.support.orphans import claim
 from tests.support.waiting import eventually
-from tests.unit.api.buckets import DRAWN, Bucket, outcome
+from tests.unit.api.buckets import DRAWN, Bucket, backup_of, outcome, restore
 from tests.unit.api.callers import Caller, grant, token
 from tests.unit.api.stand import NODES, closed, stand
 
@@ -207,17 +204,6 @@ async def test_older_cluster_keeps_only_what_has_a_lease(api, caplog):
         await kept.keep()
         await untracked.keep()
     assert f"{untracked} has no lease and will not be deleted now, but no keep is recorded" in caplog.text
-
-
-def restore(api, backup):
-    _, state = snapshot.read(backup)
-    begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
-    api.gateway.machine.restore(state)
-
-
-def backup_of(api):
-    api.gateway.apply(at_ms=api.gateway.clock_ms + 1)
-    return list(snapshot.write(state_of(api.gateway.machine), 1, 1))
 
 
 async def test_i14_client_repeats_the_keeps_that_a_backup_lacks(api):
