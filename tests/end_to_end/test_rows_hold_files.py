@@ -105,10 +105,18 @@ async def test_i19_leader_of_the_last_release_deletes_no_file_of_a_row(tmp_path,
     (tmp_path / "release").mkdir()
     old = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code_of("bae022cc", tmp_path / "release"))}
 
+    upgraded = set()
+
+    def list_upgraded(status):
+        return {each.id for each in status.nodes if each.version == garbagetruck.__version__}
+
     async def upgrade(node_id):
         await cluster.drain(node_id)
         cluster.serve(node_id, PYTHONPATH=str(ROOT), GARBAGETRUCK_CLEANUP_HANDLERS_FILE=str(handlers))
-        await cluster.until_all_serve()
+        upgraded.add(node_id)
+        for each in cluster.nodes:
+            await cluster.until_status(each, lambda status: list_upgraded(status) == upgraded)
+        await eventually(lambda: sum(each["event"] == "ready" for each in cluster.log_of(node_id)) == 2)
 
     with LocalCluster(tmp_path / "cluster", environ=STEADY | old) as cluster:
         await upgrade("n1")

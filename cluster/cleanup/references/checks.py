@@ -118,14 +118,11 @@ def _locate(declaration: Declaration, registry: HandlerRegistry) -> Located:
 
 
 def _check_folders(declaration: Declaration, site: Site) -> Iterator[HandlerSettingsError]:
-    """Yield a problem if the way from the root to the place has a link, or a worker's root."""
+    """Yield a problem if there is a worker's root on the way from the nodes' root to the place."""
     folder = Path(site.root.real)
     for name in Path(site.folder).parts:
         folder /= name
-        if os.path.islink(folder):  # noqa: PTH114 - this raises no error for a folder that cannot be read
-            problem = f"{declaration.place} leads through the symbolic link {folder}, which no cleanup follows"
-            yield _build_error(declaration, problem, "write the real path")
-        elif os.path.exists(folder / HANDLER_FILE):  # noqa: PTH110 - likewise
+        if os.path.exists(folder / HANDLER_FILE):  # noqa: PTH110 - this raises no error if it cannot be read
             problem = f"{declaration.place} is in the worker's root {folder}, whose files rows cannot hold"
             yield _build_error(declaration, problem, "name a folder that only the nodes clean")
 

@@ -90,9 +90,10 @@ class Handover:
         namespace = self._machine.namespace(self._declaration.namespace)
         quota = 0 if namespace is None else namespace.limits.resources_max
         orphans_max = min(ORPHANS_MAX, max(1, int(quota * QUOTA_SHARE)))
+        free = quota - self._machine.usage(self._declaration.namespace).resources
         if len(self._orphans) + BATCH_MAX > orphans_max:
             self._orphans = {key for key in self._orphans if self._is_waiting(self._machine.resource(*key))}
-        return max(0, min(BATCH_MAX, orphans_max - len(self._orphans)))
+        return max(0, min(BATCH_MAX, orphans_max - len(self._orphans), free))
 
     async def _find_orphans(self) -> set[ResourceKey]:
         found: set[ResourceKey] = set()

@@ -10,6 +10,7 @@ from garbagetruck.cluster.store_comparison import Sights
 def trace_route(place: str, stores: Sights) -> Route:
     """Return the paths to which the place's links lead, until one of them lies in a root of `stores`."""
     paths = Spellings(stores).trace_symlinks(place.rstrip("/"))[1:]
+    real = f"{os.path.realpath(place)}/"
     if "" in paths:
-        return Route((f"{os.path.realpath(place)}/",), is_safe=False)
-    return Route(tuple(f"{each}/" for each in paths))
+        return Route((real,), real, is_safe=False)
+    return Route(tuple(f"{each}/" for each in paths), real)

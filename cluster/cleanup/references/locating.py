@@ -27,6 +27,8 @@ class Route:
     """The paths to which the symbolic links in the path of a place lead, one link after the other."""
 
     paths: tuple[str, ...]
+    real: str
+    """The place's path with all links resolved, including those within a root."""
     is_safe: bool = True
     """False if another user could change one of the links, and so choose which files are deleted."""
 
@@ -58,7 +60,6 @@ class Located:
     problem: str = ""
     """What is wrong with the place, as a sentence about it."""
     remedy: str = ""
-    matches_nothing: bool = False
 
 
 def locate(place: str, route: Route | None, roots: Roots, derive: DeriveTarget) -> Located:
@@ -68,10 +69,16 @@ def locate(place: str, route: Route | None, roots: Roots, derive: DeriveTarget) 
         if not (covering or inner):
             continue
         located = _choose_site(place, covering, inner, derive)
-        if spelling == place or route is None or route.is_safe:
+        if route is None:
             return located
-        problem = f"{place} leads through a symbolic link that another user could change"
-        return Located(guarded=located.guarded, problem=problem, remedy="write the real path")
+        if spelling != place and not route.is_safe:
+            problem = f"{place} leads through a symbolic link that another user could change"
+        elif (site := located.site) and site.root.real and route.real != f"{site.root.real}/{site.folder}":
+            problem = f"{place} leads through a symbolic link within its root, which no cleanup follows"
+        else:
+            return located
+        guarded = (*located.guarded, *locate(route.real, None, roots, derive).guarded)
+        return Located(guarded=guarded, problem=problem, remedy="write the real path")
     return _describe_unmatched(place, roots)
 
 
@@ -145,4 +152,4 @@ def _describe_unmatched(place: str, roots: Roots) -> Located:
     else:
         problem = f"{place} is in no bucket that a handler cleans"
         remedy = "add a handler for the bucket, or correct the place"
-    return Located(problem=problem, remedy=remedy, matches_nothing=True)
+    return Located(problem=problem, remedy=remedy)

@@ -108,8 +108,6 @@ class Places:
         self._built_from: object = None
         self._routes: dict[str, Route] = {}
         """The paths to which the symbolic links in a declared path lead, by that path."""
-        self.unmatched_paths: tuple[str, ...] = ()
-        """The declared paths that lie in no root as they are written, so that their links must be followed."""
         self.files_held: Counter[PlaceKey] = Counter()
         """How many due cleanups this node has ended because rows hold their files. It is only for the metrics."""
         self.files_handed_over: Counter[PlaceKey] = Counter()
@@ -137,7 +135,7 @@ class Places:
         return now is not None and not now.problem and now.database is place.database and now.target == place.target
 
     def set_route(self, path: str, route: Route) -> None:
-        """Note the paths to which the symbolic links in one of `unmatched_paths` lead."""
+        """Note the paths to which the symbolic links in a declared path lead."""
         if self._routes.get(path) != route:
             self._routes[path] = route
             self._built_from = None
@@ -155,7 +153,6 @@ class Places:
 
     def _build_places(self) -> tuple[Place, ...]:
         recorded = {each.target: each for each in self._machine.recorded_places()}
-        self.unmatched_paths = ()
         places = []
         for declaration, handler in list_declarations(self._registry.handlers):
             place = self._build_declared_place(declaration, handler.row_databases.get(declaration.name))
@@ -183,14 +180,12 @@ class Places:
         )
 
     def _locate(self, location: str) -> Located:
-        roots = list_roots(self._registry.handlers)
-        located = locate(location, None, roots, self._derive_target)
-        if not (located.matches_nothing and location.startswith("/")):
-            return located
-        self.unmatched_paths += (location,)
-        if location in self._routes:
-            return locate(location, self._routes[location], roots, self._derive_target)
-        return replace(located, guarded=(_EVERY_FILE,))  # a symbolic link may lead into any root
+        route = self._routes.get(location)
+        located = locate(location, route, list_roots(self._registry.handlers), self._derive_target)
+        if route is None and location.startswith("/") and not located.guarded:
+            # Until its symbolic links are followed, the path may lead into any root.
+            return replace(located, guarded=(_EVERY_FILE,))
+        return located
 
     def _find_problem(self, place: Place, places: Sequence[Place]) -> str:
         """Return why this node cannot clean in a place that it has located or that is recorded, or ""."""

@@ -29,11 +29,13 @@ from garbagetruck.cluster.references import RowsUnavailable
 LOOK_EVERY_S = 0.25
 """How often a node looks, in its own memory, whether it has something to do for a place."""
 TRACE_EVERY_S = 2.0
-REVIEW_EVERY_S = 1.0
+REVIEW_EVERY_S = 2.0
 """The least time between two reviews of a place's database."""
 REST_FACTOR = 4
 """After a slow review, the database is left alone for this many times as long as that took."""
 REST_S_MAX = 30.0
+WRONG_PLACE_REST_S = 10.0
+"""The least time between two reviews while no row names a file, because each then costs many requests to the store."""
 HANDOVER_S_MAX = 5.0
 """How long rounds of the handover follow each other before the next review."""
 
@@ -145,6 +147,8 @@ class NodeReferences:
             problem=place.problem,
             undo_window_ms=0 if declaration is None else declaration.undo_window_ms,
             namespace="" if declaration is None else declaration.namespace,
+            files_held=self._places.files_held[place.key],
+            files_handed_over=self._places.files_handed_over[place.key],
         )
         watch = self._watches.find(place) if self._leads() else None
         if watch is None:
@@ -194,7 +198,7 @@ class NodeReferences:
 
     async def _follow_links(self, key: PlaceKey) -> None:
         place = self._places.find_declared(key)
-        if place is not None and place.location in self._places.unmatched_paths:
+        if place is not None and place.location.startswith("/"):
             route = await self._run_blocking(partial(trace_route, place.location, self._registry.stores_by_handler))
             self._places.set_route(place.location, route)
 
@@ -225,6 +229,8 @@ class NodeReferences:
             began_s = loop.time()
             is_reviewed = await self._review(handover.watch)
             rest_s = min(max(REVIEW_EVERY_S, REST_FACTOR * (loop.time() - began_s)), REST_S_MAX)
+            if handover.watch.wrong_place:
+                rest_s = max(rest_s, WRONG_PLACE_REST_S)
             if not is_reviewed:
                 await asyncio.sleep(REVIEW_EVERY_S)
             elif not await self._hand_over(handover, max(rest_s, HANDOVER_S_MAX)):

@@ -70,6 +70,15 @@ async def test_place_behind_a_link_is_guarded_before_the_link_is_followed(tmp_pa
         assert (held.exists(), free.exists()) == (True, False)
 
 
+async def test_place_behind_a_link_within_its_root_guards_the_real_folder(tmp_path):
+    (tmp_path / "link").symlink_to(tmp_path / "real")
+    async with staged(register_files(tmp_path), declaring(tmp_path / "link/photos")) as stage:
+        inside, outside = stage.orphan(tmp_path / "real/photos/a"), stage.orphan(tmp_path / "real/b")
+        await stage.clean()
+        assert (inside.exists(), outside.exists()) == (True, False)
+        assert "write the real path" in stage.why_it_waits("a")
+
+
 async def test_place_that_matches_two_stores_guards_both():
     one, other = Bucket("one"), Bucket("other")
     async with staged(register("one", one), register("other", other), declaring("s3://media/photos")) as stage:
