@@ -170,9 +170,9 @@ class CleanupExecutor:
     @property
     def unknown_handlers(self) -> Mapping[str, int]:
         """The number of waiting cleanups for each handler that is not registered here. Empty unless this node leads."""
-        if self._leadership is None:
+        if self._leadership is None or not (waiting := self._ledger.waiting_counts()):
             return {}
-        return {name: count for name, count in self._ledger.waiting_counts().items() if not self._registry.find(name)}
+        return {name: count for name, count in waiting.items() if not self._registry.find(name)}
 
     @property
     def running(self) -> int:
@@ -333,13 +333,14 @@ class CleanupExecutor:
         leadership.idle = False
         if leadership.over or leadership.draining or not self._ledger.is_leading():
             return
-        self._log_unknown_handlers(leadership)
+        waiting = self._ledger.waiting_counts()
+        if waiting:
+            self._log_unknown_handlers(leadership)
         if len(self._resting) >= self._settings.resting_max:
             return
         running = self.running
-        waiting = self._ledger.waiting_counts()
         before = self._throttle_backlogs(leadership, waiting)
-        self._start_worker_attempts(leadership)
+        self._start_worker_attempts(leadership, waiting)
         if waiting and self._slots.free:
             self._start_local_attempts(leadership)
             leadership.idle = self.running == running
@@ -398,8 +399,8 @@ class CleanupExecutor:
             if self._slots.take(handler, ahead[handler]):
                 self._start_attempt(leadership, resource, registered, partial(self._slots.release, handler))
 
-    def _start_worker_attempts(self, leadership: _Leadership) -> None:
-        for handler in self._ledger.waiting_counts():
+    def _start_worker_attempts(self, leadership: _Leadership, waiting: Mapping[str, int]) -> None:
+        for handler in waiting:
             if (registered := self._registry.find(handler)) is not None:
                 for match in self._dispatcher.find_matches(registered, partial(self._pick_resources, handler)):
                     self._start_attempt(leadership, match.resource, match.registered, match.release)
@@ -473,15 +474,17 @@ class CleanupExecutor:
     # -- ends -------------------------------------------------------------------------------------------------
 
     def _on_attempt_ended(self, leadership: _Leadership, attempt: Attempt, then: Next) -> None:
-        started = self._started.pop(attempt)
-        if started.has_slot:
-            self._release_slot(started)
-            if (pace := self._paces.get(started.handler)) and then is Next.CLEANED:
+        key, handler, release, started_ns, has_slot = self._started.pop(attempt)
+        if has_slot:
+            release()
+            self._turns.record_end(handler, key[0])
+            self._adjust_running_count(handler, -1)
+            if (pace := self._paces.get(handler)) and then is Next.CLEANED:
                 now_ns = self._monotonic_ns()
-                pace.record_success(max(1, now_ns - started.at_ns) / NS_PER_S, now_ns / NS_PER_S)
+                pace.record_success(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
             elif pace:
                 pace.record_failure()
-        self._free_resource(leadership, started.key, then)
+        self._free_resource(leadership, key, then)
 
     def _give_up_slot(self, attempt: Attempt) -> None:
         """Let another cleanup have the attempt's slot. How the attempt ends then says nothing about its handler."""
@@ -491,13 +494,10 @@ class CleanupExecutor:
         registered = self._registry.find(started.handler)
         if registered is not None and not isinstance(registered.handler, WorkerHandler):  # a worker is still needed
             self._started[attempt] = started._replace(has_slot=False)
-            self._release_slot(started)
+            started.release()
+            self._turns.record_end(started.handler, started.key[0])
+            self._adjust_running_count(started.handler, -1)
             self._wake_dispatch_loop()
-
-    def _release_slot(self, started: _Started) -> None:
-        started.release()
-        self._turns.record_end(started.handler, started.key[0])
-        self._adjust_running_count(started.handler, -1)
 
     def _free_resource(self, leadership: _Leadership, key: ResourceKey, then: Next) -> None:
         """Allow new attempts for a resource, at once or after a delay."""
@@ -506,7 +506,8 @@ class CleanupExecutor:
             self._resting[key] = asyncio.get_running_loop().call_later(rest_s, self._end_retry_delay, key)
         else:
             self._busy.discard(key)
-        self._wake_dispatch_loop()
+        if self._leadership is not None:  # as `_wake_dispatch_loop` does; this runs for every attempt
+            self._leadership.wake.set()
 
     def _open_breaker_if_failing(self, handler: str) -> None:
         """Propose to open the handler's circuit breaker if too many of the handler's attempts fail."""

@@ -829,6 +829,10 @@ class Queries:
         """Return how many resources the end of this place would keep. This scans all resources."""
         return len(places.list_endangered_resources(self._state, target))
 
+    def follow_recorded_places(self) -> Mapping[str, RecordedPlace]:
+        """Return the recorded places by target, as a view that stays current until a snapshot replaces the state."""
+        return self._state.places.rows
+
     def find_place_of(self, target: str) -> RecordedPlace | None:
         """Return the nearest recorded place that contains `target`. A place does not contain itself."""
         return self._state.places.find_around(target)

@@ -265,7 +265,7 @@ class NodeParts:
         )
         core.leadership.add_observers(LeadershipLogger(), self.executor, self.membership)
         # Listeners are called in order. The digest check comes first, so that no listener acts on a diverged state.
-        first = (core.digests, core.leadership, core.defaults, self.ledger)
+        first = (core.digests, self.references, core.leadership, core.defaults, self.ledger)
         core.applier.add_listeners(
             *first, core.metrics.log, core.enrolment, core.directory, self.membership, self.memory
         )

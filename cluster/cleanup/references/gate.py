@@ -102,7 +102,7 @@ class Gate:
         """When each clearance ends, by the resource's generation and revision. The oldest comes first."""
 
     def has_places(self) -> bool:
-        return bool(self._places.list_all())
+        return self._places.has_declarations or bool(self._places.recorded)
 
     def find_lane(self, resource: Resource) -> LaneKey:
         """Return the places that have a say in the resource's cleanups. Most resources have none."""
@@ -120,9 +120,9 @@ class Gate:
 
     def sift(self, waiting: Mapping[str, Iterator[Resource]]) -> Mapping[str, Iterator[Resource]]:
         """Return the waiting resources that may get an attempt now. The gate takes the others as they are read."""
-        places = self._places.list_all()
-        if not places:
+        if not (self._places.has_declarations or self._places.recorded):
             return waiting
+        places = self._places.list_all()
         self._drop_old_clearances()
         return {namespace: self._sift_queue(queue, places) for namespace, queue in waiting.items()}
 

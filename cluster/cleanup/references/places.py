@@ -113,7 +113,14 @@ class Places:
         self.files_handed_over: Counter[PlaceKey] = Counter()
         """Likewise, how many files of dropped rows this node has made orphans."""
         self.handlers_changed = asyncio.Event()
+        self.has_declarations = any(list_declarations(registry.handlers))
+        self.recorded = machine.follow_recorded_places()
+        """With `has_declarations`, this tells frequent callers without any call that there is no place."""
         registry.on_changed = self._note_changed_handlers
+
+    def note_replaced_state(self) -> None:
+        """Follow the new state. This must be called whenever a snapshot has replaced the state."""
+        self.recorded = self._machine.follow_recorded_places()
 
     def list_all(self) -> tuple[Place, ...]:
         """Return every place. This is fast unless something has changed."""
@@ -149,6 +156,7 @@ class Places:
 
     def _note_changed_handlers(self) -> None:
         self._built_from = None
+        self.has_declarations = any(list_declarations(self._registry.handlers))
         self.handlers_changed.set()
 
     def _build_places(self) -> tuple[Place, ...]:

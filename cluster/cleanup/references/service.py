@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 
 import structlog
+from typing_extensions import override
 
 from garbagetruck.base.references import Excess, Holding, Outlook, PlaceFacts
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
@@ -25,6 +26,7 @@ from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.references import Review, RowDatabase, RowsUnknownError
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.references import RowsUnavailable
+from garbagetruck.cluster.replication.applier import ApplyListener
 
 LOOK_EVERY_S = 0.25
 """How often a node looks, in its own memory, whether it has something to do for a place."""
@@ -42,7 +44,7 @@ HANDOVER_S_MAX = 5.0
 _log = structlog.get_logger(__name__)
 
 
-class NodeReferences:
+class NodeReferences(ApplyListener):
     """Implements `References`. Runs on the node's main loop.
 
     `has_caught_up` returns True once the node's state is recent enough to know how each store's targets are spelled.
@@ -73,9 +75,15 @@ class NodeReferences:
         self._draw_id = draw_id
         self._handovers: dict[PlaceKey, Handover] = {}
 
+    @override
+    def on_restored(self) -> None:
+        self._places.note_replaced_state()
+
     # -- What the API sees ------------------------------------------------------------------------------------------
 
     def list_places(self) -> Sequence[PlaceFacts]:
+        if not (self._places.has_declarations or self._places.recorded):
+            return ()
         return tuple(map(self._describe, self._places.list_all()))
 
     def find_place_of(self, target: str) -> PlaceFacts | None:

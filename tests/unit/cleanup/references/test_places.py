@@ -7,7 +7,9 @@ from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.cleanup.references.checks import find_place_problems
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.references import RowsUnavailable
+from garbagetruck.cluster.replication.applier import Applier
 from garbagetruck.cluster.store_comparison import Comparison
+from tests.support.integrity import restored, state_of
 from tests.unit.cleanup.references.stage import (
     Bucket,
     MemoryRows,
@@ -39,6 +41,14 @@ async def test_api_finds_a_place_by_its_targets(stage, rows, photos):
     await stage.replace_handler("app", RowsHandler())
     with pytest.raises(RowsUnavailable, match="lacks the declaration"):
         await references.look_up([f"{target}/a"])
+
+
+async def test_i16_place_that_arrives_in_a_snapshot_is_known(stage):
+    async with staged() as other:
+        applier = Applier(machine=other.machine, monotonic_ns=lambda: 0, on_fatal=pytest.fail, meter=float, skip={})
+        applier.add_listeners(other.references)
+        applier.on_restored(state_of(restored(stage.machine)), 1)
+        assert [each.is_declared for each in other.references.list_places()] == [False]
 
 
 async def test_i16_place_follows_a_moved_root(tmp_path, rows, photos):
