@@ -115,7 +115,7 @@ def test_commands_follow_a_file_from_its_row_to_its_end(world, tmp_path):
     assert line.json("cleanup preview --within 6d")["places"][0]["files"] == 0
     assert line.json("cleanup preview --within 7d")["places"][0]["examples"] == [f"{world.store.top}photos/42.jpg"]
     line("namespace set default --grace-min 1h")
-    world.database.run(f"UPDATE {DROPPED} SET dropped_at = dropped_at - interval '7 days'", role=OWNER)  # noqa: S608
+    world.database.run(f"UPDATE {DROPPED} SET dropped_at = dropped_at - interval '7 days'", role=OWNER)
     until(lambda: "an orphan for" in explain(world, "42.jpg"))
     assert "because its row was deleted" in explain(world, "42.jpg")
     line("cleanup now --reason x --yes", f"{world.store.top}photos/42.jpg")
