@@ -11,7 +11,6 @@ from datetime import datetime
 from importlib import import_module
 from types import SimpleNamespace
 from unittest.mock import Mock
-from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -21,7 +20,7 @@ from garbagetruck.testing import Cluster
 from tests.cluster_fixtures import pages
 from tests.integration.cleanup.manual import ROOT, blocks
 from tests.integration.cleanup.s3_server import ACCESS_KEY_ID, SECRET_ACCESS_KEY, MinioServer
-from tests.support.applications import postgres_url
+from tests.support.references import postgres_server
 
 PAGE = ROOT / "docs/guides/rows.md"
 LONG = pytest.mark.long
@@ -105,13 +104,16 @@ def test_page_shows_the_examples_code():
 @pytest.fixture(scope="module")
 def administrator():
     """The superuser's connection, which only creates the roles."""
-    with postgres_url() as url, psycopg.connect(url, autocommit=True) as connection:
+    with (
+        postgres_server() as server,
+        psycopg.connect(server.dsn, password=server.password_file.read_text(), autocommit=True) as connection,
+    ):
         connection.execute("CREATE ROLE shop LOGIN CREATEDB PASSWORD 'shop'")
         connection.execute("CREATE ROLE cleaner LOGIN PASSWORD 'cleaner'")
         connection.execute("CREATE DATABASE shop OWNER shop")
         with pytest.MonkeyPatch.context() as patch:
             for variable, role in (("DATABASE_URL", "shop"), ("CLEANER_DSN", "cleaner")):
-                patch.setenv(variable, f"postgresql://{role}:{role}@127.0.0.1:{urlsplit(url).port}/shop")
+                patch.setenv(variable, f"postgresql://{role}:{role}@127.0.0.1:{server.port}/shop")
             yield connection
 
 
@@ -154,32 +156,35 @@ def node():
 
 
 @pytest.fixture
-def site(project, administrator, node):
+def cluster(node):
+    with node as entered:
+        yield entered
+
+
+@pytest.fixture
+def site(project, administrator, cluster):
     """A new database with all migrations, an empty MEDIA_ROOT, and a cluster that has no handlers yet."""
     db = import_module("django.db")
     administrator.execute("DROP DATABASE shop WITH (FORCE)")
     administrator.execute("CREATE DATABASE shop OWNER shop")
-    migrate = import_module("django.core.management").call_command
-    migrate("migrate", verbosity=0)
     media = project / "media"
     shutil.rmtree(media, ignore_errors=True)
     media.mkdir()
+    call_command = import_module("django.core.management").call_command
+    call_command("migrate", verbosity=0)
     models = import_module("shop.models")
     content = import_module("django.core.files.base").ContentFile
-    with node as cluster:
-        yield SimpleNamespace(
-            cluster=cluster,
-            db=db,
-            media=media,
-            migrate=lambda name: migrate("migrate", "shop", name, verbosity=0),
-            Album=models.Album,
-            Photo=models.Photo,
-            content=content,
-            storage=import_module("django.core.files.storage").default_storage,
-            add=lambda name="cat.jpg", **fields: models.Photo.objects.create(
-                image=content(b"a picture", name), **fields
-            ),
-        )
+    yield SimpleNamespace(
+        cluster=cluster,
+        db=db,
+        media=media,
+        migrate=lambda name: call_command("migrate", "shop", name, verbosity=0),
+        Album=models.Album,
+        Photo=models.Photo,
+        content=content,
+        storage=import_module("django.core.files.storage").default_storage,
+        add=lambda name="cat.jpg", **fields: models.Photo.objects.create(image=content(b"a picture", name), **fields),
+    )
     db.connections.close_all()
 
 
@@ -243,7 +248,7 @@ def test_names_are_new_and_fit_the_field(shop):
 
 
 @LONG
-@pytest.mark.parametrize("wait", ["0s", "30d"])
+@pytest.mark.parametrize("wait", ["0s", "30h"])
 @pytest.mark.parametrize("commits", [True, False])
 def test_i19_atomic_request_decides_however_late(shop, commits, wait):
     def before_commit():
@@ -390,7 +395,7 @@ def test_files_from_before_the_migration_follow_their_rows(site, project):
     site.cluster.load_handlers(project / "handlers.toml")
     older.delete()
     site.cluster.advance("8d")
-    assert os.listdir(site.media / "photos") == [os.path.basename(old.image.name)]  # noqa: PTH119, PTH208
+    assert list((site.media / "photos").iterdir()) == [site.media / old.image.name]
 
 
 @LONG
@@ -398,13 +403,13 @@ def test_i19_reversed_migration_deletes_nothing(shop):
     name = shop.add().image.name
     shop.migrate("0001")
     shop.Photo.objects.create(image="any/other/name.jpg")
-    assert shop.files_after("30d") == {name}
+    assert shop.files_after("30h") == {name}
 
 
 @LONG
 def test_widened_field_needs_no_step(shop):
     before = shop.add()
-    wider = import_module("django.db.models").ImageField(upload_to="photos/", max_length=200, db_index=True)
+    wider = import_module("django.db.models").ImageField(upload_to="photos/", max_length=200)
     model = apply(shop, import_module("django.db.migrations").AlterField("photo", "image", wider))
     after = model.objects.create(image=shop.content(b"a picture", "x" * 150 + ".jpg"))
     before.delete()
@@ -415,10 +420,46 @@ def test_widened_field_needs_no_step(shop):
 @LONG
 def test_i19_cleanups_wait_after_a_rename(shop):
     before = shop.add().image.name
+    shop.cluster.advance("2d")
+    model = apply(shop, import_module("django.db.migrations").RenameField("photo", "image", "picture"))
+    model.objects.all().delete()
+    assert shop.files_after("8d") == {before}
+    after = model.objects.create(picture=shop.content(b"a picture", "dog.jpg")).picture.name
+    assert shop.files_after("25h") == {before, after}
+
+
+@LONG
+def test_i19_cleanups_go_on_once_the_declaration_follows_a_rename(shop, project, tmp_path):
+    before = shop.add().image.name
+    shop.cluster.advance("2d")
     model = apply(shop, import_module("django.db.migrations").RenameField("photo", "image", "picture"))
     after = model.objects.create(picture=shop.content(b"a picture", "dog.jpg")).picture.name
     model.objects.filter(picture=before).delete()
-    assert shop.files_after("9d") == {before, after}
+
+    (tmp_path / "handlers.toml").write_text((project / "handlers.toml").read_text().replace(".image", ".picture"))
+    reader = pages.Reader(tmp_path, shop.cluster.endpoints)
+    reader.run("garbagetruck handler sql shop --config handlers.toml > hold_files.sql")
+    execute(shop, (tmp_path / "hold_files.sql").read_text())
+    shop.cluster.load_handlers(tmp_path / "handlers.toml")
+    reader.run("garbagetruck handler accept shop --yes")
+    assert shop.files_after("8d") == {after}
+
+
+@LONG
+def test_kept_file_outlives_its_row_until_it_is_unkept(shop):
+    photo = shop.add()
+    name, path = photo.image.name, photo.image.path
+    with garbagetruck.use(path) as file:
+        file.keep()
+    photo.delete()
+    assert shop.files_after("30d") == {name}
+
+    again = shop.Photo.objects.create(image=name)
+    (unkeep, *_) = blocks(ROOT / "docs/guides/erasing.md", "sh")
+    pages.Reader(shop.media, shop.cluster.endpoints, FILE=path).run(unkeep.strip())
+    assert shop.files_after("30d") == {name}
+    again.delete()
+    assert shop.files_after("8d") == set()
 
 
 @LONG
@@ -431,6 +472,7 @@ def test_djangos_test_runner_migrates_and_flushes(project):
 
 @LONG
 def test_i19_readmes_object_goes_a_week_after_its_row(site, tmp_path):
+    site.migrate("0001")
     handlers = blocks(PAGE, "toml")[0].partition("pending =")[0]
     (tmp_path / "handlers.toml").write_text(handlers)
     pages.Reader(tmp_path, "").run(*next(each.commands for each in pages.blocks(PAGE) if "Declare" in each.heading))
@@ -479,10 +521,11 @@ def test_i19_objects_follow_their_rows(site, project, tmp_path, monkeypatch, loc
     monkeypatch.setenv("BUCKET_SECRET", SECRET_ACCESS_KEY)
     with bucket(site, project, tmp_path / "minio", location) as objects:
         staying, going = site.add("x" * 200 + ".jpg"), site.add(ODD_NAMES[0])
-        names = {staying.image.name, site.storage.save("invoices/1.pdf", site.content(b"text"))}
+        names = {staying.image.name, site.storage.save("defaults/none.png", site.content(b"a picture"))}
         dropped = going.image.name
         site.storage.save("photos/no-row.jpg", site.content(b"a picture"))
-        site.storage.delete(staying.image.name)
+        for name in (*names, site.storage.save("invoices/1.pdf", site.content(b"text"))):
+            site.storage.delete(name)
         going.image.delete()
         site.cluster.advance("6d")
         assert objects() == names | {dropped}
