@@ -7,8 +7,8 @@ Invariants (I1, I4, I8):
 - Attempts never exceed the slots, in total or for one handler, and never start faster than a handler's rate. Attempts
   that run on workers have separate limits (`workers/dispatch.py`). A fast `file` or `s3` handler without configured
   slots may run more attempts, as far as its `Pace` allows.
-- An attempt that waits long for the database of a place gives up its slot, and finishes without one
-  (`references/gate.py`).
+- An attempt that waits for the database of a place may lend its slot to others (`SlotLoans`). It then goes on even if
+  no slot is free, so the limits can be exceeded briefly.
 - While clients are writing, a handler's backlog is cleaned in small steps, unless the backlog grows or a disk has less
   free space than its configured floor.
 - A resource has at most one attempt at a time.
@@ -24,7 +24,7 @@ import asyncio
 import contextlib
 import random
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -38,7 +38,7 @@ from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.cleanup.handler_list import HandlerList
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.meter import CleanupMeter, NullMeter
-from garbagetruck.cluster.cleanup.pipeline import Pipeline
+from garbagetruck.cluster.cleanup.pipeline import Pipeline, SlotLoans
 from garbagetruck.cluster.cleanup.references.gate import Gate
 from garbagetruck.cluster.cleanup.references.watch import Watches
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
@@ -95,7 +95,8 @@ class _Started(NamedTuple):
     handler: str
     release: Callable[[], None]
     at_ns: int
-    has_slot: bool = True
+    lent_ns: int | None = None
+    """When the attempt gave up its slot, or None while it has one."""
 
 
 class CleanupExecutor:
@@ -210,7 +211,7 @@ class CleanupExecutor:
             spawn=partial(self._spawn_task, leadership.batches),
             on_end=partial(self._on_attempt_ended, leadership),
             gate=leadership.gate,
-            on_stalled=self._give_up_slot,
+            loans=SlotLoans(self._lend_slots_if_quick, self._lend_slots, self._take_back_slots),
         )
         self._watch.reset_counts()
         _ = self._spawn_task(leadership.loops, self._run_dispatch_loop(leadership))
@@ -474,8 +475,8 @@ class CleanupExecutor:
     # -- ends -------------------------------------------------------------------------------------------------
 
     def _on_attempt_ended(self, leadership: _Leadership, attempt: Attempt, then: Next) -> None:
-        key, handler, release, started_ns, has_slot = self._started.pop(attempt)
-        if has_slot:
+        key, handler, release, started_ns, lent_ns = self._started.pop(attempt)
+        if lent_ns is None:
             release()
             self._turns.record_end(handler, key[0])
             self._adjust_running_count(handler, -1)
@@ -486,18 +487,37 @@ class CleanupExecutor:
                 pace.record_failure()
         self._free_resource(leadership, key, then)
 
-    def _give_up_slot(self, attempt: Attempt) -> None:
-        """Let another cleanup have the attempt's slot. How the attempt ends then says nothing about its handler."""
-        started = self._started.get(attempt)
-        if started is None or not started.has_slot:
-            return
-        registered = self._registry.find(started.handler)
-        if registered is not None and not isinstance(registered.handler, WorkerHandler):  # a worker is still needed
-            self._started[attempt] = started._replace(has_slot=False)
-            started.release()
-            self._turns.record_end(started.handler, started.key[0])
-            self._adjust_running_count(started.handler, -1)
-            self._wake_dispatch_loop()
+    def _lend_slots_if_quick(self, batch: Sequence[Attempt]) -> None:
+        """Let a handler that has earned extra attempts prepare its next batch while the gate decides about this one."""
+        handler = self._started[batch[0]].handler
+        batch_max = self._settings.file_attempts_max
+        pace = self._paces.get(handler)
+        is_quick = pace is not None and pace.extra_attempts_allowed(batch_max, self._monotonic_ns() / NS_PER_S) > 0
+        if is_quick and self._running[handler] <= batch_max:
+            self._lend_slots(batch)
+
+    def _lend_slots(self, batch: Sequence[Attempt]) -> None:
+        """Let other cleanups have the slots of these attempts. An attempt that a worker runs keeps that worker."""
+        for attempt in batch:
+            started = self._started[attempt]
+            registered = self._registry.find(started.handler)
+            if started.lent_ns is None and registered and not isinstance(registered.handler, WorkerHandler):
+                self._started[attempt] = started._replace(lent_ns=self._monotonic_ns())
+                started.release()
+                self._turns.record_end(started.handler, started.key[0])
+                self._adjust_running_count(started.handler, -1)
+        self._wake_dispatch_loop()
+
+    def _take_back_slots(self, batch: Sequence[Attempt]) -> None:
+        """Count these attempts as running again. The time in between says nothing about their handler's speed."""
+        for attempt in batch:
+            started = self._started[attempt]
+            if started.lent_ns is not None:
+                at_ns = started.at_ns + self._monotonic_ns() - started.lent_ns
+                self._started[attempt] = started._replace(at_ns=at_ns, lent_ns=None)
+                self._slots.take_again(started.handler)
+                self._turns.record_start(started.handler, started.key[0])
+                self._adjust_running_count(started.handler, 1)
 
     def _free_resource(self, leadership: _Leadership, key: ResourceKey, then: Next) -> None:
         """Allow new attempts for a resource, at once or after a delay."""

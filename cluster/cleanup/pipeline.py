@@ -26,6 +26,7 @@ import contextlib
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import cache, partial
+from typing import NamedTuple
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
@@ -41,12 +42,19 @@ Batch = list[Attempt]
 Step = Callable[[Batch], Coroutine[None, None, None]]
 
 
+class SlotLoans(NamedTuple):
+    """How attempts that wait for the gate's decision let other cleanups use their slots. Each call is idempotent."""
+
+    lend_if_quick: Callable[[Batch], None]
+    lend: Callable[[Batch], None]
+    take_back: Callable[[Batch], None]
+
+
 class Pipeline:
     """Runs cleanup attempts through their steps, for as long as this node stays the leader in one Raft term.
 
     Use it on the executor's event loop. `spawn` starts a task that is cancelled when the leadership ends. `on_end` is
-    called whenever an attempt ends. `on_stalled` is called, perhaps repeatedly, for an attempt that the gate keeps
-    waiting or has stopped, and that therefore should not occupy a slot.
+    called whenever an attempt ends.
     """
 
     def __init__(
@@ -57,10 +65,10 @@ class Pipeline:
         spawn: Callable[[Coroutine[None, None, None]], asyncio.Task[None]],
         on_end: Callable[[Attempt, Next], None],
         gate: Gate | None,
-        on_stalled: Callable[[Attempt], None],
+        loans: SlotLoans,
     ) -> None:
         self._gate = gate
-        self._on_stalled = on_stalled
+        self._loans = loans
         self._context = context
         self._random = random
         self._spawn = spawn
@@ -147,20 +155,18 @@ class Pipeline:
         self, gate: Gate, lane: LaneKey, described: Mapping[Attempt, Claimed], until_ns: int, batch: Batch
     ) -> None:
         """Let the gate decide whether rows hold the claimed targets, and clean those that it lets pass."""
-
-        def give_up_slots() -> None:
-            for attempt in batch:
-                self._on_stalled(attempt)
-
+        self._loans.lend_if_quick(batch)
         claimed = [described[each] for each in batch]
-        rulings = await gate.decide(lane, claimed, partial(self._remaining_s, until_ns), give_up_slots)
+        remaining_s = partial(self._remaining_s, until_ns)
+        rulings = await gate.decide(lane, claimed, remaining_s, on_slow=partial(self._loans.lend, batch))
         passed: Batch = []
         for attempt, ruling in zip(batch, rulings, strict=True):
             if attempt.handle_ruling(ruling):
                 passed.append(attempt)
             else:
-                self._on_stalled(attempt)
+                self._loans.lend([attempt])  # for good, so that its end does not count against its handler's pace
                 self._enqueue_for_step(attempt, self._report)
+        self._loans.take_back(passed)
         await self._clean(passed, until_ns)
 
     async def _clean(self, batch: Batch, until_ns: int) -> None:

@@ -39,6 +39,11 @@ LANE_MAX = 4 * BATCH_MAX
 """The most resources that wait for their first question in one lane, and also the most that wait for a decision."""
 SLOW_S = 0.2
 """A database is slow if it takes longer than this for a batch."""
+PATIENCE_S = 1.0
+"""How long a database may stay slow before the files that do not fit into its lane are postponed.
+
+Until then they delay the cleanups behind them. But postponed files return slowly, so one slow answer must not do that.
+"""
 TOO_SLOW = "the database answers too slowly for all files that are due"
 CLEARED_S = 10.0
 """How long a clearance lasts. A resource that gets no attempt in that time is asked about again."""
@@ -46,7 +51,7 @@ WAIT_SHARE = 0.1
 """A cleanup is postponed by this share of the time that it has waited so far, within the next two limits."""
 WAIT_MS_MIN = 1_000
 WAIT_MS_MAX = 300_000
-WAITS_PER_S_MAX = 200
+WAITS_PER_S_MAX = 500
 """The most postponed cleanups of one lane that fall due again in a second."""
 
 LaneKey = tuple[PlaceKey, ...]
@@ -63,6 +68,11 @@ class _Lane:
     turned_away: deque[Resource] = field(default_factory=deque)
     """The resources that wait to be postponed, because the database is slow and `asked` is full."""
     is_slow: bool = False
+    """True once the database has been slow for `PATIENCE_S`, and until it answers quickly."""
+    patience: asyncio.TimerHandle | None = None
+    """The timer that sets `is_slow`. None unless the database has been slow since its last quick answer."""
+    slow_calls: int = 0
+    """The number of calls that are slow and still running."""
     deciding: int = 0
     returning: Counter[int] = field(default_factory=Counter)
     """How many postponed cleanups fall due again in each second of cluster time."""
@@ -182,7 +192,7 @@ class Gate:
 
     async def _ask(self, lane: _Lane, batch: Sequence[Resource]) -> set[ResourceKey]:
         """Clear, forget or postpone each resource. Return those for which that has failed."""
-        with self._timing(lane, self._wake):
+        with self._timing(lane, lambda: None):
             rulings = await questions.ask(batch, self._watches)
         until_ns = self._monotonic_ns() + round(CLEARED_S * NS_PER_S)
         stopped = []
@@ -252,17 +262,29 @@ class Gate:
 
     @contextmanager
     def _timing(self, lane: _Lane, on_slow: Callable[[], None]) -> Iterator[None]:
-        """Mark the lane as slow, and call `on_slow`, once the body has taken too long. A quick body ends that mark."""
-        is_slow = False
+        """Call `on_slow` once the body has taken too long, and keep `lane.is_slow` up to date."""
+        loop = asyncio.get_running_loop()
+        is_quick = True
 
-        def mark_as_slow() -> None:
-            nonlocal is_slow
-            is_slow = lane.is_slow = True
+        def lose_patience() -> None:
+            lane.is_slow = True
+            self._wake()
+
+        def note_slow_answer() -> None:
+            nonlocal is_quick
+            is_quick = False
+            lane.slow_calls += 1
+            lane.patience = lane.patience or loop.call_later(PATIENCE_S, lose_patience)
             on_slow()
 
-        timer = asyncio.get_running_loop().call_later(SLOW_S, mark_as_slow)
+        timer = loop.call_later(SLOW_S, note_slow_answer)
         try:
             yield
         finally:
             timer.cancel()
-            lane.is_slow = is_slow or lane.deciding >= LANE_MAX
+            if not is_quick:
+                lane.slow_calls -= 1
+            elif lane.patience is not None and not lane.slow_calls:
+                lane.patience.cancel()
+                lane.patience = None
+                lane.is_slow = False

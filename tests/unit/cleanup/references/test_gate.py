@@ -275,6 +275,7 @@ async def test_questions_are_asked_in_batches(stage, rows, photos):
 async def test_hanging_database_delays_no_other_cleanup(tmp_path, rows, photos, monkeypatch, moment):
     monkeypatch.setattr(gate, "LANE_MAX", 4)
     monkeypatch.setattr(gate, "SLOW_S", 0.01)
+    monkeypatch.setattr(gate, "PATIENCE_S", 0.01)
     is_back = asyncio.Event()
     async with staged(register_files(tmp_path), register("app", RowsHandler(rows)), slots=2) as stage:
         rows.before[moment] = is_back.wait
@@ -287,6 +288,21 @@ async def test_hanging_database_delays_no_other_cleanup(tmp_path, rows, photos, 
         await stage.clean()
         await stage.clean()
         assert not any(each.exists() for each in inside)
+
+
+async def test_one_slow_answer_postpones_no_backlog(stage, rows, photos, monkeypatch):
+    monkeypatch.setattr(gate, "LANE_MAX", 4)
+    monkeypatch.setattr(gate, "SLOW_S", 0.001)
+    monkeypatch.setattr(gate, "PATIENCE_S", 60)
+
+    async def answer_slowly_once():
+        del rows.before["ask"]
+        await asyncio.sleep(0.05)
+
+    rows.before["ask"] = answer_slowly_once
+    files = [stage.orphan(photos / str(number)) for number in range(20)]
+    await stage.clean()
+    assert not any(each.exists() for each in files)
 
 
 async def test_dead_database_is_asked_once_and_its_files_return_at_a_bounded_rate(stage, rows, photos, monkeypatch):
