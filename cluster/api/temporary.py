@@ -246,11 +246,16 @@ async def _respond_to_reader(
     The response has no generation, because any resource of that name will do: see `place_acquires`. A client looks for
     a local file only if it gets no resource, so the node looks first.
     """
+    was_going = call.node.machine.find_ownership(file.cleanup.target).is_going
     may_ask = bool(request.ticket) or row_files.may_read(call, file)
     presence = await row_files.inspect(call, file) if may_ask else Presence.UNKNOWN
     if may_ask and places.is_in_bucket(thing.place):
         _require_object_was_found(thing.place, None if presence is Presence.UNKNOWN else presence is Presence.FILE)
     offer = await readers.make_offer(call, file, presence, request.ticket)
+    if not was_going and call.node.machine.find_ownership(file.cleanup.target).is_going:
+        # Its cleanup was claimed while the store was asked. So the file is gone, unless a row holds it.
+        await _look_up_requested_file(call, request)
+        offer = await readers.make_offer(call, file, presence, request.ticket)
     return temporary_pb2.FindOwnerResponse(
         place=thing.place,
         resource=offer.resource,

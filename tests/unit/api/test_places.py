@@ -186,6 +186,21 @@ async def test_i17_claimed_file_is_not_gone_if_a_row_holds_it(api, monkeypatch, 
     assert reason == expected
 
 
+async def test_i17_file_that_is_claimed_while_its_store_is_asked_is_gone(api):
+    drop(api)
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 2_001)
+    inspect_target = api.bucket.inspect_target
+
+    async def inspect_and_claim(*arguments):
+        presence = await inspect_target(*arguments)
+        api.bucket.inspect_target = inspect_target
+        claim(api, URL)
+        return presence
+
+    api.bucket.inspect_target = inspect_and_claim
+    assert (await outcome(api.reader.use(URL))).startswith("GONE")
+
+
 @pytest.mark.parametrize("name", ["narrow", "guest"])
 async def test_reader_without_the_right_is_warned_and_learns_nothing(api, caplog, name):
     assert await outcome(getattr(api, name).use(URL)) == "entered"
