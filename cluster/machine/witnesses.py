@@ -48,9 +48,15 @@ def carry_over_wait_for_writes(state: State, orphan: Resource) -> Resource:
     """
     answer = state.answers.rows.get(orphan.key)
     waits_for_writer = answer is not None and not answer.is_locked and DRAWN_NAME.search(orphan.name)
-    if waits_for_writer and state.features.timed_waits:
+    if waits_for_writer and state.features.timed_waits and not _may_wait_for_rows(state, orphan):
         return replace(orphan, quiet_ms=QUIET_MS_MAX)
     return orphan
+
+
+def _may_wait_for_rows(state: State, orphan: Resource) -> bool:
+    """Return True if a postponed orphan is in a place, and its postponement did not come from a check for writes."""
+    is_in_place = any(state.places.find_around(each.target) for each in orphan.cleanups)
+    return is_in_place and not state.answers[orphan.key].is_timed
 
 
 def required_unchanged_ms(state: State, resource: Resource) -> int | None:

@@ -14,6 +14,7 @@ from garbagetruck.cluster.machine.operations import (
     OperatorVerdict,
 )
 from garbagetruck.cluster.machine.outcomes import (
+    CleanupReported,
     DroppedKept,
     DroppedOrphaned,
     LeaseGranted,
@@ -39,6 +40,7 @@ from tests.unit.machine.photos import (
 
 TARGET = file(PHOTO).target
 TTL_MS = 10_000
+DRAWN = "gt0ktkyirclkwh5v"
 ROW = CleanupSpec("sql", (), "sql:/app/7")
 LOST = (INCARNATION << TOKEN_COUNTER_BITS) + 1_000
 """A generation that the backup lacks."""
@@ -358,3 +360,12 @@ def test_i14_a_reader_learns_that_the_restore_lost_its_keep(log):
     reader = log.read(PHOTO)
     restore(log)
     assert log.machine.was_keep_lost_in_restore(reader.fencing_token, "no longer on record", ("default", PHOTO))
+
+
+def test_reader_does_not_take_a_wait_for_rows_as_a_wait_for_a_writer(log):
+    path = f"photos/{DRAWN}"
+    accepted(log.one(log.dropping(path)), DroppedOrphaned)
+    log.advance(GRACE_MS + 1)
+    accepted(log.one(log.postponing(path, "the database does not answer")), CleanupReported)
+    log.read(path)
+    assert not log.resource(path).quiet_ms
