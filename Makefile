@@ -17,6 +17,7 @@ RUNTIME := $(VENV)/.runtime-installed
 DEVELOPMENT := $(VENV)/.dev-installed
 FIXED_DISK := $(VENV)/.fixed-disk
 PROGRAMS := $(VENV)/programs/.installed
+OLDEST_POSTGRES := $(VENV)/oldest-postgres/.installed
 NODE_PACKAGES := $(VENV)/node/.installed $(VENV)/javascript/.installed
 COMPILED := $(VENV)/.compiled-unit $(VENV)/.compiled-others
 DEPLOY_PROGRAMS := $(VENV)/deploy/.installed
@@ -57,7 +58,7 @@ measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(ETCD) $(PYTH
 # Each part has a time limit, and runs even if another has failed.
 # Its clusters see the disk of a fixed size, as those of the tests do.
 # CHAOS="--seeds 50 --scenario kill-leader --soak 30s --mass 0 --no-tests" runs less; see chaos/README.md.
-chaos: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## the long chaos and simulation run
+chaos: $(DEVELOPMENT) $(PROGRAMS) $(OLDEST_POSTGRES) $(NODE_PACKAGES) ## the long chaos and simulation run
 	FIXED_DISK_DEVICES=$$(stat -L -c %d "$${TMPDIR:-/tmp}" /tmp .) $(BIN)/python tools/run_chaos.py $(CHAOS)
 
 # The machine's own PostgreSQL is enough; tests/programs.yml has one where there is none.
@@ -87,7 +88,7 @@ quick: ## the static checks, and the tests that are quick by their recorded dura
 	$(BIN)/python -m pytest --quiet --numprocesses 2 --dist loadgroup -m "not long and not slow" --durations 3 $(PYTEST)
 
 # One at a time, because many of them start clusters. `make chaos` runs the same.
-long: $(DEVELOPMENT) $(PROGRAMS) $(NODE_PACKAGES) ## the long tests, and the randomized ones with a new seed
+long: $(DEVELOPMENT) $(PROGRAMS) $(OLDEST_POSTGRES) $(NODE_PACKAGES) ## the long tests, and the randomized ones with a new seed
 	$(BIN)/python -m pytest -m "(long or randomized) and not deploy" $(PYTEST)
 
 format: $(DEVELOPMENT) $(PROGRAMS) ## rewrite the code in the project's format
@@ -205,6 +206,9 @@ $(NODE_PACKAGES): | $(BIN)/python
 		|| echo "The packages of $(firstword $^) were not fetched, which takes npm. Going on without them."
 
 $(DEPLOY_PROGRAMS): tests/deploy/programs.yml | $(BIN)/python
+	@$(CONDA_INSTALL)
+
+$(OLDEST_POSTGRES): tests/oldest-postgres.yml | $(BIN)/python
 	@$(CONDA_INSTALL)
 
 $(ETCD): tools/measurements/etcd.yml | $(BIN)/python

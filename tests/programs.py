@@ -44,3 +44,9 @@ def postgres(folder=None):
         if folder is not None:
             raise
     return leave_out("postgres")
+
+
+def oldest_postgres():
+    """The folder with the programs of the oldest PostgreSQL that is supported, which `make long` installs."""
+    folder = Path(sys.prefix, "oldest-postgres")
+    return folder / "bin" if (folder / ".installed").exists() else leave_out("PostgreSQL 13")

@@ -16,10 +16,12 @@ def pooler(database, reachable_folder, mode, dropped=""):
 
 
 @asynccontextmanager
-async def pooler_of(server, role, reachable_folder, mode, dropped="", size=1, *, database="postgres", users=None):
+async def pooler_of(
+    server, role, reachable_folder, mode, dropped="", size=1, *, database="postgres", users=None, more=""
+):
     """Runs one with `size` server connections for each user, which all clients share. Gives its port.
 
-    `users` has the passwords of further roles.
+    `users` has the passwords of further roles, and `more` has further lines of settings.
     """
     program = programs.program("pgbouncer")
     folder = reachable_folder / secrets.token_hex(4)
@@ -30,7 +32,7 @@ async def pooler_of(server, role, reachable_folder, mode, dropped="", size=1, *,
     (folder / "ini").write_text(
         f"[databases]\n{database} = host={HOST} port={server.port}\n[pgbouncer]\nlisten_addr = {HOST}\n"
         f"listen_port = {port}\nunix_socket_dir =\nauth_type = scram-sha-256\nauth_file = {folder}/users\n"
-        f"pool_mode = {mode}\ndefault_pool_size = {size}\nignore_startup_parameters = {dropped}\n"
+        f"pool_mode = {mode}\ndefault_pool_size = {size}\nignore_startup_parameters = {dropped}\n{more}"
     )
     runs_as = account_for_server()
     for path in (folder, *folder.iterdir()):
