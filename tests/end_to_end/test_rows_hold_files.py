@@ -3,6 +3,7 @@
 import asyncio
 import os
 import subprocess
+from contextlib import ExitStack
 
 import asyncpg
 import pytest
@@ -13,8 +14,10 @@ from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.local import STEADY, LocalCluster, lay_out_one_node
 from tests.cluster_fixtures.ports import free_base_port
 from tests.cluster_fixtures.releases import ROOT, code_of
+from tests.end_to_end.test_explain_rows import bucket_store
 from tests.support import node_process
-from tests.support.references import PHOTOS, application_database, postgres_server
+from tests.support.aws import use_test_account
+from tests.support.references import PHOTOS, application_database, create_database, postgres_server
 from tests.support.waiting import eventually
 
 INSERT = "INSERT INTO photos (key, state) VALUES ($1, $2)"
@@ -134,3 +137,19 @@ async def test_i19_leader_of_the_last_release_deletes_no_file_of_a_row(tmp_path,
         await eventually(lambda: not (photos / "abandoned").exists())
         await eventually(lambda: any(has_logged(cluster, each, "cleanup_referenced") for each in cluster.nodes))
         assert (photos / "saved").exists()
+
+
+@pytest.mark.long
+def test_config_check_samples_a_bucket(tmp_path, server, monkeypatch):
+    use_test_account(monkeypatch, tmp_path)
+    database = asyncio.run(create_database(server))
+    database.run("INSERT INTO photos (key) SELECT 'photos/ü ' || generate_series(1, 20)")
+    with ExitStack() as stack:
+        store = bucket_store(stack, tmp_path)
+        (handlers := tmp_path / "handlers.toml").write_text(store.handlers + database.handler_toml(tmp_path))
+        config = lay_out_one_node(tmp_path / "cluster", handlers).config
+        _, said = node_process.check(config, dict(os.environ))
+        assert "none of 20 rows names a file that exists" in " ".join(said.split())
+        store.write("photos/ü 7")
+        code, said = node_process.check(config, dict(os.environ))
+        assert not code, said

@@ -17,10 +17,8 @@ from garbagetruck.cluster.cleanup.references.places import HasReferences, list_d
 from garbagetruck.cluster.cleanup.references.sample import SAMPLE_ROWS, Observe, WrongPlaceError, verify_sample
 from garbagetruck.cluster.cleanup.references.watch import call_database
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered, build_registry
-from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED
-from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 
 _FILE = "file:"
@@ -58,7 +56,7 @@ def find_place_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsEr
 def _find_sample_problems(registry: HandlerRegistry) -> Iterator[HandlerSettingsError]:
     """Yield a problem for each place whose rows name no existing file. The handlers must not be started.
 
-    A database or store that cannot be reached is no problem here, because its handler's own check reports that.
+    A database that cannot be reached is no problem here, because its handler's own check reports that.
     """
     for declaration, owner in list_declarations(registry.handlers):
         site = _locate(declaration, registry).site
@@ -79,7 +77,7 @@ async def _verify_sample(declaration: Declaration, owner: HasReferences, site: S
             if not site.root.location.startswith("/"):
                 started.push_async_callback(cleaner.handler.stop)
                 await cleaner.handler.start()
-        except (RowsUnknownError, AttemptError, HandlerSettingsError, OSError):
+        except Exception:  # noqa: BLE001 - each kind of handler has errors of its own, and its own check reports them
             return
         # A `file` handler is not started, because it would then write into its roots.
         observe = _look_at_file(site) if site.root.location.startswith("/") else cleaner.handler.observe

@@ -50,7 +50,10 @@ async def verify_sample(values: Sequence[str], declaration: Declaration, site: S
             problem = f"the handler {site.handler!r} does not say in time whether the rows' files exist"
             raise WrongPlaceError(problem, "check that its store can be reached") from None
         except Exception as error:  # noqa: BLE001 - a handler may raise anything, and another file may still be found
-            failure = f" (the handler {site.handler!r} could not look at some of them: {type(error).__name__})"
+            failure = type(error).__name__
+    if failure:
+        problem = f"the handler {site.handler!r} finds none of the files of {len(named)} rows, and fails for some"
+        raise WrongPlaceError(f"{problem} ({failure})", "check its store, and also `place` and `prefix`")
     example = f": {named[0]!r} would be {declaration.place}{declaration.to_path(named[0])}"
-    problem = f"none of {len(named)} rows names a file that exists{failure}, so the place seems to be declared wrongly"
+    problem = f"none of {len(named)} rows names a file that exists, so the place seems to be declared wrongly"
     raise WrongPlaceError(problem, "correct `place` or `prefix`", example)
