@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.sql.references import database, sampling
 from garbagetruck.cluster.handlers.sql.references.transactions import Transactions
 from tests.integration.rows.place import name_values, open_place
@@ -23,9 +24,12 @@ FILL = f"""
 INSERT INTO photos (key) SELECT 'photos/p' || n FROM generate_series(1, {ROWS}) n;
 INSERT INTO avatars (key) SELECT 'photos/a' || n FROM generate_series(1, {ROWS}) n;
 """
+BURY = f"""
+INSERT INTO garbagetruck.tombstones (place, value) SELECT 'photos', 'photos/t' || n FROM generate_series(1, {ROWS}) n;
+"""
 FILL_OURS = f"""
 INSERT INTO garbagetruck.dropped (place, value) SELECT 'photos', 'photos/d' || n FROM generate_series(1, {ROWS}) n;
-INSERT INTO garbagetruck.tombstones (place, value) SELECT 'photos', 'photos/t' || n FROM generate_series(1, {ROWS}) n;
+{BURY}
 """
 ONE_VALUE = "INSERT INTO garbagetruck.dropped (place, value) SELECT 'other', 'same' FROM generate_series(1, 500);"
 STATISTICS = {
@@ -84,3 +88,17 @@ async def test_a_sample_of_a_large_table_comes_from_all_over_it(server, monkeypa
 
         monkeypatch.setattr(sampling, "PAGES_READ", 0.001)
         assert len(await place.rows.sample(100)) == 100
+
+
+async def test_neither_a_full_batch_nor_a_review_reads_all_tombstones(server, monkeypatch):
+    """The table is new, and so has no statistics."""
+    async with open_place(server, TABLES) as place:
+        await place.database.owner.execute(
+            f"ALTER TABLE garbagetruck.tombstones SET (autovacuum_enabled = off); {BURY}"
+        )
+        reads = count_reads(monkeypatch)
+
+        assert await place.answers(*name_values(BATCH_MAX)) == ["free"] * BATCH_MAX
+        assert max(reads) <= BATCH_MAX * READS_PER_VALUE_MAX, reads
+        await place.rows.review()
+        assert max(reads) <= BATCH_MAX * READS_PER_VALUE_MAX, reads

@@ -61,7 +61,7 @@ class Batch:
         ]
         rows = await self._fetch(
             f"""SELECT gt_position, gt_newest.left_ms, gt_newest.awaits_approval,
-                {tables.has_tombstone(self._place, _VALUE)}, {", ".join(holding + pending)}
+                {fragments.has_tombstone(declaration, _VALUE)}, {", ".join(holding + pending)}
             FROM {self._select(values)}
             LEFT JOIN LATERAL ({self._select_newest_entry(counts_taken=counts_taken)}) gt_newest ON true"""
         )

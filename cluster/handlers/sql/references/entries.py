@@ -96,7 +96,8 @@ class Entries:
             (DROPPED, f"{here} AND stage = {HANDED_OVER} AND is_approved"),
             (DROPPED, f"{here} AND stage = {HANDED_OVER} AND NOT is_approved AND dropped_at < {counted_since}"),
             (EXCESSES, f"{here} AND is_closed AND ends_at < {NOW} - {to_interval(DAY_MS)} AND {is_empty}"),
-            (TOMBSTONES, f"{here} AND deleted_at < {NOW} - {to_interval(TOMBSTONE_MS)}"),
+            # IS TRUE hides the place from the planner, which might else read the whole index of values.
+            (TOMBSTONES, f"({here}) IS TRUE AND deleted_at < {NOW} - {to_interval(TOMBSTONE_MS)}"),
         )
         deleted = []
         for table, condition in purges:

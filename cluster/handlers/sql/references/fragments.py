@@ -6,7 +6,7 @@ alias here, and our own aliases begin with `gt_`.
 
 from garbagetruck.base.references import Column, Declaration
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_name, quote_table, quote_text
-from garbagetruck.cluster.handlers.sql.references.tables import hash_value
+from garbagetruck.cluster.handlers.sql.references.tables import TOMBSTONES, hash_value
 
 HOLDING = "'holding'"
 TAKEN = "'taken'"
@@ -32,6 +32,15 @@ def has_row(column: Column, value: str, condition: str) -> str:
 
 def has_holding_row(declaration: Declaration, column: Column, value: str) -> str:
     return has_row(column, value, f"NOT {is_pending(declaration, column)}")
+
+
+def has_tombstone(declaration: Declaration, value: str) -> str:
+    """Return the condition that one of many values has a tombstone."""
+    # OFFSET keeps the planner from reading all tombstones into a hash.
+    return (
+        f"EXISTS (SELECT FROM {TOMBSTONES} gt_tombstone WHERE gt_tombstone.place = {quote_text(declaration.name)}"
+        f" AND pg_catalog.hashtextextended(gt_tombstone.value, 0) = {hash_value(value)} OFFSET 0)"
+    )
 
 
 def names_a_file(declaration: Declaration, value: str) -> str:
