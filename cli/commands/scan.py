@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
@@ -29,15 +29,18 @@ from garbagetruck.cli.output.render import fail, format_local_time, print_note
 from garbagetruck.cli.output.shapes import format_utc_or_none
 from garbagetruck.cli.scan import guards, inputs, report
 from garbagetruck.cli.scan.bucket import open_bucket
-from garbagetruck.cli.scan.comparison import Advance, Comparison, OutsidePlacesError
+from garbagetruck.cli.scan.comparison import Advance, Comparison
 from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.guards import Doubt
 from garbagetruck.cli.scan.inputs import Input, Opened, Reading, References
 from garbagetruck.cli.scan.inventory import SAMPLES_MAX, Inventory, ThingClass
 from garbagetruck.cli.scan.objects import Objects
+from garbagetruck.cli.scan.only_places import OnlyPlaces, OutsidePlacesError
 from garbagetruck.cli.scan.running import run_and_capture
 from garbagetruck.cli.scan.stores import ListedStore, ScanError, Store
 from garbagetruck.cli.scan.trials import Trial, keep_commands
+from garbagetruck.client import Truck
+from garbagetruck.client.errors import GarbageTruckError
 
 app = typer.Typer()
 
@@ -112,22 +115,20 @@ def scan(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
         _check_placeholders({*template.placeholders, *pattern.placeholders}, is_bucket=bool(bucket))
     if argv and "--" not in context.meta["typed"][1]:
         raise typer.BadParameter(f"{argv[0]!r} is not the value of any flag; if it is a command, write it after --")
-    if import_file:
+    only_places = OnlyPlaces() if import_file and not (references or argv) else None
+    if import_file and not only_places:
         _check_import_file(import_file, [*references, listing])
     with treat_termination_as_interrupt(), _exit_on_scan_error(), ExitStack() as stack:
         used = list(inputs.open_references(references, argv or (), format, column or [], stack))
         started_s = min([started_s, *(x.file.modified_s for x in used if x.file and x.file.modified_s is not None)])
         listed = Reading(inputs.display_name(listing), listing_format, listing_column, "--listing-")
-        store: Store
-        if bucket:
-            store = _open_bucket(bucket, prefix, endpoint_url, stack)
-        elif folder:
-            store = Folder(folder, prefix)
-        else:
-            store = ListedStore(listed.start_parsing(Input(listing, stack).file).rows, prefix)
-        comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
-        with listed.convert_to_scan_errors():
-            _read_store(invocation, comparison, only_places=bool(import_file) and not used)
+        with _demand_references_outside(only_places) if only_places else nullcontext():
+            store = _open_store(folder, bucket, listing, listed, prefix=prefix, endpoint_url=endpoint_url, stack=stack)
+            comparison = Comparison(store, template, pattern, Inventory(started_s - older_than / 1_000))
+            with listed.convert_to_scan_errors():
+                _read_store(invocation, comparison, only_places)
+        if only_places:
+            _check_import_file(import_file, [listing])
         trials = _compare_with_references(invocation, comparison, used, stack)
         _report_and_write_import_file(invocation, comparison, used, trials, import_file, allow or ())
 
@@ -176,21 +177,41 @@ def _check_import_file(file: str, read: list[str]) -> None:
     raise typer.BadParameter(problem, param_hint="--import-file")
 
 
+def _open_store(
+    folder: str, bucket: str, listing: str, listed: Reading, *, prefix: str, endpoint_url: str, stack: ExitStack
+) -> Store:
+    if bucket:
+        return _open_bucket(bucket, prefix, endpoint_url, stack)
+    if folder:
+        return Folder(folder, prefix)
+    return ListedStore(listed.start_parsing(Input(listing, stack).file).rows, prefix)
+
+
 def _open_bucket(address: str, prefix: str, endpoint_url: str, stack: ExitStack) -> Store:
     if prefix:
         raise typer.BadParameter("write a bucket's prefix into --bucket, as in s3://media/tmp/", param_hint="--prefix")
     return Objects(stack.enter_context(open_bucket(address, endpoint_url=endpoint_url)))
 
 
-def _read_store(invocation: Invocation, comparison: Comparison, *, only_places: bool) -> None:
-    """Read the store. With `only_places`, raise a usage error unless all of it lies in places whose files rows hold."""
+def _read_store(invocation: Invocation, comparison: Comparison, only_places: OnlyPlaces | None) -> None:
+    async def read(truck: Truck, advance: Advance) -> None:
+        with only_places.require_place_before(GarbageTruckError) if only_places else nullcontext():
+            await comparison.read_store(truck, advance, only_places)
+
+    with _progress_bar("things") as advance:
+        run_with_client(invocation, partial(read, advance=advance))
+
+
+@contextmanager
+def _demand_references_outside(places: OnlyPlaces) -> Iterator[None]:
+    """Raise a usage error unless the body finds that the whole store lies in places whose files rows hold."""
     try:
-        with _progress_bar("things") as advance:
-            run_with_client(invocation, partial(comparison.read_store, advance=advance, only_places=only_places))
+        with places.require_place_before(ScanError, HostError, typer.BadParameter):
+            yield
     except OutsidePlacesError:
         problem = "needs references, because things that the cluster does not track may still be in use"
-        otherwise = "or scan only a place whose files rows hold"
-        raise typer.BadParameter(f"{problem}; {GIVE_REFERENCES}, {otherwise}", param_hint="--import-file") from None
+        otherwise = ", or scan only a place whose files rows hold" if places.has_seen_place else ""
+        raise typer.BadParameter(f"{problem}; {GIVE_REFERENCES}{otherwise}", param_hint="--import-file") from None
 
 
 def _has_only_places(inventory: Inventory) -> bool:

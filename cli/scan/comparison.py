@@ -32,6 +32,7 @@ from garbagetruck.cli.scan.folder import Folder
 from garbagetruck.cli.scan.inventory import EVERYTHING, OUTSIDE, Inventory, Thing, ThingClass, parent_folders
 from garbagetruck.cli.scan.linked import LinkedThings
 from garbagetruck.cli.scan.mentions import Mentions, needs_separate_search
+from garbagetruck.cli.scan.only_places import OnlyPlaces
 from garbagetruck.cli.scan.stores import LINK, ListedStore, ScanError, Skipped, Store
 from garbagetruck.cli.scan.trials import Trial, find_pending_deletions_in_use
 from garbagetruck.client import Inspection, Standing, TargetStanding, Truck
@@ -45,10 +46,6 @@ PAGE_ROWS_MAX = 1_000
 KINDS = {Standing.TRACKED: ThingClass.TRACKED, Standing.KEPT: ThingClass.KEPT}
 IN_USE = (ThingClass.TRACKED, ThingClass.KEPT, ThingClass.REFERENCED)
 FOLDER_IN_PLACE = "a folder in a place whose files rows hold"
-
-
-class OutsidePlacesError(Exception):
-    """Raised if a scan that relies on the rows of places alone finds a thing outside them, or finds no place."""
 
 
 class Comparison:
@@ -89,30 +86,32 @@ class Comparison:
         a resource, and a restore from backup may have lost the record that it was kept.
         """
 
-    async def read_store(self, truck: Truck, advance: Advance, *, only_places: bool = False) -> None:
+    async def read_store(self, truck: Truck, advance: Advance, only_places: OnlyPlaces | None = None) -> None:
         """List the store, ask the cluster about each thing's target, and add the things to the inventory.
 
         With `only_places`, raise `OutsidePlacesError` as soon as the rows cannot stand in for a list of references.
         """
         await self._add_host_to_template(truck)
+        if only_places and not self._needs_fields:  # so that a store in a place is told why it cannot be listed
+            only_places.note(await truck.inspect_targets([self._template.fill(self._make_up_row())]))
 
         async def inspect_page_of_targets(page: list[Row | Skipped]) -> Inspection:
             return await truck.inspect_targets([self._template.fill(each) for each in page if isinstance(each, Row)])
 
         async with aclosing(_request_pages_pipelined(self.store.rows(), inspect_page_of_targets)) as pages:
             async for page, answers in pages:
+                if only_places:
+                    only_places.check(answers)
                 await self._record_skipped_entries(truck, [each for each in page if isinstance(each, Skipped)])
                 if answers and answers.keeps_since_ms >= self.keeps.keeps_since_ms:
                     self.keeps = answers
                 for row, found in zip((each for each in page if isinstance(each, Row)), answers, strict=True):
-                    if only_places and found.target and found.target not in answers.in_places:
-                        raise OutsidePlacesError(row.name)
                     self._add_row_to_inventory(row, found, answers)
                 advance(len(page))
         if self.example is None:
             await self._validate_cleanup_with_dummy_name(truck)
-            if only_places and not self.keeps.in_places:
-                raise OutsidePlacesError
+        if only_places:
+            only_places.require_place()
         if isinstance(self.store, ListedStore):
             self.inventory.skip_things_that_contain_others()
 
@@ -165,13 +164,16 @@ class Comparison:
             return False
         return row.name.endswith("/") or os.path.isdir(target.removeprefix("file:"))  # noqa: PTH112
 
+    def _make_up_row(self) -> Row:
+        return Row(0, f"{self.store.prefix}example")
+
     async def _validate_cleanup_with_dummy_name(self, truck: Truck) -> None:
         """Ask the cluster about a made-up name, to tell an empty store from a wrong --cleanup.
 
         This is called when no scanned thing had a valid target.
         """
         if not self._needs_fields:
-            row = Row(0, f"{self.store.prefix}example")
+            row = self._make_up_row()
             self.keeps = await truck.inspect_targets([self._template.fill(row)])
             if target := self.keeps[0].target:
                 self._find_target_prefix(row, target)

@@ -103,8 +103,13 @@ async def _add_what_rows_hold(
         holdings = await rows.look_up(call, list(files.values()))
     except RowsUnavailable as error:
         message = f"rows hold the files of a place, but the database cannot say which: {error}"
+        place = call.node.references.find_place_of(next(iter(files.values())))
         raise errors.from_reason(
-            "HANDLER_DISABLED", message, retry_after_ms=errors.HANDLER_RETRY_MS, handler=error.handler
+            "HANDLER_DISABLED",
+            message,
+            retry_after_ms=errors.HANDLER_RETRY_MS,
+            handler=error.handler,
+            place=place.location if place else "",
         ) from error
     response.in_places.extend(files)
     response.held_by_rows.extend(position for position, target in files.items() if holdings[target].is_held)

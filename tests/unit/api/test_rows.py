@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 from contextlib import nullcontext
 
 import pytest
@@ -334,14 +335,48 @@ async def test_a_scan_beyond_a_place_needs_references(site, tmp_path):
     assert not (tmp_path / "found").exists()
 
 
+@pytest.mark.parametrize(
+    "flags",
+    [
+        "--folder {top}/files --cleanup file:path={{name}}",
+        "--folder {top}/files --cleanup file:path={{name}} --endpoints 127.0.0.1:{closed} --timeout 100ms",
+        "--folder {top}/files --cleanup file:path={{name}} --import-file {top}/absent/found",
+        "--folder {top}/files --cleanup typo:path={{name}}",
+        "--folder {top}/files --cleanup file:typo={{name}}",
+        "--folder {top}/empty --cleanup file:path={{name}}",
+        "--folder {top}/absent --cleanup file:path={{name}}",
+        "--listing {top}/absent --cleanup file:path={{name}}",
+    ],
+)
+async def test_outside_a_place_missing_references_come_before_any_other_problem(site, tmp_path, flags):
+    for folder in "files", "empty":
+        (tmp_path / folder).mkdir()
+    (tmp_path / "files/a").touch()
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        flags = flags.format(top=tmp_path, closed=unused.getsockname()[1])
+        endpoints = "" if "--endpoints" in flags else f"--endpoints 127.0.0.1:{site.api.port}"
+        ran = await as_printed(f"garbagetruck scan --import-file {tmp_path}/found {flags} {endpoints}", 2)
+    said = " ".join(ran.stderr.replace("│", "").split()).rstrip("╰─╯ ")
+    assert said.count("Error") == 1
+    assert said.endswith(
+        "--import-file: needs references, because things that the cluster does not track may still be in use;"
+        " give --references FILE, or, after --, a command that prints the names in use"
+    )
+
+
+async def test_a_scan_of_a_place_checks_its_import_file(site, tmp_path):
+    ran = await scan(site, tmp_path, ["srv/p/row"], f"--import-file {tmp_path}/all.csv", exits=2)
+    assert "is an input" in ran.stderr
+
+
 async def test_a_scan_distrusts_a_place_in_which_rows_hold_little(site, tmp_path):
     assert "--allow majority" in (await scan(site, tmp_path, ["srv/p/a", "srv/p/b", "srv/p/row"], exits=5)).stderr
 
 
 async def test_a_scan_fails_if_the_database_cannot_be_asked(site, tmp_path):
     site.place.problem = "the connection was refused"
-    ran = await scan(site, tmp_path, ["srv/p/stray"], "--timeout 1s", exits=None)
-    assert ran.exit_code
+    ran = await scan(site, tmp_path, ["srv/p/stray"], "--timeout 1s", exits=3)
     assert "the connection was refused" in ran.stderr
     assert not (tmp_path / "found").exists()
 
