@@ -12,6 +12,7 @@ import sqlalchemy
 from garbagetruck.cluster.handlers.sql.references.migration import format_migration, format_removal
 from garbagetruck.cluster.handlers.sql.references.options import read_declarations
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_name, quote_table
+from garbagetruck.storage.embedded.server import USER
 from tests.integration.migration.looking import doubt, entries, guard_name, identity
 from tests.support.references import CLEANER, OWNER, PHOTOS, TABLES, application_database
 
@@ -58,6 +59,27 @@ async def test_script_runs_twice_and_its_reverse_leaves_nothing(server, run):
         for _ in range(2):
             await asyncio.to_thread(run, database, database.removal)
             assert await everything(database) == before
+
+
+async def test_missing_role_gets_its_rights_from_a_later_run(server):
+    role = "Nodes' role"
+    async with application_database(server, migrate=False) as database:
+        migration = format_migration(database.declarations, role)
+        warnings = asyncio.Queue()
+        database.owner.add_log_listener(lambda _, said: said.severity == "WARNING" and warnings.put_nowait(said))
+        await database.owner.execute(migration)
+        assert f"there is no role {role}," in (await asyncio.wait_for(warnings.get(), 10)).message
+        await database.application.execute("INSERT INTO photos (key) VALUES ('photos/1'); DELETE FROM photos")
+        assert await entries(database) == ["photos/1"]
+
+        async with database.connect(USER) as admin:
+            await admin.execute(f"CREATE ROLE {quote_name(role)} ROLE {CLEANER}")
+        await database.cleaner.execute(f"SET ROLE {quote_name(role)}")
+        assert "the handler's role lacks a right" in await doubt(database)
+        assert "prints, even if it has run before" in await doubt(database)
+        await database.owner.execute(migration)
+        assert not await doubt(database)
+        assert warnings.empty()
 
 
 async def test_offending_row_is_named_and_nothing_changes(server):

@@ -166,12 +166,6 @@ END
 $function$;
 REVOKE ALL ON FUNCTION garbagetruck.refer FROM PUBLIC;
 
-GRANT USAGE ON SCHEMA garbagetruck TO "cleaner";
-GRANT SELECT, UPDATE, DELETE ON garbagetruck.dropped TO "cleaner";
-GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.tombstones TO "cleaner";
-GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.excesses TO "cleaner";
-GRANT SELECT ON garbagetruck.places TO "cleaner";
-
 -- Steps of this script, which it drops at its end -----------------------------------------------------------------
 
 -- Removes the guards of a place, except those to keep.
@@ -421,8 +415,6 @@ CREATE TRIGGER garbagetruck_notes_notes_path_ec3c7885_truncate BEFORE TRUNCATE O
 ALTER TABLE "notes" ENABLE ALWAYS TRIGGER garbagetruck_notes_notes_path_ec3c7885,
     ENABLE ALWAYS TRIGGER garbagetruck_notes_notes_path_ec3c7885_truncate;
 
-PERFORM garbagetruck.grant_right('SELECT', '"notes"', 'cleaner');
-
 -- The column photos.key -------------------------------------------------------------------------------------------
 
 CREATE OR REPLACE FUNCTION garbagetruck.garbagetruck_photos_photos_key_b2ea50d4() RETURNS trigger
@@ -513,9 +505,6 @@ CREATE TRIGGER garbagetruck_photos_photos_key_b2ea50d4_truncate BEFORE TRUNCATE 
     EXECUTE FUNCTION garbagetruck.garbagetruck_photos_photos_key_b2ea50d4();
 ALTER TABLE "photos" ENABLE ALWAYS TRIGGER garbagetruck_photos_photos_key_b2ea50d4,
     ENABLE ALWAYS TRIGGER garbagetruck_photos_photos_key_b2ea50d4_truncate;
-
-PERFORM garbagetruck.grant_right('SELECT', '"photos"', 'cleaner');
-PERFORM garbagetruck.grant_right('DELETE', '"photos"', 'cleaner');
 
 -- The column public.avatars.key -----------------------------------------------------------------------------------
 
@@ -608,7 +597,22 @@ CREATE TRIGGER garbagetruck_photos_avatars_key_43c37b31_truncate BEFORE TRUNCATE
 ALTER TABLE "public"."avatars" ENABLE ALWAYS TRIGGER garbagetruck_photos_avatars_key_43c37b31,
     ENABLE ALWAYS TRIGGER garbagetruck_photos_avatars_key_43c37b31_truncate;
 
-PERFORM garbagetruck.grant_right('SELECT', '"public"."avatars"', 'cleaner');
+-- The rights of the nodes. A server for development or tests need not have their role. ----------------------------
+
+IF EXISTS (SELECT FROM pg_roles WHERE rolname = 'cleaner'::name) THEN
+    GRANT USAGE ON SCHEMA garbagetruck TO "cleaner";
+    GRANT SELECT, UPDATE, DELETE ON garbagetruck.dropped TO "cleaner";
+    GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.tombstones TO "cleaner";
+    GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.excesses TO "cleaner";
+    GRANT SELECT ON garbagetruck.places TO "cleaner";
+    PERFORM garbagetruck.grant_right('SELECT', '"notes"', 'cleaner');
+    PERFORM garbagetruck.grant_right('SELECT', '"photos"', 'cleaner');
+    PERFORM garbagetruck.grant_right('DELETE', '"photos"', 'cleaner');
+    PERFORM garbagetruck.grant_right('SELECT', '"public"."avatars"', 'cleaner');
+ELSE
+    RAISE WARNING 'there is no role %, so GarbageTruck was granted no rights', 'cleaner'
+        USING HINT = 'If nodes use this database, create the role, and run this SQL again.';
+END IF;
 
 -- Tidying up ------------------------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ Invariants:
   any tool can send it.
 - A script can run again, and then repairs what is missing or changed.
 - A script touches only the places that it names, and refuses a database of a newer format.
-- The owner of the tables can run it, on PostgreSQL 13 or newer.
+- The owner of the tables can run it, on PostgreSQL 13 or newer, even if the server lacks the cleaner's role.
 
 This module performs no I/O. The nodes never run this SQL.
 """
@@ -237,18 +237,12 @@ END IF;"""
 
 def format_migration(declarations: Sequence[Declaration], cleaner: str) -> str:
     """Return the migration for one handler's declarations. `cleaner` is the role with which the nodes connect."""
-    role = quote_name(cleaner)
-    rights = {**tables.CLEANER_RIGHTS, PLACES: ("SELECT",)}
     parts = [
         _CHECK_FORMAT,
         _format_heading("What all places share. The application needs no right in this schema."),
         _CREATE_RECORDS,
         tables.CREATE_TABLES,
         _format_refer(),
-        _join_lines(
-            f"GRANT USAGE ON SCHEMA {SCHEMA} TO {role};",
-            *(f"GRANT {', '.join(each)} ON {table} TO {role};" for table, each in rights.items()),
-        ),
         _format_heading("Steps of this script, which it drops at its end"),
         _DROP_GUARDS,
         _PREPARE_COLUMN,
@@ -257,8 +251,10 @@ def format_migration(declarations: Sequence[Declaration], cleaner: str) -> str:
         *map(_format_record, declarations),
     ]
     for guard in _list_all_guards(declarations):
-        parts += [_format_heading(f"The column {guard.column.label}"), *_format_guard(guard, cleaner)]
+        parts += [_format_heading(f"The column {guard.column.label}"), *_format_guard(guard)]
     parts += [
+        _format_heading("The rights of the nodes. A server for development or tests need not have their role."),
+        _format_grants(declarations, cleaner),
         _format_heading("Tidying up"),
         _TIDY,
         f"DROP FUNCTION {SCHEMA}.drop_guards, {SCHEMA}.prepare_column, {SCHEMA}.grant_right;",
@@ -339,7 +335,7 @@ ON CONFLICT (name) DO UPDATE SET format = excluded.format, prefix = excluded.pre
     exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;"""
 
 
-def _format_guard(guard: Guard, cleaner: str) -> Iterator[str]:
+def _format_guard(guard: Guard) -> Iterator[str]:
     table = quote_table(guard.column)
     function = f"{SCHEMA}.{guard.name}()"
     yield _join_lines(
@@ -363,11 +359,28 @@ def _format_guard(guard: Guard, cleaner: str) -> Iterator[str]:
         f"ALTER TABLE {table} ENABLE ALWAYS TRIGGER {guard.name},",
         f"    ENABLE ALWAYS TRIGGER {guard.truncate_trigger};",
     )
-    yield _join_lines(
+
+
+def _format_grants(declarations: Sequence[Declaration], cleaner: str) -> str:
+    role = quote_name(cleaner)
+    role_text = quote_text(cleaner)
+    rights = {**tables.CLEANER_RIGHTS, PLACES: ("SELECT",)}
+    grants = [
+        f"GRANT USAGE ON SCHEMA {SCHEMA} TO {role};",
+        *(f"GRANT {', '.join(each)} ON {table} TO {role};" for table, each in rights.items()),
         *(
-            f"PERFORM {SCHEMA}.grant_right('{right}', {quote_text(table)}, {quote_text(cleaner)});"
+            f"PERFORM {SCHEMA}.grant_right('{right}', {quote_text(quote_table(guard.column))}, {role_text});"
+            for guard in _list_all_guards(declarations)
             for right in guard.cleaner_rights
-        )
+        ),
+    ]
+    return _join_lines(
+        f"IF EXISTS (SELECT FROM pg_roles WHERE rolname = {role_text}::name) THEN",
+        *(f"    {each}" for each in grants),
+        "ELSE",
+        f"    RAISE WARNING 'there is no role %, so GarbageTruck was granted no rights', {role_text}",
+        "        USING HINT = 'If nodes use this database, create the role, and run this SQL again.';",
+        "END IF;",
     )
 
 

@@ -31,6 +31,8 @@ _MISSING = ("42P01", "3F000")
 """The SQLSTATEs of a missing table and a missing schema."""
 _FORBIDDEN = "42501"
 _ROW_SECURITY_REMEDY = "a hidden row could refer to a file, so give the handler's role BYPASSRLS"
+_ONCE_MORE = "even if it has run before"
+"""A migration that ran before the role was created has granted it nothing."""
 _WORD = re.compile(r"""E?'(?:[^']|'')*'|"(?:[^"]|"")*"|::text\b|[\w$]+|[^\s()]""")
 
 _CATALOG = f"""\
@@ -189,7 +191,9 @@ def _describe_refusal(declaration: Declaration, error: Any) -> str:
     cause = str(error.args[0])
     if "row-level security" in cause:
         return f"{cause}; {_ROW_SECURITY_REMEDY}"
-    if error.sqlstate == _FORBIDDEN or f'"{tables.SCHEMA}' in cause:
+    if error.sqlstate == _FORBIDDEN:
+        return f"the handler's role lacks a right ({cause}); {_format_remedy(declaration)}, {_ONCE_MORE}"
+    if f'"{tables.SCHEMA}' in cause:
         return f"{cause}; {_format_remedy(declaration)}"
     return (
         f"{cause}; if the table was renamed, or is in another schema, correct `columns`; {_format_remedy(declaration)}"
@@ -284,7 +288,7 @@ class _Inspection:
         if table.hides_rows:
             yield f"row-level security applies to {table.name}; {_ROW_SECURITY_REMEDY}"
         if missing := [each for each in rights if each not in table.rights]:
-            yield f"the handler's role lacks {', '.join(missing)} on {table.name}; {self._remedy}"
+            yield f"the handler's role lacks {', '.join(missing)} on {table.name}; {self._remedy}, {_ONCE_MORE}"
 
     def _doubt_children(self, guard: Guard, table: _Table) -> Iterator[str]:
         """A child table inherits the CHECK but no trigger, so it must be declared itself."""
