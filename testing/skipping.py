@@ -4,7 +4,8 @@
 - The clock stops at each deadline of the state machine, and all due cleanups finish before the next step. So events
   happen in the same order, and at the same cluster times, as they would in real time.
 - Replaying a month of heartbeats would take minutes. So the deadlines of live sessions are extended directly in the
-  state machine. That is the only state change that bypasses the Raft log, which this node never replays.
+  state machine. So are those of cleanups that wait for the database of a place, whose answer would be the same every
+  five minutes. These are the only state changes that bypass the Raft log, which this node never replays.
 """
 
 import asyncio
@@ -14,8 +15,10 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.cluster.cleanup.references.questions import is_wait_for_place
+from garbagetruck.cluster.machine import transitions
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import EventType, Resource
+from garbagetruck.cluster.machine.model import EventType, Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.testing.messages import Attempt, ClusterError
@@ -136,6 +139,21 @@ class SkippingMachine(Machine):
         living = [each for each in short if each.id not in self.silent]
         sessions.prolong({each.id: replace(each, deadline_ms=until_ms + each.ttl_ms) for each in living})
 
+    def list_waits_for_places(self) -> set[tuple[ResourceKey, int]]:
+        """Return the key and the due time of each resource whose cleanup a place has postponed."""
+        state = self._state
+        waiting = (state.resources[key] for key, each in state.answers.rows.items() if is_wait_for_place(each.because))
+        return {
+            (each.key, each.due_ms)
+            for each in waiting
+            if each.state is ResourceState.DUE and each.due_ms > state.clock_ms
+        }
+
+    def prolong_waits(self, waits: Collection[tuple[ResourceKey, int]], until_ms: int) -> None:
+        for key, due_ms in sorted(waits):
+            if due_ms < until_ms:
+                transitions.postpone(self._state, self._state.resources[key], until_ms)
+
     def first_deadline_ms(self, until_ms: int) -> int | None:
         """Return the state machine's next deadline, or None.
 
@@ -179,11 +197,14 @@ class Skip:
         end_ms = time.skipped_ms + duration_ms
         machine.until_ms = end_ms
         row_stops_ms = self._rows.list_stops_ms(time.skipped_ms, end_ms)
+        earlier_waits = machine.list_waits_for_places()  # the test may have removed their cause, so they end on time
         try:
             wait_ms = WAIT_MS_MIN
             while True:
                 seen = machine.event_index
                 await self._run_due_work()
+                ask_again_ms = min((each for each in row_stops_ms if each > time.skipped_ms), default=end_ms)
+                machine.prolong_waits(machine.list_waits_for_places() - earlier_waits, ask_again_ms)
                 wait_ms = WAIT_MS_MIN if machine.event_index > seen else 2 * wait_ms
                 next_ms = self._next_stop_ms(end_ms, wait_ms, row_stops_ms)
                 if next_ms is None:

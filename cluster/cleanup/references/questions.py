@@ -24,6 +24,7 @@ from garbagetruck.cluster.handlers.references import Answer, Decision, RowsUnkno
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 
 BUSY = "a transaction that is still open may refer to the file"
+_WAITS = "rows decide about"
 
 
 def find_places(resource: Resource, places: Sequence[Place]) -> list[Place]:
@@ -33,7 +34,12 @@ def find_places(resource: Resource, places: Sequence[Place]) -> list[Place]:
 
 
 def wait_for(place: Place, reason: str, *, has_changed_rows: bool = False) -> Ruling:
-    return Ruling(Course.WAIT, f"rows decide about {place.location}, but {reason}", has_changed_rows=has_changed_rows)
+    return Ruling(Course.WAIT, f"{_WAITS} {place.location}, but {reason}", has_changed_rows=has_changed_rows)
+
+
+def is_wait_for_place(because: str) -> bool:
+    """Return True if this reason for a postponement was made by `wait_for`."""
+    return because.startswith(_WAITS)
 
 
 async def ask(resources: Sequence[Resource], watches: Watches) -> list[Ruling]:

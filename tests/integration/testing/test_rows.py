@@ -2,11 +2,12 @@
 
 import asyncio
 
+import psycopg
 import pytest
 
 import garbagetruck
 from garbagetruck.testing import ClusterError
-from tests.support.references import OWNER, PHOTOS, create_database, postgres_server
+from tests.support.references import APPLICATION, OWNER, PHOTOS, create_database, postgres_server
 
 IN_FOLDER = PHOTOS | {"place": "/any/photos/", "prefix": "photos/"}
 
@@ -59,6 +60,26 @@ def test_object_goes_within_one_advance_and_its_tombstone_in_another(cluster, de
     assert [each.parameters for each in cluster.cleanups] == [{"bucket": "media", "key": photo.key}]
     cluster.advance("1d")
     assert database.run("SELECT value FROM garbagetruck.tombstones", role=OWNER) == []
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_open_transaction_is_not_asked_about_all_month(cluster, declare, end):
+    database = declare(IN_FOLDER, place="photos/")
+    folder = cluster.root / "photos"
+    folder.mkdir()
+    with psycopg.connect(database.dsn(APPLICATION)) as connection:
+        with garbagetruck.temp_file(folder) as photo:
+            connection.execute("INSERT INTO photos (key) VALUES (%s)", [f"photos/{photo.path.name}"])
+        with garbagetruck.connect_sync() as truck:
+            before = truck.status().nodes[0].applied_index
+            cluster.advance("30d")
+            assert truck.status().nodes[0].applied_index - before < 100
+            (waiting,) = truck.resources.list()
+            assert "still open" in truck.resources.explain(waiting.name).summary
+            getattr(connection, end)()
+            cluster.advance("6m")
+            assert not list(truck.resources.list())
+    assert photo.path.exists() == (end == "commit")
 
 
 def test_place_in_no_root_fails_the_test(cluster, declare):
