@@ -65,6 +65,34 @@ def cleanups(plan: Plan) -> Table:
     )
 
 
+def references(plan: Plan) -> Table:
+    files, rounds, referenced = plan.size((10_000, 3, 200_000), (100, 1, 100))
+    taken = plan.take(script("tools/measure_references.py", 300, files, rounds, referenced, needs=("postgres",)))
+
+    def rate(what: str, way: str) -> Line:
+        one = taken.where(way=way)
+        return what, f"{one.number('rate_per_s')} files a second", one.ratio("share")
+
+    def growth(what: str, name: str) -> Line:
+        before, after = (taken.where(referenced=each).number(name) for each in (referenced, 2 * referenced))
+        return f"{what}, as the held files double", f"{before} MiB, then {after} MiB", ""
+
+    return Table(
+        f"In `python tools/measure_references.py`, {files:,} files fall due in each way in turn, in"
+        f" {counted(rounds, 'round')}. The time runs from the first deletion to the last. Afterwards, rows hold"
+        f" {referenced:,} files, and then twice as many.",
+        ("what", "measured", "against outside"),
+        [
+            rate("leases end outside the place", "outside"),
+            rate("leases end in the place, without a row", "no row"),
+            rate("the same, each with a pending row", "pending row"),
+            rate("the undo window of deleted rows ends", "deleted row"),
+            growth("a node's memory", "resident_mib"),
+            growth("a snapshot", "state_mib"),
+        ],
+    )
+
+
 def expiry(plan: Plan) -> Table:
     count = plan.size(100_000, 200)
     taken = plan.take(bench("mass-expiry", 350, operations=count))
@@ -461,5 +489,5 @@ def _loss(plan: Plan) -> Line:
 
 
 TABLES: Mapping[str, Declaration] = {
-    each.__name__: each for each in (cleanups, expiry, postgres, etcd, pythons, size, workers, loads, other)
+    each.__name__: each for each in (cleanups, references, expiry, postgres, etcd, pythons, size, workers, loads, other)
 }
