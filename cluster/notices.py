@@ -716,9 +716,17 @@ def _build_dead_letter_notice(machine: Queries, name: str, number: int) -> Notic
         # A retry without --retarget would fail again.
         advice = "a target has moved; check that its data is at the new location, then retry"
         flag = "--retarget"
+    go_on = _command("cleanup retry", "-n", name, flag)
+    folders = sum(sentences.is_folder_in_place_error(each.last_error) for each in oldest)
+    discard = "a folder in or around a place is never deleted, so end its cleanup with `cleanup discard`"
+    if folders == number:
+        advice = discard
+        go_on = ""
+    elif folders:
+        advice += f"; but {discard}"
     text = f"namespace {name} has {counted(number, 'dead letter')}; {advice}"
     look = _command(LIST, "-n", name, "--state", "dead_letter")
-    return Notice(Wait.DEAD_LETTER, text, look, _command("cleanup retry", "-n", name, flag), name)
+    return Notice(Wait.DEAD_LETTER, text, look, go_on, name)
 
 
 def _format_list_cleanups_command(handler: str) -> str:

@@ -435,6 +435,8 @@ def list_dead_letter_advice(resource: Resource) -> tuple[str, ...]:
         return ("cleanup retry --retarget",)
     if sentences.is_recreated_error(resource.last_error):
         return ("cleanup retry", "cleanup discard")
+    if sentences.is_folder_in_place_error(resource.last_error):
+        return ("cleanup discard",)
     return ()
 
 

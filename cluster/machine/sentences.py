@@ -403,6 +403,8 @@ one.
 """
 MADE_AGAIN = "it may have been made again since the backup that was restored"
 """The prefix of an attempt's error when a restored resource's target may have been recreated since the backup."""
+FOLDER_IN_PLACE = "no folder or prefix in or around"
+"""The prefix of an attempt's error when rows may refer to files in the cleanup's target."""
 _WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
 
 
@@ -420,6 +422,11 @@ def is_target_moved_error(error: str) -> bool:
 def is_recreated_error(error: str) -> bool:
     """Return True if an attempt failed because the target may have been recreated since the restored backup."""
     return error.startswith(MADE_AGAIN)
+
+
+def is_folder_in_place_error(error: str) -> bool:
+    """Return True if an attempt failed because its target is a folder in or around a place. No retry can succeed."""
+    return error.startswith(FOLDER_IN_PLACE)
 
 
 def format_event_detail(event: Event) -> str:

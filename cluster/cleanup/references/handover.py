@@ -2,8 +2,9 @@
 
 Invariants:
 
-- An entry is removed only after its orphan is in the replicated state, or its file is known to be kept. A leader that
-  dies in between leaves the entry to the next one.
+- An entry is removed only after its orphan is in the replicated state, or its file is known to be kept or not to
+  exist. A leader that dies in between leaves the entry to the next one.
+- A value that names a folder, or nothing, makes no orphan. A file that is written there later is not that row's file.
 - An entry whose file cannot be handed over, for example because it is leased, is put aside and blocks no other.
 - Only a bounded number of these orphans wait at a time. The other entries stay in the database.
 - Making an orphan deletes nothing: its cleanup passes the gate like any other.
@@ -16,13 +17,13 @@ from collections.abc import Sequence
 import structlog
 
 from garbagetruck.cluster.cleanup.ledger import Ledger
-from garbagetruck.cluster.cleanup.references import naming
+from garbagetruck.cluster.cleanup.references import dropped_files
+from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles, Found
 from garbagetruck.cluster.cleanup.references.questions import find_places
 from garbagetruck.cluster.cleanup.references.watch import REVIEW_S_MAX, Watch, call_database
-from garbagetruck.cluster.cleanup.registry import HandlerDisabledError, HandlerFaultError, HandlerRegistry
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.config.executor import BATCH_MAX
-from garbagetruck.cluster.handlers.interface import InvalidParametersError
-from garbagetruck.cluster.handlers.references import Drop, RowsUnknownError
+from garbagetruck.cluster.handlers.references import Answer, Drop, RowsUnknownError
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.operations import OrphanDropped
@@ -50,6 +51,7 @@ class Handover:
         self._machine = machine
         self._ledger = ledger
         self._registry = registry
+        self._files = DroppedFiles(watch.place, registry)
         self._orphans: set[ResourceKey] | None = None
         """The orphans in the place that may still be waiting. None until those of earlier leaders are found."""
 
@@ -65,12 +67,18 @@ class Handover:
         drops = await call_database(watch.database.take_due(room, tables), REVIEW_S_MAX)
         if not drops or not self._may_hand_over():
             return False
-        finished, refused = await self._make_orphans(drops)
+        cleanups, finished = await self._select_files(drops)
+        cleanups = await self._leave_out_held(cleanups, tables)
+        if not self._may_hand_over():
+            return False
+        finished += await self._make_orphans(cleanups)
+        finished_values = {each.value for each in finished}
+        waiting = [each for each in drops if each.value not in finished_values]
         if finished:
             await call_database(watch.database.remove(finished))
-        if refused:
+        if waiting:
             wait_ms = min(max(DEFER_MS_MIN, self._declaration.undo_window_ms), DEFER_MS_MAX)
-            await call_database(watch.database.defer(refused, wait_ms))
+            await call_database(watch.database.defer(waiting, wait_ms))
         return True
 
     def _may_hand_over(self) -> bool:
@@ -111,52 +119,55 @@ class Handover:
         """Return True for an orphan that will go without anybody's help."""
         return isinstance(resource, Resource) and resource.state in _WAITING_STATES and not resource.holds
 
-    async def _make_orphans(self, drops: Sequence[Drop]) -> tuple[list[Drop], list[Drop]]:
-        """Return the drops whose entries have done their job, and those that must wait."""
-        finished = []
-        refused = []
-        operations: dict[Drop, OrphanDropped] = {}
+    async def _select_files(self, drops: Sequence[Drop]) -> tuple[dict[Drop, CleanupSpec], list[Drop]]:
+        """Return the cleanups of the files that exist and are not leased, and the drops that name no file.
+
+        Raises `RowsUnknownError` if the store answers for none of them.
+        """
+        cleanups = {}
+        without_file = {}
         for drop in drops:
-            cleanup = self._build_cleanup(drop.value)
+            cleanup = self._files.build_cleanup(drop.value)
             if cleanup is None:
-                _log.warning("dropped_value_names_no_file", place=self.watch.place.label, value=drop.value)
-                finished.append(drop)
-            elif self._is_leased(cleanup):
-                refused.append(drop)  # the machine would refuse it, too, but this costs the log nothing
-            else:
-                operations[drop] = OrphanDropped(self._declaration.namespace, self._name_orphan(drop.value), cleanup)
-        outcomes = await self._ledger.propose([*operations.values()]) if operations else ()
+                without_file[drop] = Found.NOTHING
+            elif not self._is_leased(cleanup):  # the machine would refuse it, too, but this costs the log nothing
+                cleanups[drop] = cleanup
+        found = await self._files.inspect([*cleanups.values()], dropped_files.INSPECTION_S_MAX)
+        if {*found} == {Found.UNKNOWN}:
+            handler = self.watch.site.handler
+            raise RowsUnknownError(f"the handler {handler!r} cannot tell whether they exist; check its store")
+        found_by_drop = dict(zip(cleanups, found, strict=True))
+        without_file |= {drop: each for drop, each in found_by_drop.items() if each.is_no_file}
+        for drop, each in without_file.items():
+            _log.warning(
+                "dropped_value_names_no_file", place=self.watch.place.label, value=drop.value, found=each.value
+            )
+        return {drop: cleanups[drop] for drop, each in found_by_drop.items() if each is Found.FILE}, [*without_file]
+
+    async def _leave_out_held(self, cleanups: dict[Drop, CleanupSpec], tables: str) -> dict[Drop, CleanupSpec]:
+        """Leave out the files that another spelling holds. That may be another file's, and will never drop this one."""
+        asked = [each for each in cleanups if dropped_files.has_other_spellings(each.value)]
+        if not asked:
+            return cleanups
+        decisions = await call_database(self.watch.database.ask([[each.value] for each in asked], tables))
+        held = {drop for drop, each in zip(asked, decisions, strict=True) if each.answer is Answer.HELD}
+        return {drop: cleanup for drop, cleanup in cleanups.items() if drop not in held}
+
+    async def _make_orphans(self, cleanups: dict[Drop, CleanupSpec]) -> list[Drop]:
+        """Return the drops whose files have become orphans, or are kept."""
+        namespace = self._declaration.namespace
+        operations = [OrphanDropped(namespace, self._name_orphan(drop.value), each) for drop, each in cleanups.items()]
+        outcomes = await self._ledger.propose(operations) if operations else ()
         assert self._orphans is not None, "the room must have been counted"
-        for (drop, operation), outcome in zip(operations.items(), outcomes, strict=True):
-            (refused if isinstance(outcome, Refused) else finished).append(drop)
+        for operation, outcome in zip(operations, outcomes, strict=True):
             if isinstance(outcome, DroppedOrphaned):
                 self._orphans.add((operation.namespace, operation.resource))
                 self.watch.count_handed_over_file()
-        return finished, refused
+        return [drop for drop, outcome in zip(cleanups, outcomes, strict=True) if not isinstance(outcome, Refused)]
 
     def _is_leased(self, cleanup: CleanupSpec) -> bool:
         owner = self._machine.find_ownership(cleanup.target).owner
         return owner is not None and bool(owner.leases) and self._machine.may_lose_target(owner)
-
-    def _build_cleanup(self, value: str) -> CleanupSpec | None:
-        """Return the cleanup of the value's file. Return None unless the value names a file that leads back to it."""
-        declaration = self._declaration
-        if not value.startswith(declaration.prefix) or declaration.is_excepted(value):
-            return None
-        path = declaration.to_path(value)
-        site = self.watch.site
-        try:
-            cleanup = self._registry.resolve_cleanup(site.handler, site.build_parameters(path))
-        except InvalidParametersError:
-            return None
-        except (HandlerDisabledError, HandlerFaultError) as error:
-            raise RowsUnknownError(str(error)) from error
-        place_target = self.watch.place.target
-        if not naming.is_within(cleanup.target, place_target):
-            if path.strip("/."):
-                raise RowsUnknownError(f"the store of the handler {site.handler!r} has just changed")
-            return None
-        return cleanup if naming.to_path(cleanup.target, place_target) == path else None
 
     def _name_orphan(self, value: str) -> str:
         """Return the file's path or URL. One that is too long for a name keeps its start, and ends with a hash."""

@@ -22,6 +22,7 @@ from garbagetruck.cluster.cleanup.references.rulings import CLEAN, Claimed, Cour
 from garbagetruck.cluster.cleanup.references.watch import QUESTION_S_MAX, Watch, Watches, call_database
 from garbagetruck.cluster.handlers.references import Answer, Decision, RowsUnknownError
 from garbagetruck.cluster.machine.model import CleanupSpec, Resource
+from garbagetruck.cluster.machine.sentences import FOLDER_IN_PLACE
 
 BUSY = "a transaction that is still open may refer to the file"
 _WAITS = "rows decide about"
@@ -113,7 +114,7 @@ def _check_places(claimed: Claimed, places: Sequence[Place]) -> Ruling:
         is_around = not naming.is_within(cleanup.target, place.target)
         if place.touches(cleanup.target) and naming.deletes_folder(cleanup, claimed.identity, is_around=is_around):
             reason = (
-                f"no folder or prefix in or around {place.location} is deleted, because rows may refer to files in it"
+                f"{FOLDER_IN_PLACE} {place.location} is deleted, because rows may refer to files in it"
                 f" ({place.label}); lease single files there, and end this cleanup with `cleanup discard`"
             )
             return Ruling(Course.REFUSE, reason)

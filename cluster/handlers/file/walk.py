@@ -228,6 +228,10 @@ class ForbiddenError(ObservationError):
         super().__init__(error, retryable=False, of_target=True)
 
 
+class ForbiddenFolderError(ForbiddenError):
+    """Raised when the target that must not be touched is a directory."""
+
+
 class RootChangedError(ObservationError):
     """Raised when a root's path does not lead to the expected folder, or that folder cannot be used."""
 
@@ -427,14 +431,15 @@ def check_removable(status: os.stat_result, parent: int, name: bytes, device: in
     refused.
     """
     if device_of(status) != device and not _is_overlayfs_file(status, parent, name, device):
-        raise ForbiddenError(format_mount_error(name))
+        error_type = ForbiddenFolderError if stat.S_ISDIR(status.st_mode) else ForbiddenError
+        raise error_type(format_mount_error(name))
     if stat.S_ISDIR(status.st_mode):
         if not directories:
             remedy = (
                 "to remove directories and their contents, set the handler's option `directories` to true, and retry"
             )
             message = f"{_quote_name(name)} is a directory, and this handler removes files only; {remedy}"
-            raise ForbiddenError(message)
+            raise ForbiddenFolderError(message)
     elif not (stat.S_ISREG(status.st_mode) or DRAWN_NAME.search(os.fsdecode(name))):
         raise ForbiddenError(
             f"{_quote_name(name)} is a {describe_file_type(status)}; only files and directories are removed"

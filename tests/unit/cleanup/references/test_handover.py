@@ -1,13 +1,28 @@
 """The files of dropped rows become orphans, and an entry goes only when it has done its job (I19)."""
 
-import pytest
+import asyncio
 
+import pytest
+from structlog.testing import capture_logs
+
+from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
-from garbagetruck.cluster.cleanup.references import handover
+from garbagetruck.cluster.cleanup.references import dropped_files, handover
+from garbagetruck.cluster.handlers.interface import ABSENT, NotYet, ObservationError
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.machine.model import ResourceState
+from garbagetruck.cluster.machine.obstacles import list_dead_letter_advice
 from garbagetruck.cluster.machine.operations import PauseCleanups
-from tests.unit.cleanup.references.stage import Bucket, MemoryRows, RowsHandler, declare, register, staged
+from garbagetruck.cluster.notices import held_back_notices
+from tests.unit.cleanup.references.stage import (
+    Bucket,
+    MemoryRows,
+    RowsHandler,
+    declare,
+    register,
+    register_files,
+    staged,
+)
 
 
 @pytest.fixture
@@ -104,12 +119,85 @@ async def test_no_other_spelling_leads_to_a_file(stage, rows, drop, value):
     assert (rows.due, stage.machine.usage("default").resources) == ([], 0)
 
 
-async def test_value_that_names_a_folder_becomes_a_dead_letter(stage, rows, photos):
-    (photos / "2027").mkdir(parents=True)
-    rows.due = ["photos/2027"]
+@pytest.mark.parametrize("directories", [True, False])
+@pytest.mark.parametrize("value", ["photos/2028", "photos/2029", "photos/2028/a/b"])
+async def test_value_that_names_no_file_stops_no_upload(tmp_path, rows, photos, value, directories):
+    (photos / "2028").mkdir(parents=True)
+    (photos / "2028" / "a").touch()
+    rows.due = [value]
+    with capture_logs() as logs:
+        files = register_files(tmp_path, directories=directories)
+        async with staged(files, register("app", RowsHandler(rows))) as stage:
+            assert (rows.due, stage.machine.usage("default").resources) == ([], 0)
+    assert [each["value"] for each in logs if each["event"] == "dropped_value_names_no_file"] == [value]
+
+
+class FaultyBucket(Bucket):
+    """Answers each inspection as `answers` says for its key."""
+
+    def __init__(self, **answers):
+        super().__init__()
+        self.answers = answers
+
+    async def observe(self, parameters):
+        answer = self.answers[parameters["key"].removeprefix("photos/")]
+        if answer is None:
+            await asyncio.Event().wait()
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+
+async def test_only_an_object_that_may_exist_becomes_an_orphan_and_no_doubt_ends_an_entry(monkeypatch):
+    monkeypatch.setattr(dropped_files, "INSPECTION_S_MAX", 0.05)
+    denied, down = ObservationError("denied", of_target=True), ObservationError("down")
+    bucket = FaultyBucket(there="1", absent=ABSENT, denied=denied, down=down, throttled=NotYet("slow"), hangs=None)
+    rows = MemoryRows(declare("s3://media/photos"))
+    rows.due = [f"photos/{each}" for each in bucket.answers]
+    async with staged(register("s3", bucket), register("app", RowsHandler(rows))) as stage:
+        assert [each for each in bucket.answers if stage.find(f"s3://media/photos/{each}")] == ["there", "denied"]
+    assert sorted(rows.due) == sorted(rows.deferred) == ["photos/down", "photos/hangs", "photos/throttled"]
+
+
+async def test_store_that_is_down_is_shown_until_it_answers():
+    bucket, rows = FaultyBucket(secret=ObservationError("secret is down")), MemoryRows(declare("s3://media/photos"))
+    rows.due = ["photos/secret"]
+    async with staged(register("s3", bucket), register("app", RowsHandler(rows))) as stage:
+        problem = stage.references.list_places()[0].problem
+        assert "the handler 's3' cannot tell" in problem
+        assert "secret" not in problem
+        bucket.answers["secret"] = "1"
+        await stage.references.catch_up()
+        assert (rows.due, stage.references.list_places()[0].problem) == ([], "")
+
+
+async def test_entry_waits_while_another_spelling_holds_its_file(stage, rows, drop):
+    file = drop("my pic")
+    rows.rows.add("photos/my+pic")
     await stage.references.catch_up()
     await stage.clean()
-    assert stage.find(str(photos / "2027")).state is ResourceState.DEAD_LETTER
+    assert rows.due == [*rows.deferred] == ["photos/my pic"]
+    rows.rows.clear()
+    rows.deferred.clear()
+    await stage.references.catch_up()
+    await stage.clean()
+    assert not file.exists()
+
+
+async def test_folder_that_takes_the_place_of_an_orphan_is_to_be_discarded(stage, drop):
+    file = drop("a")
+    await stage.references.catch_up()
+    file.unlink()
+    file.mkdir()
+    await stage.clean()
+    assert list_dead_letter_advice(stage.find(str(file))) == ("cleanup discard",)
+    (notice,) = (
+        each
+        for each in held_back_notices(stage.machine, stage.machine.clock_ms, {}, ())
+        if each.kind is Wait.DEAD_LETTER
+    )
+    assert "cleanup retry" not in notice.go_on
+    assert "`cleanup discard`" in notice.description
 
 
 @pytest.mark.parametrize("key", ["photos/100% #1 (ü).jpg", "photos/" + "x" * 1_017])
