@@ -208,24 +208,29 @@ async def run_concurrently(jobs: Iterable[Coroutine[Any, Any, None]]) -> None:
 def build_client(invocation: Invocation, world: World | None = None) -> Truck:
     """Return a client that is configured from the command's flags, but not yet opened. Exit if a flag is invalid."""
     try:
-        endpoints = parse_endpoints(invocation.endpoints)
-    except ValueError as error:
-        fail(f"--endpoints: {error}", Exit.USAGE)
-    files = (invocation.tls_authority, invocation.tls_certificate, invocation.tls_key)
-    if bool(invocation.tls_certificate) != bool(invocation.tls_key):
-        fail("--tls-certificate and --tls-key go together; give both or neither", Exit.USAGE)
-    try:
-        return connect(
-            endpoints,
-            namespace=invocation.namespace,
-            timeout=invocation.timeout_s,
-            token=_token_source(invocation),
-            tls=any(files) and Tls(*files),
-            world=world,
-            fail_fast=False,  # GARBAGETRUCK_FAIL_FAST is only meant for a child of `run` or `lease exec`
-        )
+        return build_client_or_raise(invocation, world)
     except ValueError as error:
         fail(error, Exit.USAGE)
+
+
+def build_client_or_raise(invocation: Invocation, world: World | None = None) -> Truck:
+    """Like `build_client`, but raise `ValueError` if a flag is invalid."""
+    try:
+        endpoints = parse_endpoints(invocation.endpoints)
+    except ValueError as error:
+        raise ValueError(f"--endpoints: {error}") from error
+    files = (invocation.tls_authority, invocation.tls_certificate, invocation.tls_key)
+    if bool(invocation.tls_certificate) != bool(invocation.tls_key):
+        raise ValueError("--tls-certificate and --tls-key go together; give both or neither")
+    return connect(
+        endpoints,
+        namespace=invocation.namespace,
+        timeout=invocation.timeout_s,
+        token=_token_source(invocation),
+        tls=any(files) and Tls(*files),
+        world=world,
+        fail_fast=False,  # GARBAGETRUCK_FAIL_FAST is only meant for a child of `run` or `lease exec`
+    )
 
 
 def allow_unusable_token(invocation: Invocation) -> Invocation:

@@ -19,7 +19,7 @@ from garbagetruck.base.files import open_replacement_file
 from garbagetruck.base.hosts import HostError
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, duration_option, filter_option
-from garbagetruck.cli.calling import run_with_client
+from garbagetruck.cli.calling import build_client_or_raise, run_with_client
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.listings import Format, Pattern, Template
 from garbagetruck.cli.listings.spool import LINES_MAX
@@ -198,6 +198,9 @@ def _read_store(invocation: Invocation, comparison: Comparison, only_places: Onl
         with only_places.require_place_before(GarbageTruckError) if only_places else nullcontext():
             await comparison.read_store(truck, advance, only_places)
 
+    if only_places:
+        with only_places.require_place_before(ValueError):
+            _ = build_client_or_raise(invocation)  # it only checks the flags, and opens no connection
     with _progress_bar("things") as advance:
         run_with_client(invocation, partial(read, advance=advance))
 

@@ -341,6 +341,8 @@ async def test_a_scan_beyond_a_place_needs_references(site, tmp_path):
         "--folder {top}/files --cleanup file:path={{name}}",
         "--folder {top}/files --cleanup file:path={{name}} --endpoints 127.0.0.1:{closed} --timeout 100ms",
         "--folder {top}/files --cleanup file:path={{name}} --import-file {top}/absent/found",
+        "--folder {top}/files --cleanup file:path={{name}} --token-file {top}/absent",
+        "--folder {top}/files --cleanup file:path={{name}} --tls-authority {top}/absent",
         "--folder {top}/files --cleanup typo:path={{name}}",
         "--folder {top}/files --cleanup file:typo={{name}}",
         "--folder {top}/empty --cleanup file:path={{name}}",
