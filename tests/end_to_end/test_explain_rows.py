@@ -4,54 +4,23 @@ import asyncio
 import json
 import os
 import subprocess
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from types import SimpleNamespace
 
-import botocore.session
 import pytest
 
 from garbagetruck.cluster.handlers.sql.references.tables import DROPPED
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.lone import Lone
 from tests.cluster_fixtures.releases import code_of
+from tests.end_to_end.places.stores import bucket_store, folder_store
 from tests.integration.cleanup.manual import ROOT, blocks
-from tests.integration.cleanup.s3_server import MinioServer
 from tests.support.aws import use_test_account
 from tests.support.references import OWNER, PHOTOS, create_database, postgres_server
 from tests.support.waiting import until
 
 *_, LIFT_TOMBSTONE = blocks(ROOT / "docs/operations/undo.md", "sql")
-BLOBS = """
-[handlers.blobs]
-kind = "s3"
-endpoint_url = "{url}"
-fence = "none"
-buckets = {{ media = ["photos/"] }}
-credentials = {{ access_key_id = {{ env = "AWS_ACCESS_KEY_ID" }}, secret_access_key = {{ env = "AWS_SECRET_ACCESS_KEY" }} }}
-"""
 ODD = "100% #1 (ü).jpg"
-
-
-def folder_store(root):
-    def write(key):
-        (root / key).parent.mkdir(parents=True, exist_ok=True)
-        (root / key).touch()
-
-    scanning = ["--folder", str(root), "--prefix", "photos/", "--cleanup", "shared:path={path}"]
-    return SimpleNamespace(top=f"{root}/", write=write, handlers="", cleanup="shared:path=", scanning=scanning)
-
-
-def bucket_store(stack, folder):
-    server = stack.enter_context(MinioServer(folder / "minio"))
-    s3 = stack.enter_context(closing(botocore.session.get_session().create_client("s3", endpoint_url=server.url)))
-    s3.create_bucket(Bucket="media")
-    return SimpleNamespace(
-        top="s3://media/",
-        write=lambda key: s3.put_object(Bucket="media", Key=key, Body=b"x"),
-        handlers=BLOBS.format(url=server.url),
-        cleanup="blobs:key=",
-        scanning=["--bucket", "s3://media/photos/", "--endpoint-url", server.url, "--cleanup", "blobs:key={key}"],
-    )
 
 
 @pytest.fixture(params=["folder", pytest.param("bucket", marks=pytest.mark.long)])

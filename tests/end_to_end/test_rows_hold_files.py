@@ -14,7 +14,7 @@ from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.local import STEADY, LocalCluster, lay_out_one_node
 from tests.cluster_fixtures.ports import free_base_port
 from tests.cluster_fixtures.releases import ROOT, code_of
-from tests.end_to_end.test_explain_rows import bucket_store
+from tests.end_to_end.places.stores import bucket_store
 from tests.support import node_process
 from tests.support.aws import use_test_account
 from tests.support.references import PHOTOS, application_database, create_database, postgres_server
