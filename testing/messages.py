@@ -103,7 +103,12 @@ class AskResults:
     """A request that changes nothing, and only fetches the cleanups since the last `Done`."""
 
 
-Request = Reset | Handle | Advance | Crash | Serve | AskResults
+@dataclass(frozen=True, slots=True)
+class End:
+    """A request to undo, at the end of a test, what its `advance` has left in the application's databases."""
+
+
+Request = Reset | Handle | Advance | Crash | Serve | AskResults | End
 
 
 @dataclass(frozen=True, slots=True)

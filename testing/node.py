@@ -91,7 +91,7 @@ class TestNode(Node):
         super().__init__(self._load_settings({}, {}), identity, self._build_world(folder, on_fatal), Tuning())
         assert isinstance(self.core.machine, SkippingMachine)
         self.machine = self.core.machine
-        self._rows = Rows(self)
+        self._rows = Rows(self, self._handlers)
         self.worker_calls = _AnyWorker(self.worker_calls, self._handlers)
 
     def _load_settings(self, tables: Mapping[str, Any], environ: Mapping[str, str]) -> NodeSettings:
@@ -177,7 +177,11 @@ class TestNode(Node):
         for name, per_host in request.workers.items():
             self._handlers.register_worker_handler(name, per_host=per_host)
         self._rows.require_usable_places()
+        await self._rows.forget_earlier_tests()
         await Skip(self, self.machine, self._time, request.workers, self._rows).run(request.duration_ms)
+
+    async def end_test(self) -> None:
+        await self._rows.lift_tombstones()
 
     def crash(self, holder: str | None) -> None:
         """Stop keeping this holder's sessions alive, or all sessions if `holder` is None.

@@ -1,16 +1,28 @@
-"""The test node's places whose files are held by rows. Their entries and tombstones follow the simulated time."""
+"""The test node's places whose files are held by rows. Their entries and tombstones follow the simulated time.
+
+Tests often share a database, so a cluster forgets the entries of earlier tests, and lifts its tombstones at its end.
+
+Invariant: a database is changed only by a test that calls `advance`, and only in the places that the test declares.
+"""
 
 import contextlib
+import os
 import secrets
+import time
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from garbagetruck.base.references import PlaceFacts
+from garbagetruck.base.references import Declaration, PlaceFacts
+from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles
+from garbagetruck.cluster.cleanup.references.watch import call_database
+from garbagetruck.cluster.cleanup.registry import HandlerRegistry
+from garbagetruck.cluster.handlers.references import Entry, RowsUnknownError
 from garbagetruck.cluster.machine.operations import EndPlace
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.references import RowsUnavailable
+from garbagetruck.testing.handlers import Recorder
 from garbagetruck.testing.messages import ClusterError
 
 SUBMIT_TIMEOUT_S = 60.0
@@ -35,8 +47,12 @@ def anchor_places(tables: Mapping[str, Any], root: Path) -> dict[str, Any]:
 class Rows:
     """Does for the test node, on request, what a real node does for its places in the background."""
 
-    def __init__(self, node: NodeParts) -> None:
+    def __init__(self, node: NodeParts, handlers: HandlerRegistry) -> None:
         self._node = node
+        self._handlers = handlers
+        self._began_s = time.monotonic()
+        self._leftovers: dict[tuple[str, str], Sequence[Entry]] = {}
+        """The entries of earlier tests that each declaration's database still has."""
         self._references = node.references
         self._unaged_ms: Counter[tuple[str, str]] = Counter()
         """The skipped time that each declaration's database has yet to learn of, because it could not be asked."""
@@ -49,6 +65,49 @@ class Rows:
                 operation = EndPlace(self._node.gateway.entered_ms(), secrets.token_hex(16), "test", each.target)
                 await self._node.gateway.submit((operation,), timeout_s=SUBMIT_TIMEOUT_S)
         await self._references.record_all()
+        for each in self._list_declared():
+            if (each.handler, each.name) not in self._leftovers:
+                self._leftovers[each.handler, each.name] = await self._find_leftovers(each)
+
+    async def forget_earlier_tests(self) -> None:
+        for key, entries in self._leftovers.items():
+            if entries:
+                with contextlib.suppress(RowsUnavailable, RowsUnknownError):  # the next `advance` tries again
+                    database, _ = self._references.get_database_and_files(*key)
+                    await call_database(database.forget_entries(entries))
+                    self._leftovers[key] = ()
+
+    async def lift_tombstones(self) -> None:
+        for each in self._list_declared():
+            with contextlib.suppress(RowsUnavailable, RowsUnknownError):  # the test may have dropped its database
+                database, _ = self._references.get_database_and_files(each.handler, each.name)
+                await call_database(database.lift_tombstones())
+
+    async def _find_leftovers(self, place: PlaceFacts) -> Sequence[Entry]:
+        """Return the present entries, except those with which this test's setup has dropped files of its own."""
+        try:
+            database, files = self._references.get_database_and_files(place.handler, place.name)
+            entries = await call_database(database.list_entries())
+            age_ms_max = (time.monotonic() - self._began_s) * 1_000
+            return [
+                each
+                for each in entries
+                if each.age_ms > age_ms_max or not self._may_have_file(each.value, database.declaration, files)
+            ]
+        except (RowsUnavailable, RowsUnknownError):
+            return ()  # the migration may be still to come
+
+    def _may_have_file(self, value: str, declaration: Declaration, files: DroppedFiles) -> bool:
+        """Return False if this test has no such file, as when its setup deletes the rows of an earlier test."""
+        cleanup = files.build_cleanup(value)
+        if cleanup is None:
+            return False
+        if self._node.core.machine.find_ownership(cleanup.target).owner is not None:
+            return True
+        if "://" not in declaration.place:
+            return os.path.lexists(declaration.place + declaration.to_path(value))
+        registered = self._handlers.find(cleanup.handler)
+        return registered is not None and not isinstance(registered.handler, Recorder)
 
     def require_usable_places(self) -> None:
         """Raise `ClusterError` if a place is declared so that no file in it could ever be cleaned."""

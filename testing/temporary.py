@@ -13,9 +13,12 @@ from pathlib import Path
 from typing_extensions import override
 
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
 from garbagetruck.testing.files import delete_file_or_folder
 from garbagetruck.testing.handlers import Recorder
+
+FOLDER_IDENTITY = "stub:directory"
+"""An identity that ends like the one which the real handler gives to a folder."""
 
 
 class Folders(Recorder):
@@ -46,10 +49,23 @@ class Folders(Recorder):
         return super().canonical_target(parameters)
 
     @override
+    async def observe(self, parameters: Mapping[str, str]) -> str:
+        """Tell a folder from a file, because no folder in a place may be deleted."""
+        root = self._find_containing_root(parameters)
+        identity = await super().observe(parameters)
+        if identity != ABSENT and root is not None and _is_folder(root / parameters["path"]):
+            return FOLDER_IDENTITY
+        return identity
+
+    @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         root = self._find_containing_root(call.parameters)
         removed_bytes = None if root is None else _delete_if_inside_root(root, root / call.parameters["path"])
         return replace(await super().clean(call), removed_bytes=removed_bytes)
+
+
+def _is_folder(path: Path) -> bool:
+    return os.path.isdir(path) and not os.path.islink(path)  # noqa: PTH112, PTH114 - these raise no error
 
 
 def _delete_if_inside_root(root: Path, path: Path) -> int:

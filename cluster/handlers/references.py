@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, Protocol
 
-from garbagetruck.base.references import Declaration, Excess, Holding, Outlook
+from garbagetruck.base.references import Declaration, Excess, Holding
 
 
 class RowsUnknownError(Exception):
@@ -51,6 +51,22 @@ class Drop(NamedTuple):
     entry_ids: tuple[int, ...]
 
 
+class Entry(NamedTuple):
+    id: int
+    value: str
+    age_ms: int
+
+
+class EndingValues(NamedTuple):
+    """The values that no row has taken again, and whose undo windows end within some period. The oldest come first."""
+
+    values: Sequence[str] = ()
+    awaiting_approval: Sequence[str] = ()
+    """Further values, which are beyond `rows_max`."""
+    is_partial: bool = False
+    """True if there are more entries than were examined."""
+
+
 class Review(NamedTuple):
     """The state of a place's entries."""
 
@@ -76,8 +92,8 @@ class RowDatabase(Protocol):
         """Return what holds each value now. This changes nothing, and is no basis for a deletion."""
         ...
 
-    async def look_ahead(self, within_ms: int) -> Outlook:
-        """Return the files whose undo windows end within this time. This changes nothing."""
+    async def look_ahead(self, within_ms: int) -> EndingValues:
+        """Return the values whose undo windows end within this time. This changes nothing."""
         ...
 
     async def sample(self, count: int) -> Sequence[str]:
@@ -130,6 +146,20 @@ class RowDatabase(Protocol):
         """Approve the entries of the `Excess` that had this token, and return the number of their values."""
         ...
 
+    # -- Only for the cluster of applications' tests ----------------------------------------------------------------
+
     async def age(self, by_ms: int) -> None:
-        """Make all entries and tombstones older. Only the cluster for applications' tests calls this."""
+        """Make all entries and tombstones older."""
+        ...
+
+    async def list_entries(self) -> Sequence[Entry]:
+        """Return all entries, whatever their stage. This changes nothing."""
+        ...
+
+    async def forget_entries(self, entries: Sequence[Entry]) -> None:
+        """Delete these entries, and hand over none of their files."""
+        ...
+
+    async def lift_tombstones(self) -> None:
+        """Delete all tombstones."""
         ...

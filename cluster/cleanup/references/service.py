@@ -14,7 +14,8 @@ from typing_extensions import override
 
 from garbagetruck.base.references import Excess, Holding, Outlook, PlaceFacts
 from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
-from garbagetruck.cluster.cleanup.references import naming
+from garbagetruck.cluster.cleanup.references import naming, outlook
+from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles
 from garbagetruck.cluster.cleanup.references.handover import Handover
 from garbagetruck.cluster.cleanup.references.links import trace_route
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, list_declarations
@@ -118,7 +119,8 @@ class NodeReferences(ApplyListener):
 
     async def look_ahead(self, handler: str, name: str, within_ms: int) -> Outlook:
         with _as_unavailable(handler):
-            return await call_database(self._get_database((handler, name)).look_ahead(within_ms), REVIEW_S_MAX)
+            database, files = self.get_database_and_files(handler, name)
+            return await call_database(outlook.look_ahead(database, files, self._machine, within_ms), REVIEW_S_MAX)
 
     async def approve(self, handler: str, name: str, token: str) -> int:
         with _as_unavailable(handler):
@@ -128,6 +130,15 @@ class NodeReferences(ApplyListener):
         if watch and watch.review.excess and watch.review.excess.token == token:
             watch.review = Review(watch.review.entries, None)
         return approved
+
+    def get_database_and_files(self, handler: str, name: str) -> tuple[RowDatabase, DroppedFiles]:
+        """Return the rows of a declaration, and the files that they name. Raises `RowsUnavailable`."""
+        database = self._get_database((handler, name))
+        place = self._places.find_declared((handler, name))
+        assert place is not None, "a place with a database must be declared"
+        if place.site is None:
+            raise RowsUnavailable(handler, place.problem)
+        return database, DroppedFiles(place, self._registry)
 
     def _find_place_of(self, target: str) -> Place | None:
         places = self._places.list_all()

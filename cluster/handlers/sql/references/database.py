@@ -6,10 +6,18 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from garbagetruck.base.references import Declaration, Excess, Holding, Outlook
+from garbagetruck.base.references import Declaration, Excess, Holding
 from garbagetruck.cluster.handlers import STOPPED
-from garbagetruck.cluster.handlers.references import Answer, Decision, Drop, Review, RowsUnknownError
-from garbagetruck.cluster.handlers.sql.references import approvals, decisions, outlook, sampling
+from garbagetruck.cluster.handlers.references import (
+    Answer,
+    Decision,
+    Drop,
+    EndingValues,
+    Entry,
+    Review,
+    RowsUnknownError,
+)
+from garbagetruck.cluster.handlers.sql.references import approvals, decisions, leftovers, outlook, sampling
 from garbagetruck.cluster.handlers.sql.references.counting import Count, Counting
 from garbagetruck.cluster.handlers.sql.references.decisions import Question
 from garbagetruck.cluster.handlers.sql.references.entries import ROWS_PER_STATEMENT_MAX, Entries
@@ -53,7 +61,7 @@ class SqlRowDatabase:
                 holdings += await Question(transaction, self._declaration, files).look_up()
         return dict(zip(values, holdings, strict=True))
 
-    async def look_ahead(self, within_ms: int) -> Outlook:
+    async def look_ahead(self, within_ms: int) -> EndingValues:
         async with self._transactions.begin() as transaction:
             return await outlook.look_ahead(transaction.connection, self._declaration, within_ms)
 
@@ -131,6 +139,18 @@ class SqlRowDatabase:
         async with self._counting_or_taking, self._transactions.begin() as transaction:
             self._count = None
             await Entries(transaction.connection, self._declaration).age(by_ms)
+
+    async def list_entries(self) -> Sequence[Entry]:
+        async with self._transactions.begin() as transaction:
+            return await leftovers.list_entries(transaction.connection, self._declaration)
+
+    async def forget_entries(self, entries: Sequence[Entry]) -> None:
+        async with self._transactions.begin() as transaction:
+            await leftovers.forget_entries(transaction.connection, self._declaration, entries)
+
+    async def lift_tombstones(self) -> None:
+        async with self._transactions.begin() as transaction:
+            await leftovers.lift_tombstones(transaction.connection, self._declaration)
 
     async def _get_recent_count(self, tables: str | None) -> Count:
         """Apply `rows_max`, unless that was costly a moment ago. An older count is safe, as it covers no new entry."""

@@ -1,26 +1,23 @@
-"""The statement that tells a preview which files the entries of a place will hand over. It changes nothing."""
+"""The statement that tells a preview whose undo windows end in a place. It changes nothing."""
 
 from typing import Any
 
-from garbagetruck.base.references import Declaration, Outlook
+from garbagetruck.base.references import Declaration
+from garbagetruck.cluster.handlers.references import EndingValues
 from garbagetruck.cluster.handlers.sql.references.entries import ROWS_PER_STATEMENT_MAX, is_void
 from garbagetruck.cluster.handlers.sql.references.fragments import HOLDING, NOW, TAKEN, to_interval
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_text
 from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, EXCESSES
 
-PATHS_MAX = 100
 
-
-async def look_ahead(connection: Any, declaration: Declaration, within_ms: int) -> Outlook:
+async def look_ahead(connection: Any, declaration: Declaration, within_ms: int) -> EndingValues:
     """Examine the entries whose undo window ends within this time, up to `ROWS_PER_STATEMENT_MAX` of them."""
     entries = await connection.fetch(_select_ending_entries(declaration, within_ms))
     awaits_approval = {entry["value"]: entry["awaits_approval"] for entry in entries if not entry["is_void"]}
-    values = [value for value, is_waiting in awaits_approval.items() if not is_waiting]
-    return Outlook(
-        files=len(values),
-        awaiting_approval=len(awaits_approval) - len(values),
+    return EndingValues(
+        values=[value for value, is_waiting in awaits_approval.items() if not is_waiting],
+        awaiting_approval=[value for value, is_waiting in awaits_approval.items() if is_waiting],
         is_partial=len(entries) == ROWS_PER_STATEMENT_MAX,
-        paths=tuple(map(declaration.to_path, values[:PATHS_MAX])),
     )
 
 

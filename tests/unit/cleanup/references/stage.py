@@ -15,7 +15,7 @@ from garbagetruck.cluster.cleanup.references.watch import Watches
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered, build_registry
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupResult, Handler
-from garbagetruck.cluster.handlers.references import Answer, Decision, Drop, Review, RowsUnknownError
+from garbagetruck.cluster.handlers.references import Answer, Decision, Drop, EndingValues, Review, RowsUnknownError
 from garbagetruck.cluster.handlers.s3.options import parse_location
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import CleanupSettings
@@ -44,6 +44,7 @@ class MemoryRows:
         self.rows, self.locked, self.tombstones, self.deferred = set(), set(), set(), set()
         self.due = []
         """The values of the entries whose undo window is over."""
+        self.awaiting_approval = []
         self.tables = "first"
         self.before = {}
         self.calls = []
@@ -71,6 +72,9 @@ class MemoryRows:
     async def look_up(self, values):
         await self._begin("look_up", values)
         return {each: self._answer([each], self.tables).holding for each in values}
+
+    async def look_ahead(self, within_ms):
+        return EndingValues(self.due, self.awaiting_approval)
 
     async def sample(self, count):
         await self._begin("sample")
