@@ -32,6 +32,9 @@ Records = Mapping[str, HandlerStores]
 Sights = Mapping[str, Stores]
 """The stores that one node currently sees, by handler name. In a node's status, unusable stores are left out."""
 
+_LIMITS = "/limits"
+"""How the name of the store ends that stands for a declaration's `undo_window`, `rows_max` and `namespace`."""
+
 
 # -- One node and the record -------------------------------------------------------------------------------------------
 
@@ -184,6 +187,11 @@ def describe_store_change(known: StoreRecord, seen: StoreRecord) -> str:
         return f"{seen.place} is not the same store as before: its id is {seen.id or 'missing'}, and was {known.id}"
     if _is_edited_statement(known, seen):
         return f"{seen.place} has changed, so a cleanup could delete something else"
+    if _is_edited_declaration(known, seen) and seen.name.endswith(_LIMITS):
+        return (
+            f"{seen.place} has changed in `undo_window`, `rows_max` or `namespace`, so the files of rows that are"
+            " already deleted could go sooner"
+        )
     if _is_edited_declaration(known, seen):
         return (
             f"{seen.place} has changed in `columns`, `prefix`, `pending` or `except`, so a file that a row refers to"
@@ -229,7 +237,8 @@ def _is_edited_statement(known: StoreRecord, seen: StoreRecord) -> bool:
 def _is_edited_declaration(known: StoreRecord, seen: StoreRecord) -> bool:
     """Return True if both records describe one declaration of an `sql` handler's references, with different options."""
     name = known.name.removeprefix("references.")
-    is_declaration = name != known.name and known.place == seen.place == f"the declaration {name}"
+    label = f"the declaration {name.removesuffix(_LIMITS)}"
+    is_declaration = name != known.name and known.name == seen.name and known.place == seen.place == label
     return is_declaration and seen.options != known.options
 
 
@@ -315,9 +324,13 @@ def find_voter_disagreement(handler: str, own: Stores, voters: Mapping[str, Sigh
     `voters` contains the voting nodes that have responded.
 
     A plug-in handler may have different options on every node. If the nodes' stores also have no ids that tell them
-    apart, no node can be shown to be wrong, so every node may clean.
+    apart, no node can be shown to be wrong, so every node may clean. But no majority overrules a voter's other
+    version of a declaration, because that version may hold a file.
     """
     seen = {voter: sights[handler] for voter, sights in voters.items() if handler in sights}
+    for voter, theirs in seen.items():
+        if edited := next((mine for mine in own for other in theirs if _is_edited_declaration(mine, other)), None):
+            return f"the nodes disagree about {edited.place}: {voter} has other options; give every node the same"
     counts = Counter(seen.values())
     if 2 * counts[own] > len(seen):
         return ""

@@ -152,12 +152,12 @@ def build_disagreement_error(message: str) -> errors.CallError:
 
 
 def is_declaration(store: StoreRecord) -> bool:
-    """Return True if the store stands for one declaration of an `sql` handler's references."""
+    """Return True if the store stands for a part of a declaration of an `sql` handler's references."""
     return store.name.startswith(DECLARATION) and not store.prefix
 
 
 def _store_locations(stores: Stores) -> list[str]:
-    return [each.place for each in stores if each.prefix] or [each.place for each in stores]
+    return [each.place for each in stores if each.prefix] or [*dict.fromkeys(each.place for each in stores)]
 
 
 def _describe_stores(stores: Stores | None) -> str:

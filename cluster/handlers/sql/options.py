@@ -43,7 +43,7 @@ from garbagetruck.cluster.handlers.sql.parameters import (
     normalize_value,
     read_sql,
 )
-from garbagetruck.cluster.handlers.sql.references.options import describe_store, read_declarations
+from garbagetruck.cluster.handlers.sql.references.options import describe_declaration, read_declarations
 from garbagetruck.storage.postgres.address import Address
 
 CONNECTIONS_MAX = 100
@@ -536,7 +536,9 @@ def describe_stores(options: SqlOptions, catalogue: Catalogue) -> tuple[Store, .
             unless=normalize_sql(written.unless),
         )
         stores.append(Store(f"statements.{name}", f"the statement {name}", options=texts))
-    return (*stores, *map(describe_store, catalogue.declarations))
+    for declaration in catalogue.declarations:
+        stores.extend(describe_declaration(declaration))
+    return tuple(stores)
 
 
 def _describe_database(address: Address, prefix: str) -> Store:

@@ -7,8 +7,9 @@ from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
+from garbagetruck.cluster.handlers.sql.references.migration import format_migration
 from garbagetruck.cluster.machine.model import HandlerStores, StoreRecord
-from garbagetruck.cluster.store_comparison import compare_with_record, name_edit
+from garbagetruck.cluster.store_comparison import compare_with_record, find_voter_disagreement, name_edit
 
 PHOTOS = {"place": "s3://media/photos/", "columns": ["photos.key"]}
 
@@ -127,6 +128,32 @@ def test_edit_must_be_accepted(edit):
     assert name_edit(stores_of(), stores_of(**edit)) == "declaration"
 
 
-def test_other_options_change_freely():
-    assert stores_of(place="s3://other/photos/", undo_window="1d", rows_max=5, namespace="media") == stores_of()
+LIMITS = [{"undo_window": "1s"}, {"rows_max": 5}, {"namespace": "media"}]
+
+
+@pytest.mark.parametrize("edit", LIMITS)
+def test_i19_changed_limit_must_be_accepted_and_needs_no_migration(edit):
+    records = {"app": HandlerStores("app", stores_of())}
+    problem = compare_with_record("app", {"app": stores_of(**edit)}, records).problem
+    assert ("`undo_window`, `rows_max` or `namespace`" in problem, "`columns`" in problem) == (True, False)
+    assert name_edit(stores_of(), stores_of(**edit)) == "declaration"
+    assert format_migration([declared(**edit)], "cleaner") == format_migration([declared()], "cleaner")
+
+
+def test_edit_does_not_hide_a_changed_limit():
+    records = {"app": HandlerStores("app", stores_of())}
+    problem = compare_with_record("app", {"app": stores_of(prefix="", undo_window="1s")}, records).problem
+    assert ("`prefix`" in problem, "`undo_window`" in problem) == (True, True)
+
+
+@pytest.mark.parametrize("edit", [*LIMITS, {"columns": ["a.key"]}])
+@pytest.mark.parametrize("alike", [1, 2])
+def test_i19_no_node_goes_by_a_new_declaration_that_a_voter_has_otherwise(edit, alike):
+    own = stores_of(**edit)
+    voters = {f"n{number}": {"app": own} for number in range(alike)} | {"other": {"app": stores_of()}}
+    assert "declaration photos" in find_voter_disagreement("app", own, voters)
+
+
+def test_spellings_change_freely():
+    assert stores_of(place="s3://other/photos/", undo_window="168h", namespace="default") == stores_of()
     assert stores_of(pending={"photos": "a=1 -- why"}) == stores_of(pending={"photos": "a = 1"})

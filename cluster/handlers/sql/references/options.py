@@ -75,10 +75,27 @@ def describe_rows(declaration: Declaration) -> str:
     )
 
 
-def describe_store(declaration: Declaration) -> Store:
-    """Describe a declaration as a store, so that the voters must agree on it, and an edit must be accepted."""
-    name = declaration.name
-    return Store(f"references.{name}", f"the declaration {name}", options=describe_rows(declaration))
+def describe_limits(declaration: Declaration) -> str:
+    """Return the options that decide when the files of dropped values go. The migration does not depend on them.
+
+    FORMAT: the cluster stores a digest of this text.
+    """
+    return serialize_store_options(
+        undo_window_ms=declaration.undo_window_ms, rows_max=declaration.rows_max, namespace=declaration.namespace
+    )
+
+
+def describe_declaration(declaration: Declaration) -> tuple[Store, Store]:
+    """Describe a declaration as stores, so that the voters must agree on it, and an edit must be accepted.
+
+    There are two, so that a message can say which options have changed. `place` is recorded by its target instead.
+    """
+    name = f"references.{declaration.name}"
+    label = f"the declaration {declaration.name}"
+    return (
+        Store(name, label, options=describe_rows(declaration)),
+        Store(f"{name}/limits", label, options=describe_limits(declaration)),
+    )
 
 
 def _check_apart(earlier: Declaration, later: Declaration) -> None:
