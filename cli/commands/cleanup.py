@@ -888,8 +888,11 @@ async def _retry_one(truck: Truck, resource: str, actor: str) -> None:
 def _retry_one_at_new_target(invocation: Invocation, resource: str, reason: str, actor: str) -> None:
     seen = run_with_client(invocation, lambda truck: truck.cleanups.get(resource))
     if not seen.new_target:
-        remedy = "if the cleanup has failed, retry without --retarget, or discard it"
-        fail(f"--retarget: the target of {resource} has not moved from {seen.target}; {remedy}", Exit.PRECONDITION)
+        problem = f"as far as its attempts have found, the target of {resource} has not moved from {seen.target}"
+        remedy = (
+            "if the cleanup waits, `status` says for what; if it has failed, retry without --retarget, or discard it"
+        )
+        fail(f"--retarget: {problem}; {remedy}", Exit.PRECONDITION)
     message = f"{_describe_target_change(_target_change_to_json(seen))}. {OLD_STAYS}"
     invocation.confirm(message)
 

@@ -103,6 +103,7 @@ def accept_moved_stores(
     and kept things stay protected at a new location. All voters that are up must see the same.
 
     If a declaration of references was removed, the command names its place, ends it, and keeps what is tracked there.
+    If a declaration was only renamed, its place goes on under the new name.
     """
     ending = run_with_client(invocation, lambda truck: _print_changes(truck, handlers))
     invocation.confirm(
@@ -133,8 +134,6 @@ async def _print_changes(truck: Truck, names: Sequence[str]) -> list[str]:
             if place.removed:
                 print_note(handler_places.describe_ending(place))
                 ending.append(place.target)
-            elif place.rebuilt_wait_ms:
-                print_note(handler_places.describe_wait_at_stake(place))
     return ending
 
 

@@ -13,7 +13,7 @@ from garbagetruck.client import AcceptedStores, HandlerPlace, PlaceApproval
 
 def _describe_place_problem(row: Fields) -> str | None:
     if row["removed"]:
-        return "no longer declared"
+        return "renamed" if row["renamed_to"] else "no longer declared"
     if row["blocked_because"]:
         return "blocked"
     return "needs an approval" if row["awaiting_approval"] else None
@@ -45,27 +45,23 @@ def print_places(invocation: Invocation, handlers: Sequence[Fields]) -> None:
 
 def describe_ending(place: HandlerPlace) -> str:
     """Say what `handler accept` is about to do to a place that no node declares any more."""
+    if place.renamed_to:
+        return (
+            f"{place.renamed_to} will take over {place.location} from references.{place.name}. From then on, its rows"
+            " decide which files stay there."
+        )
     return (
         f"No node has references.{place.name} for {place.location} any more, so this place will be ended, and those"
-        " rows will no longer hold its files. The cluster will keep what it tracks there for good:"
-        f" {counted(place.resources, 'resource')}."
-    )
-
-
-def describe_wait_at_stake(place: HandlerPlace) -> str:
-    """Say that `handler accept` may end the wait after a place's tables were created again."""
-    return (
-        f"The tables of references.{place.name} were created again, so nothing is deleted in {place.location} for"
-        f" another {format_remaining(place.rebuilt_wait_ms)}. Accepting a change of that declaration, or of its"
-        " database, ends this wait."
+        " rows will no longer hold its files. The cluster will keep what it tracks there, unless another place covers"
+        f" that, for good: {counted(place.resources, 'resource')}."
     )
 
 
 def describe_accepted_places(accepted: AcceptedStores) -> Iterator[str]:
     for each in accepted.ended:
         yield f"Ended the place {each.location} (references.{each.name}), and kept {counted(each.kept, 'resource')}."
-    for name in accepted.tables_trusted:
-        yield f"From now on, the present tables of references.{name} decide which files stay."
+    for name in accepted.renamed:
+        yield f"Renamed references.{name}. Its place and its resources are as they were."
 
 
 # -- handler approve ---------------------------------------------------------------------------------------------------
@@ -99,8 +95,8 @@ def _describe_waiting(place: PlaceApproval) -> Iterator[str]:
         yield from (f"    {each}" for each in place.examples)
     if place.rebuilt_ms:
         yield (
-            f"  Its tables were created again, so nothing is deleted for another {format_remaining(place.rebuilt_wait_ms)}."
-            " Approve this only if no row is missing."
+            "  Its tables were created again, or others were declared, so nothing is deleted for another"
+            f" {format_remaining(place.rebuilt_wait_ms)}. Approve this only if no row is missing."
         )
 
 

@@ -920,7 +920,8 @@ class Cleanups(Service):
 
         Args:
             *handlers: The handlers' names.
-            end_places: The targets of the places that may be ended, which `Truck.handlers` shows as `removed`.
+            end_places: The targets of the places that may be ended or renamed, which `Truck.handlers` shows as
+                `removed`.
             timeout: The timeout in seconds, retries included. None uses the client's default.
 
         Returns:

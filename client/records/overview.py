@@ -635,8 +635,8 @@ class AcceptedStores:
     """
     ended: tuple[EndedPlace, ...] = ()
     """The places that the call has ended."""
-    tables_trusted: tuple[str, ...] = ()
-    """The names of the declarations whose present tables the call has accepted, even if they were created again."""
+    renamed: tuple[str, ...] = ()
+    """The former names of the declarations whose places the call has renamed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -660,7 +660,9 @@ class HandlerPlace:
     removed: bool
     """True if no node declares the place any more, so that `Cleanups.accept_stores` would end it."""
     resources: int
-    """If `removed`: the number of resources that are tracked in or around the place. Ending it keeps them all."""
+    """If `removed`: the number of resources that ending it keeps: those in or around it that no other place covers."""
+    renamed_to: str
+    """If `removed`: the declaration that all nodes have for the place now, or "". The place is then only renamed."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """`CleanupService.AcceptStores`: records the stores that the voters see now, and ends removed places (I16, I19).
 
 Invariants:
-- A place is ended only if the request names it, so a caller that has not shown it to its user ends none.
+- A place is ended or renamed only if the request names it, so a caller that has not shown it to its user ends none.
+- Nothing here vouches for a place's tables. If they differ from the noted ones, the leader waits as after a rebuild.
 - Every step can be repeated, and a call that stops between two steps leaves cleanups waiting.
 """
 
@@ -11,17 +12,14 @@ from dataclasses import dataclass
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.cluster import fetch_all_statuses
-from garbagetruck.cluster.api.place_report import PlaceReport
-from garbagetruck.cluster.api.stores import DECLARATION, StoreReport, build_disagreement_error, is_declaration
-from garbagetruck.cluster.machine.model import HandlerStores, RecordedPlace
-from garbagetruck.cluster.machine.operations import EndPlace, RecordStores, TrustTables
+from garbagetruck.cluster.api.place_report import PlaceReport, Removal
+from garbagetruck.cluster.api.stores import StoreReport, build_disagreement_error, is_declaration
+from garbagetruck.cluster.machine.model import HandlerStores
+from garbagetruck.cluster.machine.operations import EndPlace, RecordStores, RenamePlace
 from garbagetruck.cluster.machine.outcomes import Acknowledged, PlaceEnded, Reason, Refused
 from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
-from garbagetruck.cluster.store_comparison import Records, describe_store_change
+from garbagetruck.cluster.store_comparison import Records
 from garbagetruck.v1 import cleanup_pb2
-
-STATEMENT = "statements."
-"""How the name of a statement's store begins."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,8 +28,7 @@ class Acceptance:
 
     row: HandlerStores
     answer: cleanup_pb2.AcceptedStores
-    ending: list[RecordedPlace]
-    trusting: list[RecordedPlace]
+    removals: list[Removal]
 
 
 async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) -> cleanup_pb2.AcceptStoresResponse:
@@ -50,7 +47,7 @@ async def accept_stores(call: Call, request: cleanup_pb2.AcceptStoresRequest) ->
         if name not in known and not (places.list_recorded(name) or _has_declaration(name, records) or is_repeated):
             raise errors.unknown_handler(name[:HANDLER_BYTES_MAX], tuple(known), field="handlers")
     plans = [_plan(each, records, stores, places) for each in dict.fromkeys(request.handlers)]
-    _require_consent([place for each in plans for place in each.ending], request.end_places)
+    _require_consent([removal for each in plans for removal in each.removals], request.end_places)
     if rows := tuple(each.row for each in plans if each.answer.changed):
         await call.submit(RecordStores(call.entered_ms, "", call.resolve_actor_name(), rows), Acknowledged)
     for each in plans:
@@ -67,44 +64,36 @@ def _plan(handler: str, records: Records, stores: StoreReport, places: PlaceRepo
     if disagreement := places.describe_disagreement(handler):
         raise build_disagreement_error(f"{disagreement}; see `status`")
     before = records.get(handler, HandlerStores(handler))
-    ending = places.list_removed(handler)
+    removals = places.list_removals(handler)
     if stores.lacks_handler(handler):
         remaining = tuple(each for each in before.stores if not is_declaration(each))
         answer = cleanup_pb2.AcceptedStores(name=handler, changed=remaining != before.stores)
-        return Acceptance(HandlerStores(handler, remaining, before.revision + 1), answer, ending, [])
+        return Acceptance(HandlerStores(handler, remaining, before.revision + 1), answer, removals)
     row, answer = stores.build_accepted_stores_record(handler, records)
-    staying = (each for each in places.list_recorded(handler) if each not in ending)
-    return Acceptance(row, answer, ending, [each for each in staying if _has_other_tables(each, before, row)])
+    return Acceptance(row, answer, removals)
 
 
-def _has_other_tables(place: RecordedPlace, before: HandlerStores, after: HandlerStores) -> bool:
-    """Return True if the place's declaration has changed, or its handler's database has moved."""
-    earlier = {each.name: each for each in before.stores}
-    changed = [
-        each.name for each in after.stores if each.name in earlier and describe_store_change(earlier[each.name], each)
-    ]
-    has_moved = any(not name.startswith((DECLARATION, STATEMENT)) for name in changed)
-    return has_moved or f"{DECLARATION}{place.name}" in changed
-
-
-def _require_consent(ending: list[RecordedPlace], allowed: Collection[str]) -> None:
-    for each in ending:
-        if each.target not in allowed:
+def _require_consent(removals: list[Removal], allowed: Collection[str]) -> None:
+    for each in removals:
+        if each.place.target not in allowed:
             message = (
-                f"this would end the place {each.location}, which the handler {each.handler!r} no longer declares, but"
-                " the request does not name it; run the command again, with version 0.8 or later, which shows the"
-                " place first"
+                f"this would {'rename' if each.renamed else 'end'} the place {each.location}, which the handler"
+                f" {each.place.handler!r} no longer declares as it was recorded, but the request does not name it; run"
+                " the command again, with version 0.8 or later, which shows the place first"
             )
             raise errors.from_refusal(Refused(Reason.STORES_DIFFER, message, "end_places"))
 
 
 async def _change_places(call: Call, plan: Acceptance) -> None:
-    """End and trust the handler's places, and add the results to its answer."""
+    """End or rename the handler's removed places, and add the results to its answer."""
     actor = call.resolve_actor_name()
-    for each in plan.ending:
-        ended = await call.submit(EndPlace(call.entered_ms, "", actor, each.target), PlaceEnded)
-        plan.answer.ended.add(name=each.name, location=each.location, kept=ended.kept)
+    for each in plan.removals:
+        place = each.place
+        if each.renamed:
+            renaming = RenamePlace(call.entered_ms, "", actor, place.target, each.renamed.handler, each.renamed.name)
+            await call.submit(renaming, Acknowledged)
+            plan.answer.renamed.append(place.name)
+        else:
+            ended = await call.submit(EndPlace(call.entered_ms, "", actor, place.target), PlaceEnded)
+            plan.answer.ended.add(name=place.name, location=each.location, kept=ended.kept)
         plan.answer.changed = True
-    for each in plan.trusting:
-        await call.submit(TrustTables(call.entered_ms, "", actor, each.target), Acknowledged)
-        plan.answer.tables_trusted.append(each.name)

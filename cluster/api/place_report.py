@@ -4,6 +4,7 @@
 
 Invariants:
 - A place counts as removed only if a majority of the voters has answered, and no node that answered may declare it.
+- A place is not removed before the one that replaces it is recorded, which then covers its files and has its wait.
 - No text names a value of a row, because those are a tenant's file names.
 """
 
@@ -19,6 +20,7 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine.features import Features, format_members_behind, members_below_level
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import MemberRecord, MemberRole, RecordedPlace
+from garbagetruck.cluster.machine.place_relations import loses_cover, may_replace, to_real_location
 from garbagetruck.cluster.notices import Notice
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import cleanup_pb2
@@ -62,6 +64,17 @@ class PlaceProblem:
         return Notice(kind, self.text, f"{PROGRAM} handler list", go_on, handler=self.place.handler)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Removal:
+    """A recorded place that no node declares any more, under its name and for its target."""
+
+    place: RecordedPlace
+    location: str
+    """The place's location, or its real one if another place is written alike."""
+    renamed: PlaceFacts | None
+    """The declaration that every node has for the same target. It takes the place over, so the place does not end."""
+
+
 class PlaceReport:
     """The places as the responding nodes have reported them. It is valid only until the machine changes."""
 
@@ -75,6 +88,7 @@ class PlaceReport:
         self._declared = {
             node_id: [each for each in status.places if each.is_declared] for node_id, status in statuses.items()
         }
+        self._everywhere = [each for declared in self._declared.values() for each in declared]
         voters = [each.id for each in members if each.role is MemberRole.VOTER]
         self._voters = [each for each in voters if each in statuses]
         self._has_majority = 2 * len(self._voters) > len(voters)
@@ -84,9 +98,9 @@ class PlaceReport:
     def list_recorded(self, handler: str) -> list[RecordedPlace]:
         return [each for each in self._recorded.values() if each.handler == handler]
 
-    def list_removed(self, handler: str) -> list[RecordedPlace]:
+    def list_removals(self, handler: str) -> list[Removal]:
         """Return the handler's recorded places that no node declares any more."""
-        return list(filter(self._is_removed, self.list_recorded(handler)))
+        return [*filter(None, map(self._find_removal, self.list_recorded(handler)))]
 
     def describe_disagreement(self, handler: str) -> str:
         """Say why the nodes' declarations for a handler cannot be accepted, or return "" if they can."""
@@ -101,11 +115,38 @@ class PlaceReport:
         return f"the nodes that responded {problem} places of the handler {handler!r}: {listing}"
 
     def _describe_declarations(self, node_id: str, handler: str) -> str:
-        own = (each for each in self._declared[node_id] if each.handler == handler)
-        return ", ".join(sorted(f"{each.name} for {each.location}" for each in own)) or "none"
+        """List the node's declarations of the handler, and those of other handlers for the handler's places."""
+        targets = {each.target for each in self.list_recorded(handler)}
+        found = (
+            f"{each.name if each.handler == handler else _label(each)} for {self._locate(each)}"
+            for each in self._declared[node_id]
+            if each.handler == handler or each.target in targets
+        )
+        return ", ".join(sorted(found)) or "none"
 
-    def _is_removed(self, place: RecordedPlace) -> bool:
+    def _find_removal(self, place: RecordedPlace) -> Removal | None:
+        if not self._is_abandoned(place) or self._awaits_successor(place):
+            return None
+        successors = [
+            next((each for each in declared if each.target == place.target), None)
+            for declared in self._declared.values()
+        ]
+        is_agreed = len({each and _identify(each) for each in successors}) == 1
+        return Removal(place=place, location=self._locate(place), renamed=successors[0] if is_agreed else None)
+
+    def _is_abandoned(self, place: RecordedPlace) -> bool:
         return self._has_majority and not any(self._may_declare(node_id, place) for node_id in self._declared)
+
+    def _awaits_successor(self, place: RecordedPlace) -> bool:
+        """Return True if a node declares a place that may replace this one, and whose target is not recorded yet."""
+        targets = {each.target for each in self._recorded.values()}
+        return any(each.target and each.target not in targets and may_replace(each, place) for each in self._everywhere)
+
+    def _locate(self, place: PlaceFacts | RecordedPlace) -> str:
+        """Return the place's location, or its real one if another is written alike, as after a changed link."""
+        known = (*self._recorded.values(), *self._everywhere)
+        targets = {each.target for each in known if each.target and each.location == place.location}
+        return to_real_location(place.target) if place.target and len(targets) > 1 else place.location
 
     def _may_declare(self, node_id: str, place: RecordedPlace) -> bool:
         """Return True if the node declares the place, or cannot tell the target of that declaration yet."""
@@ -131,10 +172,19 @@ class PlaceReport:
                 message.entries = facts.entries
                 message.awaiting_approval = facts.excess_values
                 message.rebuilt_wait_ms = facts.rebuilt_wait_ms
-            if isinstance(place, RecordedPlace) and self._is_removed(place):
+            if isinstance(place, RecordedPlace) and (removal := self._find_removal(place)):
                 message.removed = True
-                message.resources = self._machine.count_resources_of_place(place.target)
+                message.location = removal.location
+                message.renamed_to = _label(removal.renamed) if removal.renamed else ""
+                message.resources = 0 if removal.renamed else self._count_resources_to_keep(place)
             yield place.handler, message
+
+    def _count_resources_to_keep(self, place: RecordedPlace) -> int:
+        """Return how many resources of a removed place `handler accept` would keep. This scans all resources."""
+        ending = [each.place.target for each in self.list_removals(place.handler) if not each.renamed]
+        remaining = [each.target for each in self._recorded.values() if each.target not in ending]
+        found = filter(self._machine.will_be_cleaned, self._machine.overlapping_resources(place.target))
+        return sum(loses_cover(each, place.target, remaining) for each in found)
 
     # -- For `status` -----------------------------------------------------------------------------------------------
 
@@ -151,15 +201,12 @@ class PlaceReport:
 
     def _find_missing_declarations(self, place: RecordedPlace) -> Iterator[PlaceProblem]:
         reason = WarningReason.PLACE_NOT_DECLARED
-        if self._is_removed(place):
+        if removal := self._find_removal(place):
             advice = _advise("accept", place.handler)
-            text = (
-                f"nothing is deleted in {_name_place(place)}, because no node has that declaration any more; if that was a"
-                " mistake, put the declaration back; to end the place, and keep every resource that is tracked there,"
-                f" run {_quote(advice)}"
-            )
-            yield PlaceProblem(place=place, reason=reason, text=text, advice=advice)
-            return
+            text = f"nothing is deleted in {removal.location} ({_label(place)}), because {self._explain(removal)}"
+            yield PlaceProblem(place=place, reason=reason, text=f"{text}, run {_quote(advice)}", advice=advice)
+        if self._is_abandoned(place):
+            return  # Without a removal, the problem is that the successor is not recorded.
         able = [voter for voter in self._voters if _identify(place) in map(_identify, self._declared[voter])]
         for node_id in self._declared:
             if self._may_declare(node_id, place):
@@ -171,6 +218,22 @@ class PlaceReport:
                 text += f", and meanwhile let another node run the cleanups, with {_quote(advice)}"
             yield PlaceProblem(place=place, reason=reason, text=text, node_id=node_id, advice=advice, holds_back=leads)
 
+    def _explain(self, removal: Removal) -> str:
+        """Say why a place counts as removed, and what `handler accept` would do. The command must follow."""
+        place = removal.place
+        if removal.renamed:
+            return (
+                f"the nodes declare it as {_label(removal.renamed)} now; if that was a mistake, put the name back; to"
+                " let the new name take the place over"
+            )
+        ending = f"to end {removal.location}, and keep the resources there that no other place covers"
+        namesake = next((each for each in self._everywhere if _label(each) == _label(place)), None)
+        if namesake is None:
+            return f"no node has that declaration any more; if that was a mistake, put the declaration back; {ending}"
+        if namesake.location == place.location:
+            return f"{place.location} now leads to {self._locate(namesake)}; {ending}"
+        return f"the nodes have that declaration for {namesake.location}; if that is wrong, correct `place`; {ending}"
+
     def _describe_effect(self, node_id: str, place: PlaceFacts | RecordedPlace) -> str:
         if node_id == self._leader_id:
             return f"cleanups wait in {_name_place(place)}"
@@ -180,18 +243,19 @@ class PlaceReport:
         who = f"the leader, {node_id}," if node_id == self._leader_id else node_id
         for each in self._declared[node_id]:
             if (each.handler, each.name) == (place.handler, place.name):
-                return f"{who} has that declaration for {each.location}"
+                return f"{who} has that declaration for {self._locate(each)}"
         return f"{who} lacks that declaration"
 
     def _find_unrecorded_places(self) -> Iterator[PlaceProblem]:
-        everywhere = (each for declared in self._declared.values() for each in declared)
-        unrecorded = {_identify(each): each for each in everywhere if _identify(each) not in self._recorded}
+        unrecorded = {_identify(each): each for each in self._everywhere if _identify(each) not in self._recorded}
         for place in (each for each in unrecorded.values() if each.target):
             text = f"nothing is deleted in {_name_place(place)}, because the cluster has not recorded it yet"
             if behind := members_below_level(self._members, Features.references.level):
                 text += f": {format_members_behind(behind, self._machine.feature_level)}; upgrade every member"
             elif other := next((each for each in self._recorded.values() if each.target == place.target), None):
-                text += f": it is still recorded for handlers.{other.handler}.references.{other.name}"
+                if (removal := self._find_removal(other)) and removal.renamed:
+                    continue  # That place's own problem says the same, with the remedy.
+                text += f": it is still recorded for {_label(other)}; {SAME_TABLES}"
             else:
                 text += "; a node records it by itself, once there is a leader and its store is known"
             yield PlaceProblem(place=place, reason=WarningReason.PLACE_NOT_RECORDED, text=text)
@@ -213,8 +277,8 @@ class PlaceReport:
         if place.rebuilt_wait_ms:
             text = (
                 f"nothing is deleted in {_name_place(place)} for another {format_remaining(place.rebuilt_wait_ms)},"
-                " because its tables were created again, and may lack rows; put any missing rows back before then; if"
-                f" none is missing, you can end the wait with {_quote(advice)}"
+                " because its tables were created again, or others were declared, and may lack rows; put any missing rows"
+                f" back before then; if none is missing, you can end the wait with {_quote(advice)}"
             )
             yield PlaceProblem(place=place, reason=WarningReason.TABLES_REBUILT, text=text, advice=advice)
         if place.excess_values:
@@ -231,7 +295,11 @@ def _identify(place: PlaceFacts | RecordedPlace) -> PlaceKey:
 
 
 def _name_place(place: PlaceFacts | RecordedPlace) -> str:
-    return f"{place.location} (handlers.{place.handler}.references.{place.name})"
+    return f"{place.location} ({_label(place)})"
+
+
+def _label(place: PlaceFacts | RecordedPlace) -> str:
+    return f"handlers.{place.handler}.references.{place.name}"
 
 
 def _advise(verb: str, handler: str) -> str:

@@ -160,6 +160,7 @@ FORMS = (
     Form(165, 13, op.TrustTables, "rebuilt_ms"),
     Form(166, 13, op.EndPlace, "target"),
     Form(167, 13, op.OrphanDropped, "cleanup"),
+    Form(169, 13, op.RenamePlace, "name"),
     # Pauses, brakes and settings
     Form(44, 1, op.PauseCleanups, "reason"),
     Form(45, 1, op.ResumeCleanups, "release_brake"),

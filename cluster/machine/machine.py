@@ -331,6 +331,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.RecordPlace: places.record_place,
     operations.NoteTables: places.note_tables,
     operations.TrustTables: places.trust_tables,
+    operations.RenamePlace: places.rename_place,
     operations.EndPlace: places.end_place,
     operations.OrphanDropped: dropped_rows.orphan_dropped,
     operations.PauseCleanups: namespaces.pause_cleanups,

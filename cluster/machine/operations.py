@@ -610,15 +610,22 @@ class NoteTables(Entry, frozen=True):
 
 
 class TrustTables(OnCluster, frozen=True):
-    """End the wait that follows a rebuild of a place's tables. The next identity that is noted counts as the first."""
+    """End the wait that began at `rebuilt_ms`, after a rebuild of a place's tables. A later rebuild is noticed."""
 
     target: str
-    rebuilt_ms: int = 0
-    """If set, end only the wait that began at this time, and go on noticing every later rebuild."""
+    rebuilt_ms: int
+
+
+class RenamePlace(OnCluster, frozen=True):
+    """Let another declaration take over a recorded place. Its resources, and any wait, stay as they are."""
+
+    target: str
+    handler: str
+    name: str
 
 
 class EndPlace(OnCluster, frozen=True):
-    """Remove the record of a place, and keep every resource that would be cleaned in or around it."""
+    """Remove the record of a place, and keep what would be cleaned in or around it and no other place covers."""
 
     target: str
 
@@ -839,6 +846,7 @@ OfCluster = (
     | SetLimits
     | DeleteNamespace
     | TrustTables
+    | RenamePlace
     | EndPlace
 )
 """An operator's operations on the whole cluster, or on a namespace that may not exist yet."""

@@ -4,7 +4,9 @@ The state knows where rows decide, but not which files they hold. The leader ask
 
 Invariants:
 - A record only protects: a leader that lacks the place's declaration cleans nothing there. Only an operator ends it.
-- When a place ends, no row can save its files any more. So every resource that would be cleaned there is kept.
+- When a place ends, no row can save its files any more. So every resource that would be cleaned there is kept,
+  unless another recorded place covers it.
+- A declaration that is moved or renamed goes on with the tables that were noted, and with the wait for rebuilt ones.
 - A file that rows hold leaves no record behind, so the number of such files has no limit.
 """
 
@@ -12,9 +14,17 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import endings, keeps, resources, sentences, stores, transitions, validation
 from garbagetruck.cluster.machine.endings import End
-from garbagetruck.cluster.machine.model import ALREADY_GONE, Cause, RecordedPlace, Resource, ResourceKey, Why
-from garbagetruck.cluster.machine.operations import EndPlace, NoteTables, RecordPlace, TrustTables
+from garbagetruck.cluster.machine.model import (
+    ALREADY_GONE,
+    Cause,
+    RecordedPlace,
+    Resource,
+    ResourceKey,
+    Why,
+)
+from garbagetruck.cluster.machine.operations import EndPlace, NoteTables, RecordPlace, RenamePlace, TrustTables
 from garbagetruck.cluster.machine.outcomes import Acknowledged, PlaceEnded, Reason, Refused, build_quota_refusal
+from garbagetruck.cluster.machine.place_relations import loses_cover, may_replace
 from garbagetruck.cluster.machine.state import State
 
 PLACES_MAX = 1_000
@@ -30,12 +40,32 @@ def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused
     if place is None:
         if len(state.places) >= PLACES_MAX:
             return build_quota_refusal("the cluster", "places_max", PLACES_MAX, "end a declaration of references")
-        place = RecordedPlace(operation.target, operation.handler, operation.name, operation.location)
+        place = _build_place(state, operation)
     if (place.handler, place.name) != (operation.handler, operation.name):
         why = f"{place.location} is recorded for the references {place.name!r} of handler {place.handler!r}"
         return Refused(Reason.STORES_DIFFER, f"{why}; end those with `handler accept`", "target")
     state.places.put(place.target, replace(place, location=operation.location))
     stores.record_use_of(state, operation.handler)  # so that its database and declarations are recorded, too
+    return Acknowledged()
+
+
+def _build_place(state: State, operation: RecordPlace) -> RecordedPlace:
+    """Return a new record, with what is known of the tables of a place that it may replace."""
+    place = RecordedPlace(operation.target, operation.handler, operation.name, operation.location)
+    earlier = [each for each in state.places.rows.values() if each.tables and may_replace(place, each)]
+    if not earlier:
+        return place
+    latest = max(earlier, key=lambda each: (each.rebuilt_ms, each.target))
+    return replace(place, tables=latest.tables, rebuilt_ms=latest.rebuilt_ms)
+
+
+def rename_place(state: State, operation: RenamePlace) -> Acknowledged | Refused:
+    """Record a place for another declaration, in one step, so that its files are never without protection."""
+    place = state.places.get(operation.target)
+    if place is None:
+        return _build_not_recorded_refusal(operation.target)
+    state.places.put(place.target, replace(place, handler=operation.handler, name=operation.name))
+    stores.record_use_of(state, operation.handler)
     return Acknowledged()
 
 
@@ -57,13 +87,10 @@ def trust_tables(state: State, operation: TrustTables) -> Acknowledged | Refused
     place = state.places.get(operation.target)
     if place is None:
         return _build_not_recorded_refusal(operation.target)
-    if not operation.rebuilt_ms:
-        state.places.put(place.target, replace(place, tables="", rebuilt_ms=0))
-    elif place.rebuilt_ms in (0, operation.rebuilt_ms):
-        state.places.put(place.target, replace(place, rebuilt_ms=0))
-    else:
+    if place.rebuilt_ms not in (0, operation.rebuilt_ms):
         why = f"the tables of {place.location} were created once more, so the wait goes on; check `status` again"
         return Refused(Reason.STORES_DIFFER, why, "rebuilt_ms")
+    state.places.put(place.target, replace(place, rebuilt_ms=0))
     return Acknowledged()
 
 
@@ -108,8 +135,13 @@ def end_place(state: State, operation: EndPlace) -> PlaceEnded:
 
 
 def list_endangered_resources(state: State, target: str) -> list[Resource]:
-    """Return the resources that would be cleaned in or around a place. This scans all resources."""
-    return [each for each in resources.find_overlapping_owners(state, target) if state.will_be_cleaned(each)]
+    """Return the resources that would be cleaned in or around a place, and that no other place covers.
+
+    This scans all resources.
+    """
+    others = [each for each in state.places.rows if each != target]
+    found = resources.find_overlapping_owners(state, target)
+    return [each for each in found if state.will_be_cleaned(each) and loses_cover(each, target, others)]
 
 
 def finish_keep_after_claim(state: State, key: ResourceKey) -> bool:

@@ -30,6 +30,7 @@ from garbagetruck.cluster.machine.operations import (
     OperatorVerdict,
     PlaceHold,
     RemoveHold,
+    RenamePlace,
     ResumeCleanups,
     SetFleetBrake,
     SetNamespace,
@@ -66,6 +67,7 @@ PROTECTION_REMOVING_OPERATIONS = (
     SetNamespace,
     SetFleetBrake,
     TrustTables,
+    RenamePlace,
     EndPlace,
 )
 """The operations that can remove a protection against deletion, and so must not be applied after a long delay.

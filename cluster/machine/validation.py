@@ -48,6 +48,7 @@ from garbagetruck.cluster.machine.operations import (
     ReleaseLeases,
     RemoveHold,
     RemoveMember,
+    RenamePlace,
     RenewLeases,
     RenewSessions,
     ResumeCleanups,
@@ -242,8 +243,11 @@ def _check_mutation(operation: Mutation, _: Bounds) -> None:
         _check_text("resource", operation.resource, RESOURCE_BYTES_MAX)
     if isinstance(operation, PlaceHold):
         _check_range("duration_ms", operation.duration_ms, 0, HOLD_MS_MAX)
-    if isinstance(operation, TrustTables | EndPlace):
+    if isinstance(operation, TrustTables | RenamePlace | EndPlace):
         _check_text("target", operation.target, TARGET_BYTES_MAX)
+    if isinstance(operation, RenamePlace):
+        _check_text("handler", operation.handler, HANDLER_BYTES_MAX)
+        _check_text("name", operation.name, RESOURCE_BYTES_MAX)
     _check_mutation_arguments(operation)
     if isinstance(operation, PlaceHold | ForgetResource | PauseCleanups | ResumeCleanups | CloseBreaker):
         _check_text("reason", operation.reason, REASON_BYTES_MAX, empty=True)

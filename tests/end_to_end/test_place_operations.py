@@ -3,6 +3,7 @@
 import asyncio
 import re
 import urllib.request
+from pathlib import Path
 
 import pytest
 
@@ -15,6 +16,7 @@ from tests.unit.cli.running import as_printed
 pytestmark = pytest.mark.long
 
 FILES = 30
+REFERENCE = Path(__file__).parents[2] / "docs/reference/references.md"
 
 
 class Site:
@@ -35,13 +37,17 @@ class Site:
         self.database.references["photos"].update(options)
         self.handlers.write_text(self.database.handler_toml(self.handlers.parent))
 
+    def accept_edit(self):
+        self.until_told("go on: garbagetruck handler accept app")
+        return self.run("handler accept app --yes")
+
     def insert_rows(self):
         self.database.run("INSERT INTO photos (key) SELECT n || '.jpg' FROM generate_series(1, $1::int) n", FILES)
 
-    def migrate(self, before=""):
+    def migrate(self, before="", after=""):
         async def execute():
             async with self.database.connect(OWNER) as owner:
-                await owner.execute(before + self.database.migration)
+                await owner.execute(before + self.database.migration + after)
 
         asyncio.run(execute())
 
@@ -94,6 +100,7 @@ def test_deleted_rows_wait_until_they_are_back_or_approved(site):
     site.database.run("DELETE FROM photos")
     site.until_told(f"the files of {FILES} values")
     site.declare(undo_window="1s")
+    assert "handler sql" not in site.until_told("go on: garbagetruck handler accept app")
     for line in (
         "cleanup pause -A",
         "cleanup resume -A --release-brake --reason test --yes",
@@ -125,13 +132,19 @@ def test_doubts_are_shown_until_they_end(site):
     site.insert_rows()
     assert "unchanged" in site.run("handler accept app --yes")
     assert ("its tables were created again" in site.run("status"), free.exists()) == (True, True)
+    site.declare(**{"except": ["defaults/"]})
+    site.migrate()
+    site.accept_edit()
+    site.until_told("its tables were created again")
+    assert free.exists()
     assert "Ended the wait" in site.run("handler approve app --yes")
     until(lambda: not free.exists())
 
     site.declare(columns=["photos.key", "avatars.key"])
     site.migrate()
-    site.until_told("go on: garbagetruck handler accept app")
-    assert "the present tables of references.photos" in site.run("handler accept app --yes")
+    site.accept_edit()
+    site.until_told("or others were declared")
+    assert "Ended the wait" in site.run("handler approve app --yes")
     site.until_told(": healthy,")
     assert (held.exists(), site.count_files()) == (True, FILES)
 
@@ -147,3 +160,18 @@ def test_removed_declaration_is_ended_and_can_come_back(site):
     until(lambda: f"{site.place}/" in site.run("handler list"))
     site.until_told(": healthy,")
     assert waiting.exists()
+
+
+def test_i19_renamed_declaration_keeps_nothing_and_forgets_no_entry(site):
+    section = REFERENCE.read_text().partition("### Renaming a declaration")[2]
+    before, after = section.partition("```sql")[2].partition("```")[0].split("\\i references.sql")
+    site.database.run("DELETE FROM photos WHERE key = '1.jpg'")
+    site.database.references = {"pictures": site.database.references["photos"] | {"undo_window": "1s"}}
+    site.handlers.write_text(site.database.handler_toml(site.handlers.parent))
+    site.until_told("the nodes declare it as handlers.app.references.pictures")
+    free, held = abandon(site, "free.png"), abandon(site, "2.jpg")
+    site.migrate(before, after)
+    assert "Renamed references.photos" in site.run("handler accept app --yes")
+    until(lambda: not free.exists() and not (site.place / "1.jpg").exists())
+    site.until_told(": healthy,")
+    assert (held.exists(), site.count_files()) == (True, FILES - 1)

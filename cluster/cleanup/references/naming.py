@@ -10,18 +10,10 @@ from garbagetruck.cluster.handlers.interface import ABSENT
 from garbagetruck.cluster.handlers.s3.options import SCHEME as BUCKET_TARGET_SCHEME
 from garbagetruck.cluster.handlers.s3.options import UPLOADS_SEGMENT
 from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.place_relations import is_within as is_within  # noqa: PLC0414 - a re-export
+from garbagetruck.cluster.machine.place_relations import overlaps as overlaps  # noqa: PLC0414 - a re-export
 
 _IN_BUCKET = f"{BUCKET_TARGET_SCHEME}:"
-
-
-def is_within(target: str, folder: str) -> bool:
-    """Return True if `target` lies below `folder`, at any depth."""
-    return target.startswith(f"{folder}/")
-
-
-def overlaps(one: str, other: str) -> bool:
-    """Return True if the targets are equal, or one lies within the other."""
-    return one == other or is_within(one, other) or is_within(other, one)
 
 
 def to_path(target: str, place_target: str) -> str:

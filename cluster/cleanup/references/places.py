@@ -30,6 +30,7 @@ from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.references import RowDatabase
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import RecordedPlace
+from garbagetruck.cluster.machine.place_relations import to_real_location
 
 PlaceKey = tuple[str, str]
 """The names of a handler and of one of its declarations."""
@@ -197,15 +198,8 @@ class Places:
 
     def _find_problem(self, place: Place, places: Sequence[Place]) -> str:
         """Return why this node cannot clean in a place that it has located or that is recorded, or ""."""
-        accept = format_inline(PROGRAM, "handler", "accept", *argument_words(place.handler))
-        others = [each for each in places if each is not place]
-        if namesake := next((each for each in others if each.key == place.key), None):
-            locations = " and ".join(sorted((place.location, namesake.location)))
-            return f"the declaration's place has changed, so it has two ({locations}); put it back, or run {accept}"
-        if place.declaration is None:
-            return f"this node lacks the declaration; add it to the node's configuration, or end it with {accept}"
-        if rival := next((each for each in others if each.target and place.touches(each.target)), None):
-            return f"it overlaps {rival.location} of {rival.label}; only one declaration can decide about a file"
+        if conflict := _describe_conflict(place, [each for each in places if each is not place]):
+            return conflict
         if not self._machine.features.references:
             return "rows can hold files only when every member is upgraded; finish the upgrade"
         if place.recorded is None:
@@ -215,6 +209,45 @@ class Places:
         if place.database is None or self._registry.is_undecided(place.handler):
             return f"the nodes have not agreed yet on the database of the handler {place.handler!r}"
         return ""
+
+
+def _describe_conflict(place: Place, others: Sequence[Place]) -> str:
+    """Return how the cluster's records and this node's declarations disagree about a place, or ""."""
+    if twin := next((each for each in others if each.target == place.target and _is_renamed(place, each)), None):
+        old, new = (twin, place) if place.declaration else (place, twin)
+        return (
+            f"it is recorded for {old.label}, and this node declares it as {new.label}; if you have renamed the"
+            f" declaration on every node, run {_advise_accept(old)}"
+        )
+    namesakes = [each for each in others if each.key == place.key]
+    remedy = f"once every node has the `place` that you mean, run {_advise_accept(place)}, which ends any other"
+    if place.declaration and namesakes:
+        locations = " and ".join(_name_apart(each, place) for each in namesakes)
+        return f"the declaration is also recorded for {locations}; {remedy}"
+    if declared := next((each for each in namesakes if each.declaration), None):
+        now, earlier = _name_apart(declared, place), _name_apart(place, declared)
+        return f"this node has the declaration for {now}, and no longer for {earlier}; {remedy}"
+    if place.declaration is None:
+        return f"this node lacks the declaration; add it to the node's configuration, or end it with {_advise_accept(place)}"
+    rival = next((each for each in others if each.target and place.touches(each.target)), None)
+    if rival is None:
+        return ""
+    problem = f"it overlaps {rival.location} of {rival.label}; only one declaration can decide about a file"
+    return problem if rival.declaration else f"{problem}; if no node has that one, end it with {_advise_accept(rival)}"
+
+
+def _is_renamed(one: Place, other: Place) -> bool:
+    """Return True if one of two places of the same target is only recorded, and so the other is only declared."""
+    return one.declaration is None or other.declaration is None
+
+
+def _name_apart(place: Place, other: Place) -> str:
+    """Return the place's location, or its real one if the other place is written alike."""
+    return to_real_location(place.target) if place.target and place.location == other.location else place.location
+
+
+def _advise_accept(place: Place) -> str:
+    return format_inline(PROGRAM, "handler", "accept", *argument_words(place.handler))
 
 
 def _build_undeclared_place(record: RecordedPlace) -> Place:

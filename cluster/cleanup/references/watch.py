@@ -84,7 +84,10 @@ class Watch:
             return self.wrong_place
         window = format_duration(self.declaration.undo_window_ms)
         approve = format_inline(PROGRAM, "handler", "approve", *argument_words(self.place.handler))
-        return f"its tables were created again, so nothing is deleted for {window}; if all rows are back, run {approve}"
+        return (
+            f"its tables were created again, or others were declared, so nothing is deleted for {window}; if no row is"
+            f" missing, run {approve}"
+        )
 
     def is_usable(self) -> bool:
         """Return True if this node leads, and the place is still as it was when this watch began."""

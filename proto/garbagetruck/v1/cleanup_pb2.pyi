@@ -1335,6 +1335,7 @@ class HandlerPlace(_message.Message):
     REBUILT_WAIT_MS_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     RESOURCES_FIELD_NUMBER: _builtins.int
+    RENAMED_TO_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The name of its declaration."""
     location: _builtins.str
@@ -1352,7 +1353,11 @@ class HandlerPlace(_message.Message):
     removed: _builtins.bool
     """A majority of the voters answers, and no node that answers declares it any more. AcceptStores would end it."""
     resources: _builtins.int
-    """Only with `removed`: how many resources are tracked in or around it. Ending the place keeps them all."""
+    """Only with `removed`: how many resources ending it would keep: those in or around it that no other place covers."""
+    renamed_to: _builtins.str
+    """Only with `removed`: the declaration that all nodes have for it now, such as `handlers.app.references.pictures`.
+    AcceptStores would then rename the place, and not end it.
+    """
     def __init__(
         self,
         *,
@@ -1365,10 +1370,11 @@ class HandlerPlace(_message.Message):
         rebuilt_wait_ms: _builtins.int = ...,
         removed: _builtins.bool = ...,
         resources: _builtins.int = ...,
+        renamed_to: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "blocked_because", b"blocked_because", "entries", b"entries", "location", b"location", "name", b"name", "rebuilt_wait_ms", b"rebuilt_wait_ms", "removed", b"removed", "resources", b"resources", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaiting_approval", b"awaiting_approval", "blocked_because", b"blocked_because", "entries", b"entries", "location", b"location", "name", b"name", "rebuilt_wait_ms", b"rebuilt_wait_ms", "removed", b"removed", "renamed_to", b"renamed_to", "resources", b"resources", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1473,7 +1479,7 @@ class AcceptStoresRequest(_message.Message):
 
     @_builtins.property
     def end_places(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The targets of the places that may be ended: those that ListHandlers shows as `removed`."""
+        """The targets of the places that may be ended or renamed: those that ListHandlers shows as `removed`."""
 
     def __init__(
         self,
@@ -1531,7 +1537,7 @@ class AcceptedStores(_message.Message):
     PLACES_FIELD_NUMBER: _builtins.int
     KEEPS_LOST_FIELD_NUMBER: _builtins.int
     ENDED_FIELD_NUMBER: _builtins.int
-    TABLES_TRUSTED_FIELD_NUMBER: _builtins.int
+    RENAMED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     changed: _builtins.bool
@@ -1549,8 +1555,8 @@ class AcceptedStores(_message.Message):
         """The places that this call has ended."""
 
     @_builtins.property
-    def tables_trusted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The names of the declarations whose present tables this call has accepted, even if they were created again."""
+    def renamed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The former names of the declarations whose places this call has renamed."""
 
     def __init__(
         self,
@@ -1560,11 +1566,11 @@ class AcceptedStores(_message.Message):
         places: _abc.Iterable[_builtins.str] | None = ...,
         keeps_lost: _abc.Iterable[_builtins.str] | None = ...,
         ended: _abc.Iterable[Global___EndedPlace] | None = ...,
-        tables_trusted: _abc.Iterable[_builtins.str] | None = ...,
+        renamed: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "ended", b"ended", "keeps_lost", b"keeps_lost", "name", b"name", "places", b"places", "tables_trusted", b"tables_trusted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "ended", b"ended", "keeps_lost", b"keeps_lost", "name", b"name", "places", b"places", "renamed", b"renamed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,7 +6,7 @@ import pytest
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.machine.model import StoreRecord
-from garbagetruck.cluster.machine.operations import NoteTables, TrustTables
+from garbagetruck.cluster.machine.operations import NoteTables, RecordPlace, TrustTables
 from garbagetruck.cluster.machine.outcomes import Refused
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2
 from tests.unit.api.declared import (
@@ -187,6 +187,15 @@ async def test_bad_approval_changes_nothing(api, rows, fields, field):
 # -- handler accept ----------------------------------------------------------------------------------------------------
 
 
+async def lease(api, path):
+    cleanup = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": path})
+    await api.leases.Acquire(lease_pb2.AcquireRequest(resource=path, holder="h", ttl_ms=60_000, cleanup=cleanup))
+
+
+def record(api, place):
+    api.gateway.apply(RecordPlace(place.target, place.handler, place.name, place.location))
+
+
 async def accepting(api, *end_places):
     request = cleanup_pb2.AcceptStoresRequest(handlers=["app"], end_places=end_places)
     return (await api.cleanups.AcceptStores(request)).handlers[0]
@@ -197,14 +206,11 @@ async def accepting(api, *end_places):
     [
         (LACKING, (DATABASE, STATEMENT)),
         (LACKING, ()),
-        (ELSEWHERE, STORES),
-        (replace(PHOTOS, name="renamed"), (DATABASE, STATEMENT)),
     ],
-    ids=["removed", "handler gone", "moved", "renamed"],
+    ids=["removed", "handler gone"],
 )
 async def test_i19_removed_place_is_ended_only_once_it_was_shown(api, rows, place, stores):
-    cleanup = cleanup_spec_pb2.CleanupSpec(handler="file", parameters={"path": "photos/1.jpg"})
-    await api.leases.Acquire(lease_pb2.AcquireRequest(resource="1", holder="h", ttl_ms=60_000, cleanup=cleanup))
+    await lease(api, "photos/1.jpg")
     seeing(api, place, place, None, stores=stores)
     assert [(each.target, each.resources) for each in await places_of(api) if each.removed] == [(TARGET, 1)]
     with api.untouched():
@@ -241,17 +247,76 @@ async def test_i19_place_whose_store_is_away_is_not_ended(api, rows):
 
 
 @pytest.mark.parametrize(
-    ("changed", "is_trusted"),
+    "changed",
     [
-        (DATABASE, False),
-        (StoreRecord("statements.job", "the statement job", "", "after"), False),
-        (StoreRecord("references.new", "the declaration new", "", "new"), False),
-        (StoreRecord("references.photos", "the declaration photos", "", "after"), True),
-        (StoreRecord("database", "other/app", "sql:app", "", "two", "sql:app"), True),
+        StoreRecord("references.photos", "the declaration photos", "", "after"),
+        StoreRecord("database", "other/app", "sql:app", "", "two", "sql:app"),
     ],
 )
-async def test_i19_only_a_changed_declaration_or_database_ends_the_wait(api, rows, changed, is_trusted):
-    rebuild(api, "2")
+@pytest.mark.parametrize("is_noted", [True, False], ids=["running", "rebuilt while disabled"])
+async def test_i19_accept_neither_ends_nor_prevents_a_wait(api, rows, changed, is_noted):
+    if is_noted:
+        rebuild(api, "2")
     seeing(api, PHOTOS, PHOTOS, PHOTOS, stores=tuple({each.name: each for each in (*STORES, changed)}.values()))
-    told = await accepting(api)
-    assert (told.tables_trusted, not recorded(api).rebuilt_ms) == (["photos"] * is_trusted, is_trusted)
+    assert (await accepting(api)).changed
+    rebuild(api, "2")
+    assert recorded(api).rebuilt_ms
+
+
+async def test_i19_place_is_not_ended_before_the_one_that_replaces_it_is_recorded(api, rows):
+    await lease(api, "photos/1.jpg")
+    seeing(api, ELSEWHERE, ELSEWHERE, ELSEWHERE)
+    assert [each.reason for each in (await status_of(api)).warning_details] == ["place_not_recorded"]
+    with api.untouched():
+        assert not (await accepting(api, TARGET)).ended
+    record(api, ELSEWHERE)
+    assert "the nodes have that declaration for /other/" in (await status_of(api)).warnings[0]
+    assert [(each.location, each.kept) for each in (await accepting(api, TARGET)).ended] == [("/photos/", 1)]
+
+
+@pytest.mark.parametrize(("places", "kept"), [((PHOTOS,) * 3, 0), ((LACKING,) * 3, 1)])
+async def test_i19_place_that_was_declared_by_mistake_keeps_nothing_of_the_real_one(api, rows, places, kept):
+    await lease(api, "photos/small/1.jpg")
+    record(api, replace(PHOTOS, location="/photos/small/", target=f"{TARGET}/small"))
+    seeing(api, *places)
+    removed = [each for each in await places_of(api) if each.removed]
+    assert {each.resources for each in removed} == {kept}
+    told = await accepting(api, *(each.target for each in removed))
+    assert sum(each.kept for each in told.ended) == kept
+
+
+@pytest.mark.parametrize(("handler", "name"), [("app", "pics"), ("shop", "photos")])
+async def test_i19_renamed_declaration_takes_over_its_place(api, rows, handler, name):
+    await lease(api, "photos/1.jpg")
+    rebuild(api, "2")
+    before = recorded(api)
+    renamed = replace(PHOTOS, handler=handler, name=name, is_recorded=False)
+    seeing(api, renamed, renamed, LACKING)
+    with api.untouched():
+        assert (await refusal(accepting(api, TARGET))).reason == "STORES_DIFFER"
+    seeing(api, renamed, renamed, renamed, stores=(DATABASE, STATEMENT))
+    label = f"handlers.{handler}.references.{name}"
+    (warning,) = (await status_of(api)).warnings
+    assert (f"declare it as {label}" in warning, "handler accept app" in warning) == (True, True)
+    assert [(each.renamed_to, each.resources) for each in await places_of(api) if each.removed] == [(label, 0)]
+    with api.untouched():
+        assert (await refusal(accepting(api))).reason == "STORES_DIFFER"
+    told = await accepting(api, TARGET)
+    assert (told.changed, told.ended, told.renamed) == (True, [], ["photos"])
+    assert (recorded(api).handler, recorded(api).name, recorded(api).rebuilt_ms) == (handler, name, before.rebuilt_ms)
+    machine = api.gateway.machine
+    assert machine.will_be_cleaned(machine.resource("default", "photos/1.jpg"))
+
+
+async def test_places_behind_one_link_are_told_apart(api, rows):
+    swapped = replace(PHOTOS, target="file:/second/photos")
+    record(api, replace(PHOTOS, target="file:/first/photos"))
+    record(api, swapped)
+    seeing(api, swapped, swapped, swapped)
+    warnings = "\n".join((await status_of(api)).warnings)
+    assert "nothing is deleted in /first/photos/ (" in warnings
+    assert ("/photos/ now leads to /second/photos/" in warnings, "no node has" in warnings) == (True, False)
+    assert [each.location for each in await places_of(api) if each.removed] == ["/first/photos/", "/photos/"]
+    seeing(api, swapped, swapped, PHOTOS)
+    with api.untouched():
+        assert "n1 declares photos for /second/photos/" in (await refusal(accepting(api, TARGET))).message

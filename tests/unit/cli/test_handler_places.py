@@ -82,3 +82,12 @@ async def test_accept_names_a_place_before_it_ends_it(api):
     assert "for good: 1 resource." in said
     said = await output_of(api, "handler accept app --yes")
     assert "Ended the place /photos/ (references.photos), and kept 1 resource." in said
+
+
+async def test_accept_names_a_rename_and_keeps_nothing(api):
+    declare(api)
+    lease(api, "photos/1.jpg")
+    seeing(api, *[replace(PHOTOS, name="pics")] * 3, stores=(DATABASE,))
+    said = await output_of(api, "handler accept app --yes")
+    assert "handlers.app.references.pics will take over /photos/ from references.photos" in said
+    assert ("Renamed references.photos" in said, "for good" in said) == (True, False)

@@ -11,6 +11,7 @@ from garbagetruck.cluster.machine.operations import (
     NoteTables,
     OperatorVerdict,
     RecordPlace,
+    RenamePlace,
     TrustTables,
 )
 from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, PlaceEnded, Reason
@@ -45,6 +46,10 @@ def log():
 def place(log):
     (found,) = log.machine.recorded_places()
     return found
+
+
+def renaming(log, target=PLACE):
+    return RenamePlace(log.at_ms, "", "ann", target, "shop", "pics")
 
 
 # -- The record --------------------------------------------------------------------------------------------------------
@@ -96,7 +101,7 @@ def test_the_number_of_places_is_limited(log, monkeypatch):
 
 
 def test_a_follower_can_forward_what_any_node_submits(log):
-    operations = (RECORD, TrustTables(1, "", "ann", PLACE), log.ending_place())
+    operations = (RECORD, TrustTables(1, "", "ann", PLACE, 1), renaming(log), log.ending_place())
     assert codec.decode_operations(codec.encode_operations(operations)) == operations
 
 
@@ -104,7 +109,9 @@ def test_full_quotas_stop_no_operation_on_a_place(log):
     log.bounds(Bounds(requests_max=1))
     log.one(log.acquiring(request_id="fills the table"))
     log.settings(limits=NamespaceLimits(0, 0, 0, 0))
-    outcomes = log.many(RECORD, TrustTables(log.at_ms, "a", "ann", PLACE), replace(log.ending_place(), request_id="b"))
+    outcomes = log.many(
+        RECORD, TrustTables(log.at_ms, "a", "ann", PLACE, 1), replace(log.ending_place(), request_id="b")
+    )
     assert outcomes == (Acknowledged(), Acknowledged(), PlaceEnded(0))
 
 
@@ -131,18 +138,43 @@ def test_other_tables_count_as_rebuilt_until_an_operator_trusts_them(log):
     log.advance(5_000)
     log.one(NoteTables(PLACE, "1,3"))
     assert place(log).rebuilt_ms == rebuilt_ms
-    log.one(TrustTables(log.at_ms, "", "ann", PLACE))
-    log.one(NoteTables(PLACE, "1,4"))
-    assert (place(log).tables, place(log).rebuilt_ms) == ("1,4", 0)
+    refused(log.one(TrustTables(log.at_ms, "", "ann", PLACE, 0)), Reason.STORES_DIFFER)
+    log.one(TrustTables(log.at_ms, "", "ann", PLACE, rebuilt_ms))
+    assert (place(log).tables, place(log).rebuilt_ms) == ("1,3", 0)
+
+
+@pytest.mark.parametrize(
+    ("target", "name", "goes_on"),
+    [("file:/scans", "photos", True), (f"{PLACE}/small", "small", True), ("file:/scans", "scans", False)],
+    ids=["moved", "moved and renamed", "unrelated"],
+)
+def test_i19_a_changed_place_goes_on_with_the_noted_tables_and_their_wait(log, target, name, goes_on):
+    log.many(NoteTables(PLACE, "1,2"), NoteTables(PLACE, "1,3"))
+    rebuilt_ms = place(log).rebuilt_ms
+    log.many(replace(RECORD, target=target, name=name), log.ending_place())
+    assert (place(log).tables, place(log).rebuilt_ms) == (("1,3", rebuilt_ms) if goes_on else ("", 0))
+
+
+def test_i19_a_rename_changes_only_the_names(log):
+    log.many(NoteTables(PLACE, "1,2"), NoteTables(PLACE, "1,3"))
+    orphan(log)
+    before = place(log)
+    assert log.many(renaming(log), renaming(log)) == (Acknowledged(), Acknowledged())
+    assert place(log) == replace(before, handler="shop", name="pics")
+    assert (ready(log), "shop" in log.machine.stores()) == ({PHOTO}, True)
 
 
 def test_tables_of_an_unknown_place_are_refused(log):
-    for each in NoteTables("file:/scans", "1"), TrustTables(log.at_ms, "", "ann", "file:/scans"):
+    for each in (
+        NoteTables("file:/scans", "1"),
+        TrustTables(log.at_ms, "", "ann", "file:/scans", 1),
+        renaming(log, "file:/scans"),
+    ):
         refused(log.one(each), Reason.STORES_DIFFER)
 
 
 def test_i1_a_delayed_request_removes_no_protection(log):
-    delayed = (TrustTables(log.at_ms, "", "ann", PLACE), log.ending_place())
+    delayed = (TrustTables(log.at_ms, "", "ann", PLACE, 1), renaming(log), log.ending_place())
     log.advance(6_000)
     for each in delayed:
         refused(log.one(each), Reason.REQUEST_TOO_OLD)
@@ -362,6 +394,24 @@ def test_the_end_of_a_place_keeps_all_namespaces_and_cleanups_but_nothing_beside
     assert log.one(log.ending_place()) == PlaceEnded(2)
     assert ready(log) == {"photos2/a.jpg"}
     assert log.one(log.ending_place()) == PlaceEnded(0)
+
+
+@pytest.mark.parametrize(("first", "then", "kept"), [("srv", "srv/scans", (2, 1)), ("srv/scans", "srv", (0, 3))])
+def test_i19_the_end_of_a_place_spares_what_another_place_covers(log, first, then, kept):
+    log.record_place("srv")
+    log.record_place("srv/scans")
+    orphan(log, "srv/scans/a")
+    orphan(log, "srv/b")
+    orphan(log, "srv/scans/partly", later=(file("srv/c"),))
+    assert (log.one(log.ending_place(first)).kept, log.one(log.ending_place(then)).kept) == kept
+
+
+@pytest.mark.parametrize(("parameter", "kept"), [("prefix", 0), ("key", 1)])
+def test_i19_another_place_covers_a_folder_around_it_but_no_object_of_that_name(log, parameter, kept):
+    log.record_place("srv")
+    log.record_place("srv/a/scans")
+    orphan(log, "a", cleanup=CleanupSpec("s3", ((parameter, "a"),), "file:/srv/a"))
+    assert log.one(log.ending_place("srv")) == PlaceEnded(kept)
 
 
 def test_the_end_of_a_place_keeps_the_folder_around_it(log):

@@ -63,6 +63,7 @@ from garbagetruck.cluster.machine.operations import (
     ReleaseLeases,
     RemoveHold,
     RemoveMember,
+    RenamePlace,
     RenewLeases,
     RenewSessions,
     ReportCleanup,
@@ -156,6 +157,7 @@ WEIGHTS = {
     "record_place": 3,
     "note_tables": 1,
     "trust_tables": 1,
+    "rename_place": 1,
     "end_place": 2,
     "orphan_dropped": 3,
     "read": 4,
@@ -323,6 +325,9 @@ class Walker:
         seen_ms = [each.rebuilt_ms for each in self.replicas.leader.recorded_places()]
         rebuilt_ms = self.rng.choice((0, 1, *seen_ms))
         return TrustTables(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES), rebuilt_ms)
+
+    def rename_place(self) -> Operation:
+        return RenamePlace(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES), "app", "scans")
 
     def end_place(self) -> Operation:
         return EndPlace(self.at_ms, self.request_id(), "op", self.rng.choice(PLACES))

@@ -10,7 +10,7 @@ from garbagetruck.cluster.cleanup.references import gate
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.machine.model import Resource, ResourceState
-from garbagetruck.cluster.machine.operations import EndPlace, OperatorVerdict, SettleCleanup
+from garbagetruck.cluster.machine.operations import EndPlace, OperatorVerdict, RecordPlace, SettleCleanup
 from garbagetruck.cluster.machine.outcomes import Refused
 from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
@@ -199,6 +199,31 @@ async def test_i16_changed_place_stops_cleanups_in_both(stage, tmp_path, photos)
     files = stage.orphan(photos / "old"), stage.orphan(tmp_path / "photos/new")
     await stage.clean()
     assert all(each.exists() and "handler accept app" in stage.why_it_waits(each.name) for each in files)
+
+
+async def test_place_that_one_node_had_for_a_moment_is_ended_without_a_leak(stage, photos):
+    stage.ledger.apply(RecordPlace(f"file:{photos.parent}", "app", "photos", f"{photos.parent}/"))
+    file = stage.orphan(photos / "a")
+    await stage.clean()
+    assert f"also recorded for {photos.parent}/; once every node has" in stage.why_it_waits("a")
+    stage.ledger.apply(EndPlace(stage.machine.clock_ms, "r1", "operator", f"file:{photos.parent}"))
+    await stage.clean()
+    assert not file.exists()
+
+
+async def test_place_behind_a_changed_link_is_named_by_its_real_path(stage, photos):
+    stage.ledger.apply(RecordPlace("file:/earlier/photos", "app", "photos", f"{photos}/"))
+    declared, earlier = stage.references.list_places()
+    assert "also recorded for /earlier/photos/;" in declared.problem
+    assert f"this node has the declaration for {photos}/, and no longer for /earlier/photos/;" in earlier.problem
+
+
+async def test_renamed_declaration_waits_for_its_acceptance(stage, photos):
+    await stage.replace_handler("app", RowsHandler(MemoryRows(declare(photos, name="pics"))))
+    file = stage.orphan(photos / "a")
+    await stage.clean()
+    assert all("renamed" in each.problem and "accept app" in each.problem for each in stage.references.list_places())
+    assert file.exists()
 
 
 async def test_declaration_that_arrives_during_an_attempt_protects():
