@@ -1,7 +1,8 @@
 """Measure what the triggers of references add to a statement of one row: measure_triggers.py [FOLDER_OF_PROGRAMS].
 
-It starts a PostgreSQL of its own, which does not wait for the disk. Two tables have the same rows and indexes, and one
-is migrated. Each statement runs on both in turns, in a transaction of its own, and the medians are compared.
+It starts a PostgreSQL of its own, which does not wait for the disk. Three tables have the same rows and indexes. Two
+are migrated, one of them with a `pending` condition. Each statement runs on all in turns, in a transaction of its own,
+and the medians are compared.
 """
 
 import asyncio
@@ -21,13 +22,19 @@ from garbagetruck.storage.embedded.server import USER, EmbeddedPostgres, find_bi
 ROWS = 100_000
 TOMBSTONES = 10_000
 TURNS = 3_000
-TABLES = ("plain", "guarded")
+TABLES = ("plain", "guarded", "drafted")
 ISOLATIONS = ("read committed", "repeatable read")
 STATEMENTS = {
     "INSERT": "INSERT INTO {} (id, key) VALUES ($1::int, 'photos/2027/01/' || md5($1::text) || '.jpg')",
     "UPDATE of the value": "UPDATE {} SET key = key || '.new' WHERE id = $1",
     "UPDATE of another column": "UPDATE {} SET state = 'saved' WHERE id = $1",
+    "UPDATE back to pending": "UPDATE {} SET state = 'pending' WHERE id = $1",
+    "UPDATE that saves": "UPDATE {} SET state = 'saved' WHERE id = $1",
     "DELETE": "DELETE FROM {} WHERE id = $1",
+}
+REFERENCES = {
+    "photos": {"place": "s3://media/photos/", "columns": ["guarded.key"]},
+    "drafts": {"place": "s3://drafts/photos/", "columns": ["drafted.key"], "pending": {"drafted": "state = 'pending'"}},
 }
 CREATE_TABLE = """
 CREATE TABLE {0} (id int PRIMARY KEY, key varchar(200), state text);
@@ -54,17 +61,18 @@ async def measure(server: EmbeddedPostgres, password: str) -> None:
     try:
         for table in TABLES:
             await connection.execute(CREATE_TABLE.format(table, ROWS))
-        declarations = read_declarations("app", {"photos": {"place": "s3://media/photos/", "columns": ["guarded.key"]}})
+        declarations = read_declarations("app", REFERENCES)
         await connection.execute(format_migration(declarations, USER))
         await connection.execute(BURY, TOMBSTONES)
         await connection.execute("ANALYZE")
         print(f"PostgreSQL {connection.get_server_version().major}, medians of {TURNS:,} turns, in ms")
-        print(f"{'isolation':<17}{'statement':<26}{'without':>8}{'with':>8}{'added':>8}")
+        print(f"{'isolation':<17}{'statement':<26}{'without':>8}{'with':>8}{'added':>8}{'with pending':>14}")
         for isolation in ISOLATIONS:
             await connection.execute(f"SET default_transaction_isolation = '{isolation}'")
             for name, statement in STATEMENTS.items():
-                plain_ms, guarded_ms = await measure_ms(connection, statement)
-                print(f"{isolation:<17}{name:<26}{plain_ms:8.3f}{guarded_ms:8.3f}{guarded_ms - plain_ms:8.3f}")
+                plain_ms, guarded_ms, drafted_ms = await measure_ms(connection, statement)
+                added = f"{guarded_ms - plain_ms:8.3f}{drafted_ms - plain_ms:14.3f}"
+                print(f"{isolation:<17}{name:<26}{plain_ms:8.3f}{guarded_ms:8.3f}{added}")
     finally:
         await connection.close()
 

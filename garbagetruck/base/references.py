@@ -74,7 +74,9 @@ class Holding:
     columns: tuple[str, ...] = ()
     """The labels of the columns in which a row that is not pending has the value."""
     pending_columns: tuple[str, ...] = ()
-    """The labels of the columns in which a pending row has the value."""
+    """The labels of the columns in which a pending row has the value. No row is pending for a file once held."""
+    doubtful_columns: tuple[str, ...] = ()
+    """Those of `columns` in which the `pending` condition fails for such a row."""
     undo_left_ms: int | None = None
     """How much longer the value's newest entry holds its file. 0 if its window is over, and None without an entry."""
     awaits_approval: bool = False

@@ -97,7 +97,7 @@ class DroppedFiles:
 
 def has_other_spellings(value: str) -> bool:
     """Return True if a row with another value could hold this value's file."""
-    return len(list_spellings(value, is_unicode=True)) > 1
+    return len(list_spellings(value)) > 1
 
 
 def _read_answer(identity: object, error: BaseException | None) -> Found:

@@ -238,6 +238,8 @@ async def test_partition_that_is_newer_than_the_snapshot_is_a_doubt(server):
 
 async def test_verification_is_too_cheap_to_be_compiled(database):
     class Explaining:
+        get_settings = database.cleaner.get_settings
+
         async def fetchval(self, query, *arguments):
             (self.plan,) = json.loads(await database.cleaner.fetchval(f"EXPLAIN (FORMAT JSON) {query}", *arguments))
             return await database.cleaner.fetchval(query, *arguments)
@@ -292,10 +294,11 @@ async def test_config_check_verifies_each_declaration(database):
         return await asyncio.to_thread(handler.check)
 
     assert await check() == []
+    await database.owner.execute("ALTER TABLE photos RENAME state TO status")
     database.references = {
-        "photos": PHOTOS | {"pending": {"photos": "stat = 'pending'"}},
-        "videos": {"place": "/srv/videos", "columns": ["photos.state"]},
+        "photos": PHOTOS,
+        "videos": {"place": "/srv/videos", "columns": ["photos.status"]},
     }
     pending, videos = await check()
-    assert pending.startswith('references.photos.pending: column "stat" does not exist')
+    assert pending.startswith('references.photos.pending: column "state" does not exist')
     assert videos.startswith("references.videos: the database has not been migrated")

@@ -85,7 +85,6 @@ async def test_entries_of_files_that_rows_hold_go_away_and_block_no_other(place)
     await place.drop(*held)
     await place.drop(A)
     await place.insert(*held)
-    await place.insert(A, state="pending")
     await place.rows.age(UNDO_WINDOW_MS)
 
     assert await place.take_values(2) == [A]

@@ -46,6 +46,11 @@
 DO $garbagetruck$
 BEGIN
 
+IF current_setting('server_encoding') <> 'UTF8' THEN
+    RAISE 'this database cannot store every name of a file, because its encoding is %',
+        current_setting('server_encoding') USING HINT = 'Dump it, and restore it into a database with ENCODING UTF8.';
+END IF;
+
 IF to_regclass('garbagetruck.places') IS NOT NULL THEN
     IF EXISTS (SELECT FROM garbagetruck.places WHERE format > 1) THEN
         RAISE 'a newer GarbageTruck has migrated this database'
@@ -65,10 +70,13 @@ IF to_regclass('garbagetruck.places') IS NULL THEN
         name text PRIMARY KEY,
         format integer NOT NULL,
         handler text NOT NULL,
+        location text NOT NULL,
         prefix text NOT NULL,
         exceptions text[] NOT NULL,
         columns text[] NOT NULL,
         guards text[] NOT NULL,
+        pending text NOT NULL,
+        pending_bodies jsonb NOT NULL DEFAULT '{}',
         created_in xid8 NOT NULL DEFAULT pg_current_xact_id(),
         blind_truncations bigint NOT NULL DEFAULT 0
     );
@@ -126,6 +134,16 @@ BEGIN
             is_closed boolean NOT NULL
         );
     END IF;
+
+    -- Marks of values whose files a row has held. A pending row with such a value still holds its file.
+    IF pg_catalog.to_regclass('garbagetruck.held') IS NULL THEN
+        CREATE TABLE garbagetruck.held (
+            place text NOT NULL,
+            value text NOT NULL
+        );
+        CREATE INDEX held_by_value ON garbagetruck.held (pg_catalog.hashtextextended(value, 0));
+        ALTER TABLE garbagetruck.held REPLICA IDENTITY FULL;
+    END IF;
 END
 $$;
 
@@ -168,7 +186,7 @@ REVOKE ALL ON FUNCTION garbagetruck.refer FROM PUBLIC;
 
 -- Steps of this script, which it drops at its end -----------------------------------------------------------------
 
--- Removes the guards of a place, except those to keep.
+-- Removes the guards of a place, except those to keep, and the functions of its `pending` conditions.
 CREATE FUNCTION garbagetruck.drop_guards(in_handler text, in_place text, kept text[]) RETURNS void
 LANGUAGE plpgsql AS $step$
 DECLARE
@@ -182,6 +200,9 @@ BEGIN
             USING HINT = 'Give the declaration another name. If you have renamed the handler, first run: '
                 || format('UPDATE garbagetruck.places SET handler = %L WHERE name = %L', in_handler, in_place);
     END IF;
+    FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
+        EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I(anyelement)', guard);
+    END LOOP;
     FOR guard IN SELECT unnest(recorded.guards) EXCEPT SELECT unnest(kept) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I() CASCADE', guard);
         LOOP
@@ -277,6 +298,60 @@ BEGIN
 END
 $step$;
 
+-- Creates the function that says whether a row is pending, and returns its body.
+CREATE FUNCTION garbagetruck.prepare_pending(relation regclass, function_name text, condition text)
+RETURNS text LANGUAGE plpgsql AS $step$
+DECLARE
+    trial pg_constraint;
+    resolved text;
+    fields text;
+    body text;
+BEGIN
+    -- A CHECK resolves the condition's names, and a partial index accepts only an immutable condition.
+    BEGIN
+        EXECUTE format('ALTER TABLE %s ADD CONSTRAINT garbagetruck_trial CHECK (%s) NOT VALID', relation, condition);
+        SELECT * INTO trial FROM pg_constraint WHERE conrelid = relation AND conname = 'garbagetruck_trial';
+        PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
+        resolved := pg_get_expr(trial.conbin, relation);
+        SELECT string_agg(format('gt_row.%1$I AS %1$I', attname), ', ') INTO fields
+        FROM pg_attribute WHERE attrelid = relation AND attnum = ANY (trial.conkey);
+        EXECUTE format('CREATE TABLE garbagetruck.trial AS SELECT %s FROM %s gt_row WITH NO DATA', fields, relation);
+        EXECUTE format('CREATE INDEX ON garbagetruck.trial ((1)) WHERE %s', resolved);
+        RAISE SQLSTATE 'GT000';
+    EXCEPTION
+        WHEN SQLSTATE 'GT000' THEN NULL;  -- This has taken back the trial and the search path.
+        WHEN syntax_error_or_access_rule_violation OR feature_not_supported OR data_exception THEN
+            RAISE 'the `pending` condition of % cannot be used: %', relation, SQLERRM USING HINT =
+                'The condition may read only columns of its own row, and call only immutable functions: no other '
+                || 'table, no now(), and no cast of an enum to text. Keep the state in a column of the row, such as '
+                || 'state = ''pending'', and let the lease decide how long a draft lasts. Then print this SQL again.';
+    END;
+
+    body := format($body$
+        #variable_conflict use_column
+        BEGIN
+            BEGIN
+                RETURN (SELECT (%s) IS TRUE FROM (SELECT %s) gt_fields);
+            EXCEPTION WHEN OTHERS THEN
+                NULL;  -- This session may still have a plan for a column's earlier type.
+            END;
+            DECLARE
+                is_pending boolean;
+            BEGIN
+                EXECUTE %L INTO is_pending USING gt_row;
+                RETURN is_pending;
+            EXCEPTION WHEN OTHERS THEN
+                RETURN NULL;
+            END;
+        END$body$, resolved, fields, format('SELECT (%s) IS TRUE FROM (SELECT ($1).*) gt_fields', resolved));
+    EXECUTE format('CREATE OR REPLACE FUNCTION garbagetruck.%I(gt_row anyelement) RETURNS boolean LANGUAGE plpgsql STABLE '
+        || 'SET search_path = pg_catalog, pg_temp AS %L', function_name, body);
+    -- It runs with its caller's rights, on a row that the caller has read already.
+    EXECUTE format('GRANT EXECUTE ON FUNCTION garbagetruck.%I TO PUBLIC', function_name);
+    RETURN body;
+END
+$step$;
+
 -- Grants a right on a table, and the use of its schema, unless the role has them.
 CREATE FUNCTION garbagetruck.grant_right(in_privilege text, in_relation regclass, in_grantee text) RETURNS void
 LANGUAGE plpgsql AS $step$
@@ -301,28 +376,82 @@ $step$;
 
 PERFORM garbagetruck.drop_guards('app', 'notes',
     ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[]);
--- After a change of the prefix, an earlier entry may name no file in the place.
-IF EXISTS (SELECT FROM garbagetruck.places WHERE name = 'notes' AND prefix <> '') THEN
-    DELETE FROM garbagetruck.dropped WHERE place = 'notes' AND NOT starts_with(value, '');
-END IF;
-INSERT INTO garbagetruck.places (name, format, handler, prefix, exceptions, columns, guards)
-VALUES ('notes', 1, 'app', '', ARRAY[]::text[],
+-- Follow a change of the declaration.
+DECLARE
+    earlier record;
+BEGIN
+    SELECT * INTO earlier FROM garbagetruck.places WHERE name = 'notes';
+    IF earlier.prefix <> '' OR earlier.pending <> '{}' THEN
+        LOCK TABLE "notes";
+    END IF;
+    IF earlier.pending <> '{}' THEN
+        -- The rows that dropped these values may have held their files.
+        INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT place, value FROM garbagetruck.dropped WHERE place = 'notes';
+    END IF;
+    IF earlier.prefix <> '' AND earlier.location = '/srv/notes/' THEN
+        -- The same files have other values now.
+        UPDATE garbagetruck.dropped SET value = '' || substr(value, length(earlier.prefix) + 1)
+        WHERE place = 'notes' AND starts_with(value, earlier.prefix);
+        UPDATE garbagetruck.held SET value = '' || substr(value, length(earlier.prefix) + 1)
+        WHERE place = 'notes' AND starts_with(value, earlier.prefix);
+        -- Sorting makes all old values go before a new one could collide with them.
+        WITH lifted AS (DELETE FROM garbagetruck.tombstones WHERE place = 'notes' AND starts_with(value, earlier.prefix) RETURNING *)
+        INSERT INTO garbagetruck.tombstones (place, value, deleted_at)
+        SELECT place, '' || substr(value, length(earlier.prefix) + 1), deleted_at FROM lifted ORDER BY deleted_at
+        ON CONFLICT DO NOTHING;
+    ELSIF earlier.prefix <> '' THEN
+        -- The place has changed, too. Only the entries stay whose values name the same files as before.
+        DELETE FROM garbagetruck.dropped WHERE place = 'notes'
+            AND NOT (starts_with(value, '') AND earlier.location = '/srv/notes/' || earlier.prefix);
+    END IF;
+END;
+INSERT INTO garbagetruck.places (name, format, handler, location, prefix, exceptions, pending, columns, guards)
+VALUES ('notes', 1, 'app', '/srv/notes/', '', ARRAY[]::text[],
+    '{}',
     ARRAY['notes.Path']::text[],
     ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[])
-ON CONFLICT (name) DO UPDATE SET format = excluded.format, prefix = excluded.prefix,
+ON CONFLICT (name) DO UPDATE SET format = excluded.format, location = excluded.location, prefix = excluded.prefix,
+    pending = excluded.pending, pending_bodies = excluded.pending_bodies,
     exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;
 
 PERFORM garbagetruck.drop_guards('app', 'photos',
     ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[]);
--- After a change of the prefix, an earlier entry may name no file in the place.
-IF EXISTS (SELECT FROM garbagetruck.places WHERE name = 'photos' AND prefix <> 'photos/') THEN
-    DELETE FROM garbagetruck.dropped WHERE place = 'photos' AND NOT starts_with(value, 'photos/');
-END IF;
-INSERT INTO garbagetruck.places (name, format, handler, prefix, exceptions, columns, guards)
-VALUES ('photos', 1, 'app', 'photos/', ARRAY['defaults/']::text[],
+-- Follow a change of the declaration.
+DECLARE
+    earlier record;
+BEGIN
+    SELECT * INTO earlier FROM garbagetruck.places WHERE name = 'photos';
+    IF earlier.prefix <> 'photos/' OR earlier.pending <> '{"photos": "state = ''pending''"}' THEN
+        LOCK TABLE "photos", "public"."avatars";
+    END IF;
+    IF earlier.pending <> '{"photos": "state = ''pending''"}' THEN
+        -- The rows that dropped these values may have held their files.
+        INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT place, value FROM garbagetruck.dropped WHERE place = 'photos';
+    END IF;
+    IF earlier.prefix <> 'photos/' AND earlier.location = 's3://media/photos/' THEN
+        -- The same files have other values now.
+        UPDATE garbagetruck.dropped SET value = 'photos/' || substr(value, length(earlier.prefix) + 1)
+        WHERE place = 'photos' AND starts_with(value, earlier.prefix);
+        UPDATE garbagetruck.held SET value = 'photos/' || substr(value, length(earlier.prefix) + 1)
+        WHERE place = 'photos' AND starts_with(value, earlier.prefix);
+        -- Sorting makes all old values go before a new one could collide with them.
+        WITH lifted AS (DELETE FROM garbagetruck.tombstones WHERE place = 'photos' AND starts_with(value, earlier.prefix) RETURNING *)
+        INSERT INTO garbagetruck.tombstones (place, value, deleted_at)
+        SELECT place, 'photos/' || substr(value, length(earlier.prefix) + 1), deleted_at FROM lifted ORDER BY deleted_at
+        ON CONFLICT DO NOTHING;
+    ELSIF earlier.prefix <> 'photos/' THEN
+        -- The place has changed, too. Only the entries stay whose values name the same files as before.
+        DELETE FROM garbagetruck.dropped WHERE place = 'photos'
+            AND NOT (starts_with(value, 'photos/') AND earlier.location = 's3://media/' || earlier.prefix);
+    END IF;
+END;
+INSERT INTO garbagetruck.places (name, format, handler, location, prefix, exceptions, pending, columns, guards)
+VALUES ('photos', 1, 'app', 's3://media/photos/', 'photos/', ARRAY['defaults/']::text[],
+    '{"photos": "state = ''pending''"}',
     ARRAY['photos.key', 'public.avatars.key']::text[],
     ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[])
-ON CONFLICT (name) DO UPDATE SET format = excluded.format, prefix = excluded.prefix,
+ON CONFLICT (name) DO UPDATE SET format = excluded.format, location = excluded.location, prefix = excluded.prefix,
+    pending = excluded.pending, pending_bodies = excluded.pending_bodies,
     exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;
 
 -- The column notes.Path -------------------------------------------------------------------------------------------
@@ -440,6 +569,10 @@ BEGIN
                 IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
                     AND substr(old_value, 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
                     INSERT INTO garbagetruck.dropped (place, value) VALUES ('photos', old_value);
+                    -- Under SERIALIZABLE, looking for a mark could make writers of different rows fail.
+                    INSERT INTO garbagetruck.held (place, value) SELECT 'photos', old_value
+                    WHERE CASE current_setting('transaction_isolation') WHEN 'serializable' THEN true
+                        ELSE NOT EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((old_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = old_value AND gt_mark.place = 'photos' OFFSET 0) END;
                 END IF;
             END LOOP;
         EXCEPTION WHEN undefined_column THEN
@@ -479,6 +612,16 @@ BEGIN
             INSERT INTO garbagetruck.dropped (place, value) VALUES ('photos', old_value);
         END IF;
     END IF;
+
+    IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/') THEN
+        IF (old_value IS DISTINCT FROM new_value OR garbagetruck.garbagetruck_photos_photos_key_b2ea50d4_pending(NEW) IS NOT FALSE)
+            AND garbagetruck.garbagetruck_photos_photos_key_b2ea50d4_pending(OLD) IS NOT TRUE THEN
+            -- Under SERIALIZABLE, looking for a mark could make writers of different rows fail.
+            INSERT INTO garbagetruck.held (place, value) SELECT 'photos', old_value
+            WHERE CASE current_setting('transaction_isolation') WHEN 'serializable' THEN true
+                ELSE NOT EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((old_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = old_value AND gt_mark.place = 'photos' OFFSET 0) END;
+        END IF;
+    END IF;
     RETURN NULL;
 END
 $function$;
@@ -496,6 +639,13 @@ CASE
     ELSE "key" IS NULL
 END
 $check$);
+
+UPDATE garbagetruck.places SET pending_bodies = pending_bodies || jsonb_build_object('garbagetruck_photos_photos_key_b2ea50d4_pending',
+    garbagetruck.prepare_pending('"photos"', 'garbagetruck_photos_photos_key_b2ea50d4_pending',
+$pending$
+state = 'pending'
+$pending$))
+WHERE name = 'photos';
 
 DROP TRIGGER IF EXISTS garbagetruck_photos_photos_key_b2ea50d4 ON "photos";
 CREATE TRIGGER garbagetruck_photos_photos_key_b2ea50d4 AFTER INSERT OR UPDATE OR DELETE ON "photos"
@@ -531,6 +681,10 @@ BEGIN
                 IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
                     AND substr(old_value, 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
                     INSERT INTO garbagetruck.dropped (place, value) VALUES ('photos', old_value);
+                    -- Under SERIALIZABLE, looking for a mark could make writers of different rows fail.
+                    INSERT INTO garbagetruck.held (place, value) SELECT 'photos', old_value
+                    WHERE CASE current_setting('transaction_isolation') WHEN 'serializable' THEN true
+                        ELSE NOT EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((old_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = old_value AND gt_mark.place = 'photos' OFFSET 0) END;
                 END IF;
             END LOOP;
         EXCEPTION WHEN undefined_column THEN
@@ -568,6 +722,15 @@ BEGIN
         IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
             AND substr(old_value, 8) !~ '(^|/)[.]{0,2}(/|$)|%[0-9A-Fa-f]{2}|[?[.backslash.][:cntrl:]]' THEN
             INSERT INTO garbagetruck.dropped (place, value) VALUES ('photos', old_value);
+        END IF;
+    END IF;
+
+    IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/') THEN
+        IF old_value IS DISTINCT FROM new_value THEN
+            -- Under SERIALIZABLE, looking for a mark could make writers of different rows fail.
+            INSERT INTO garbagetruck.held (place, value) SELECT 'photos', old_value
+            WHERE CASE current_setting('transaction_isolation') WHEN 'serializable' THEN true
+                ELSE NOT EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((old_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = old_value AND gt_mark.place = 'photos' OFFSET 0) END;
         END IF;
     END IF;
     RETURN NULL;
@@ -604,6 +767,7 @@ IF EXISTS (SELECT FROM pg_roles WHERE rolname = 'cleaner'::name) THEN
     GRANT SELECT, UPDATE, DELETE ON garbagetruck.dropped TO "cleaner";
     GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.tombstones TO "cleaner";
     GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.excesses TO "cleaner";
+    GRANT SELECT, DELETE ON garbagetruck.held TO "cleaner";
     GRANT SELECT ON garbagetruck.places TO "cleaner";
     PERFORM garbagetruck.grant_right('SELECT', '"notes"', 'cleaner');
     PERFORM garbagetruck.grant_right('SELECT', '"photos"', 'cleaner');
@@ -647,7 +811,7 @@ BEGIN
     END LOOP;
 END;
 
-DROP FUNCTION garbagetruck.drop_guards, garbagetruck.prepare_column, garbagetruck.grant_right;
+DROP FUNCTION garbagetruck.drop_guards, garbagetruck.prepare_column, garbagetruck.prepare_pending, garbagetruck.grant_right;
 
 END
 $garbagetruck$;

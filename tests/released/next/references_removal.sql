@@ -17,7 +17,7 @@ IF to_regclass('garbagetruck.places') IS NOT NULL THEN
     END IF;
 END IF;
 
--- Removes the guards of a place, except those to keep.
+-- Removes the guards of a place, except those to keep, and the functions of its `pending` conditions.
 CREATE FUNCTION garbagetruck.drop_guards(in_handler text, in_place text, kept text[]) RETURNS void
 LANGUAGE plpgsql AS $step$
 DECLARE
@@ -31,6 +31,9 @@ BEGIN
             USING HINT = 'Give the declaration another name. If you have renamed the handler, first run: '
                 || format('UPDATE garbagetruck.places SET handler = %L WHERE name = %L', in_handler, in_place);
     END IF;
+    FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
+        EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I(anyelement)', guard);
+    END LOOP;
     FOR guard IN SELECT unnest(recorded.guards) EXCEPT SELECT unnest(kept) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I() CASCADE', guard);
         LOOP
@@ -46,12 +49,14 @@ PERFORM garbagetruck.drop_guards('app', 'notes', '{}');
 DELETE FROM garbagetruck.dropped WHERE place = 'notes';
 DELETE FROM garbagetruck.tombstones WHERE place = 'notes';
 DELETE FROM garbagetruck.excesses WHERE place = 'notes';
+DELETE FROM garbagetruck.held WHERE place = 'notes';
 DELETE FROM garbagetruck.places WHERE name = 'notes';
 
 PERFORM garbagetruck.drop_guards('app', 'photos', '{}');
 DELETE FROM garbagetruck.dropped WHERE place = 'photos';
 DELETE FROM garbagetruck.tombstones WHERE place = 'photos';
 DELETE FROM garbagetruck.excesses WHERE place = 'photos';
+DELETE FROM garbagetruck.held WHERE place = 'photos';
 DELETE FROM garbagetruck.places WHERE name = 'photos';
 
 DROP FUNCTION garbagetruck.drop_guards;
@@ -89,7 +94,7 @@ END;
 
 IF NOT EXISTS (SELECT FROM garbagetruck.places) THEN
     DROP FUNCTION IF EXISTS garbagetruck.refer;
-    DROP TABLE IF EXISTS garbagetruck.dropped, garbagetruck.tombstones, garbagetruck.excesses;
+    DROP TABLE IF EXISTS garbagetruck.dropped, garbagetruck.tombstones, garbagetruck.excesses, garbagetruck.held;
     DROP TABLE garbagetruck.places, garbagetruck.grants;
     BEGIN
         DROP SCHEMA garbagetruck;

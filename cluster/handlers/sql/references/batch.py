@@ -10,10 +10,10 @@ from collections.abc import Collection, Sequence
 from typing import Any
 
 from garbagetruck.base.references import Declaration, Holding
-from garbagetruck.cluster.handlers.sql.references import fragments, tables
+from garbagetruck.cluster.handlers.sql.references import fragments, marks, tables
 from garbagetruck.cluster.handlers.sql.references.fragments import HANDED_OVER, HOLDING, NOW, TAKEN
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_name, quote_table, quote_text
-from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, EXCESSES, TOMBSTONES
+from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, EXCESSES, HELD, TOMBSTONES
 
 ROW_LOCK_MS_MAX = 10
 """How long the deletion of pending rows waits for a lock."""
@@ -59,13 +59,22 @@ class Batch:
             fragments.has_row(column, _VALUE, fragments.is_pending(declaration, column))
             for column in declaration.columns
         ]
+        doubtful = [
+            fragments.has_row(column, _VALUE, fragments.is_doubtful(declaration, column))
+            for column in declaration.columns
+        ]
         rows = await self._fetch(
             f"""SELECT gt_position, gt_newest.left_ms, gt_newest.awaits_approval,
-                {fragments.has_tombstone(declaration, _VALUE)}, {", ".join(holding + pending)}
+                {fragments.has_tombstone(declaration, _VALUE)}, {", ".join(holding + pending + doubtful)}
             FROM {self._select(values)}
             LEFT JOIN LATERAL ({self._select_newest_entry(counts_taken=counts_taken)}) gt_newest ON true"""
         )
         return {value: self._read_holding(value, fields) for value, fields in rows}
+
+    async def find_marked(self, values: Collection[str]) -> set[str]:
+        is_marked = marks.has_mark(self._place, _VALUE)
+        rows = await self._fetch(f"SELECT gt_position FROM {self._select(values)} WHERE {is_marked}")
+        return {value for value, _ in rows}
 
     async def delete_pending_rows(self, values: Collection[str], timeout_ms: int) -> None:
         """Set a savepoint, and delete these values' pending rows. Then call `keep_deletion` or `undo_deletion`."""
@@ -109,6 +118,12 @@ class Batch:
             ON CONFLICT ({tables.TOMBSTONE_KEY}) DO UPDATE SET deleted_at = excluded.deleted_at"""
         )
 
+    async def remove_marks(self, values: Collection[str]) -> None:
+        await self._run(
+            f"""DELETE FROM {HELD} WHERE ctid = ANY (ARRAY(SELECT gt_found.ctid FROM {self._select(values)}, LATERAL (
+                SELECT ctid FROM {HELD} gt_mark WHERE {marks.is_mark_of(self._place, _VALUE)} OFFSET 0) gt_found))"""
+        )
+
     async def finish_taken_entries(self, values: Collection[str]) -> None:
         """End the handover of these values, whose files are about to go."""
         taken = self._lock_entries(values, f"gt_entry.stage = {TAKEN}")
@@ -141,10 +156,11 @@ class Batch:
 
     def _read_holding(self, value: str, fields: Sequence[str]) -> Holding:
         left_ms, awaits_approval, has_tombstone, *has_rows = fields
-        columns = self._declaration.columns
+        count = len(self._declaration.columns)
         return Holding(
-            columns=self._list_labels(has_rows[: len(columns)]),
-            pending_columns=self._list_labels(has_rows[len(columns) :]),
+            columns=self._list_labels(has_rows[:count]),
+            pending_columns=self._list_labels(has_rows[count : 2 * count]),
+            doubtful_columns=self._list_labels(has_rows[2 * count :]),
             undo_left_ms=None if left_ms == _NULL else int(left_ms),
             awaits_approval=awaits_approval == _TRUE,
             is_excepted=self._declaration.is_excepted(value),

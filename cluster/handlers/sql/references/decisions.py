@@ -4,7 +4,7 @@
    has ended, and the next one waits for this commit.
 2. It looks for rows and entries, with a snapshot that is younger than the locks.
 3. It deletes the pending rows, and looks again: confirming a pending row changes no value, and so takes no such lock.
-4. It writes the tombstones, which the writers that waited will find.
+4. It writes the tombstones, which the writers that waited will find, and removes the marks.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ def split(files: Sequence[Sequence[str]]) -> Iterator[Sequence[Sequence[str]]]:
     part: list[Sequence[str]] = []
     locks = 0
     for values in files:
-        needed = len(_spell(values, is_unicode=True).spellings)
+        needed = len(_spell(values).spellings)
         if part and locks + needed > LOCKS_MAX:
             yield part
             part = []
@@ -62,8 +62,7 @@ class Question:
     """A question about some files. Call one of its methods, once."""
 
     def __init__(self, transaction: Verified, declaration: Declaration, files: Sequence[Sequence[str]]) -> None:
-        is_unicode = transaction.connection.get_settings().server_encoding == "UTF8"
-        self._files = [_spell(values, is_unicode=is_unicode) for values in files]
+        self._files = [_spell(values) for values in files]
         self._batch = Batch(transaction.connection, declaration, _list_spellings(self._files))
         self._translate_error = transaction.translate_error
 
@@ -90,6 +89,7 @@ class Question:
                 decisions[file] = _answer(file.combine(found), is_busy=True, problem=problem)
         if values := _list_values(file for file in free if file not in problems):
             await self._batch.write_tombstones(values)
+            await self._batch.remove_marks(values)
             await self._batch.finish_taken_entries(values)
         return [decisions[file] for file in self._files]
 
@@ -122,8 +122,10 @@ class Question:
     async def _try_deletion(self, group: Sequence[_File], cleared: Sequence[_File]) -> str | None:
         """Delete the pending rows of a group of files. If that fails, undo it, and return the reason."""
         timeout_ms = STATEMENT_MS_MAX if len(group) == 1 else GROUP_DELETION_MS_MAX
+        values = _list_values(group)
+        marked_before = await self._batch.find_marked(values)
         try:
-            await self._batch.delete_pending_rows(_list_values(group), timeout_ms)
+            await self._batch.delete_pending_rows(values, timeout_ms)
         except Exception as error:
             failure = self._translate_error(error)
             if failure is None:
@@ -134,7 +136,9 @@ class Question:
         # The application's own triggers may have written any value, so the files that were cleared are looked at, too.
         files = [*cleared, *group]
         await self._batch.remove_own_entries(_list_values(files))
-        if await self._is_any_referred_to(files):
+        # A row that was saved and set back meanwhile is pending again, but the deletion could not see its new mark.
+        was_held_meanwhile = await self._batch.find_marked(values) != marked_before
+        if was_held_meanwhile or await self._is_any_referred_to(files):
             await self._batch.undo_deletion()
             return ROW_REMAINS
         await self._batch.keep_deletion()
@@ -147,6 +151,8 @@ class Question:
 
 
 def _answer(holding: Holding, *, is_busy: bool, problem: str = "") -> Decision:
+    if holding.doubtful_columns:
+        return Decision(Answer.BUSY, holding, _describe_doubt(holding))
     if holding.is_held:
         return Decision(Answer.HELD, holding)
     if is_busy:
@@ -154,8 +160,15 @@ def _answer(holding: Holding, *, is_busy: bool, problem: str = "") -> Decision:
     return Decision(Answer.FREE, holding)
 
 
-def _spell(values: Sequence[str], *, is_unicode: bool) -> _File:
-    similar = [each for value in values for each in spellings.list_spellings(value, is_unicode=is_unicode)[1:]]
+def _describe_doubt(holding: Holding) -> str:
+    return (
+        f"the `pending` condition fails for a row that refers to the file in {', '.join(holding.doubtful_columns)};"
+        " correct that row, or run the migration again if a column of the condition has another type"
+    )
+
+
+def _spell(values: Sequence[str]) -> _File:
+    similar = [each for value in values for each in spellings.list_spellings(value)[1:]]
     return _File(tuple(values), tuple(similar))
 
 

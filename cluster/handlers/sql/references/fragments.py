@@ -1,12 +1,13 @@
 """The pieces of SQL that the nodes' statements share. Like those of `tables.py`, they take and return expressions.
 
-The operator's `pending` condition names the columns of its table without an alias. So the application's tables get no
-alias here, and our own aliases begin with `gt_`.
+The application's tables get no alias here, and our own aliases begin with `gt_`.
 """
 
 from garbagetruck.base.references import Column, Declaration
+from garbagetruck.cluster.handlers.sql.references import marks
+from garbagetruck.cluster.handlers.sql.references.guards import Guard
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_name, quote_table, quote_text
-from garbagetruck.cluster.handlers.sql.references.tables import TOMBSTONES, hash_value
+from garbagetruck.cluster.handlers.sql.references.tables import SCHEMA, TOMBSTONES, hash_value
 
 HOLDING = "'holding'"
 TAKEN = "'taken'"
@@ -15,11 +16,27 @@ NOW = "pg_catalog.statement_timestamp()"
 
 
 def is_pending(declaration: Declaration, column: Column) -> str:
-    """Return the condition that a row of the column's table is pending. A row for which it would be NULL is not."""
-    condition = declaration.pending.get(column.qualified_table)
-    if condition is None:
+    """Return the condition that a row of the column's table is pending, and so holds nothing (see `marks.py`)."""
+    return _is_unmarked_and(declaration, column, "IS TRUE")
+
+
+def is_doubtful(declaration: Declaration, column: Column) -> str:
+    """Return the condition that a row of the column's table may be pending, because `pending` fails for it."""
+    return _is_unmarked_and(declaration, column, "IS NULL")
+
+
+def _is_unmarked_and(declaration: Declaration, column: Column, test: str) -> str:
+    """Return the condition that no file of a row has a mark, and that the answer to `pending` passes this test."""
+    function = Guard(declaration, column).pending_function
+    if not function:
         return "false"
-    return f"(({condition}\n) IS TRUE)"  # the condition may end with a comment
+    table = quote_table(column)
+    is_marked = " OR ".join(
+        marks.has_mark(quote_text(declaration.name), f"{table}.{quote_name(each.name)}")
+        for each in declaration.columns
+        if each.qualified_table == column.qualified_table
+    )
+    return f"({SCHEMA}.{function}({table}.*) {test} AND NOT ({is_marked}))"
 
 
 def has_row(column: Column, value: str, condition: str) -> str:

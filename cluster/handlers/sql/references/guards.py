@@ -17,7 +17,7 @@ import re
 from dataclasses import dataclass
 
 from garbagetruck.base.references import Column, Declaration
-from garbagetruck.cluster.handlers.sql.references import tables
+from garbagetruck.cluster.handlers.sql.references import marks, tables
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_name, quote_text
 
 FORMAT = 1
@@ -102,10 +102,15 @@ class Guard:
         return f"{self.name}_truncate"
 
     @property
+    def pending_function(self) -> str:
+        """The name of the function that says whether a row is pending. Empty if the table has no such condition."""
+        has_pending_rows = self.column.qualified_table in self.declaration.pending
+        return self.name + marks.FUNCTION_SUFFIX if has_pending_rows else ""
+
+    @property
     def cleaner_rights(self) -> tuple[str, ...]:
         """What the nodes' role needs on the column's table."""
-        has_pending_rows = self.column.qualified_table in self.declaration.pending
-        return ("SELECT", "DELETE") if has_pending_rows else ("SELECT",)
+        return ("SELECT", "DELETE") if self.pending_function else ("SELECT",)
 
     @property
     def condition(self) -> str:
@@ -173,9 +178,38 @@ BEGIN
         IF {self._is_entry("old_value", indent=12)} THEN
             INSERT INTO {tables.DROPPED} (place, value) VALUES ({place}, old_value);
         END IF;
-    END IF;
+    END IF;{self._format_marking()}
     RETURN NULL;
 END"""
+
+    def _format_marking(self) -> str:
+        """Return the part of the body that marks a value when its row stops holding it."""
+        if not self.declaration.pending:
+            return ""
+        stops_holding = "old_value IS DISTINCT FROM new_value"
+        if self.pending_function:
+            is_pending = f"{tables.SCHEMA}.{self.pending_function}"
+            stops_holding = f"({stops_holding} OR {is_pending}(NEW) IS NOT FALSE)"
+            stops_holding += f"\n            AND {is_pending}(OLD) IS NOT TRUE"
+        return f"""
+
+    IF {self._names_a_file("old_value")} THEN
+        IF {stops_holding} THEN{self._format_mark(indent=12)}
+        END IF;
+    END IF;"""
+
+    def _format_mark(self, *, indent: int) -> str:
+        """Return the lines that mark `old_value`, each after a line break. A place without `pending` has no marks."""
+        if not self.declaration.pending:
+            return ""
+        place = quote_text(self.declaration.name)
+        lines = [
+            "-- Under SERIALIZABLE, looking for a mark could make writers of different rows fail.",
+            f"INSERT INTO {tables.HELD} (place, value) SELECT {place}, old_value",
+            "WHERE CASE current_setting('transaction_isolation') WHEN 'serializable' THEN true",
+            f"    ELSE NOT {marks.has_mark(place, 'old_value')} END;",
+        ]
+        return "".join(f"\n{' ' * indent}{line}" for line in lines)
 
     def _format_truncation(self) -> str:
         """Return the part of the body that treats TRUNCATE as a DELETE of every row."""
@@ -186,7 +220,7 @@ END"""
         BEGIN
             FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
                 IF {self._is_entry("old_value", indent=20)} THEN
-                    INSERT INTO {tables.DROPPED} (place, value) VALUES ({place}, old_value);
+                    INSERT INTO {tables.DROPPED} (place, value) VALUES ({place}, old_value);{self._format_mark(indent=20)}
                 END IF;
             END LOOP;
         EXCEPTION WHEN undefined_column THEN

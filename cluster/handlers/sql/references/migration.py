@@ -15,7 +15,7 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 
 from garbagetruck.base.references import Declaration
-from garbagetruck.cluster.handlers.sql.references import guards, tables
+from garbagetruck.cluster.handlers.sql.references import changes, guards, marks, tables
 from garbagetruck.cluster.handlers.sql.references.guards import FORMAT, NAME_PATTERN, PLACES, Guard, list_guards
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_body, quote_name, quote_table, quote_text
 from garbagetruck.cluster.handlers.sql.references.tables import SCHEMA
@@ -34,10 +34,13 @@ IF to_regclass('{PLACES}') IS NULL THEN
         name text PRIMARY KEY,
         format integer NOT NULL,
         handler text NOT NULL,
+        location text NOT NULL,
         prefix text NOT NULL,
         exceptions text[] NOT NULL,
         columns text[] NOT NULL,
         guards text[] NOT NULL,
+        pending text NOT NULL,
+        pending_bodies jsonb NOT NULL DEFAULT '{{}}',
         created_in xid8 NOT NULL DEFAULT pg_current_xact_id(),
         blind_truncations bigint NOT NULL DEFAULT 0
     );
@@ -61,8 +64,14 @@ IF to_regclass('{PLACES}') IS NOT NULL THEN
     END IF;
 END IF;"""
 
+_CHECK_ENCODING = """\
+IF current_setting('server_encoding') <> 'UTF8' THEN
+    RAISE 'this database cannot store every name of a file, because its encoding is %',
+        current_setting('server_encoding') USING HINT = 'Dump it, and restore it into a database with ENCODING UTF8.';
+END IF;"""
+
 _DROP_GUARDS = f"""\
--- Removes the guards of a place, except those to keep.
+-- Removes the guards of a place, except those to keep, and the functions of its `pending` conditions.
 CREATE FUNCTION {SCHEMA}.drop_guards(in_handler text, in_place text, kept text[]) RETURNS void
 LANGUAGE plpgsql AS $step$
 DECLARE
@@ -76,6 +85,9 @@ BEGIN
             USING HINT = 'Give the declaration another name. If you have renamed the handler, first run: '
                 || format('UPDATE {PLACES} SET handler = %L WHERE name = %L', in_handler, in_place);
     END IF;
+    FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
+        EXECUTE format('DROP FUNCTION IF EXISTS {SCHEMA}.%I(anyelement)', guard);
+    END LOOP;
     FOR guard IN SELECT unnest(recorded.guards) EXCEPT SELECT unnest(kept) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS {SCHEMA}.%I() CASCADE', guard);
         LOOP
@@ -238,6 +250,7 @@ END IF;"""
 def format_migration(declarations: Sequence[Declaration], cleaner: str) -> str:
     """Return the migration for one handler's declarations. `cleaner` is the role with which the nodes connect."""
     parts = [
+        _CHECK_ENCODING,
         _CHECK_FORMAT,
         _format_heading("What all places share. The application needs no right in this schema."),
         _CREATE_RECORDS,
@@ -246,6 +259,7 @@ def format_migration(declarations: Sequence[Declaration], cleaner: str) -> str:
         _format_heading("Steps of this script, which it drops at its end"),
         _DROP_GUARDS,
         _PREPARE_COLUMN,
+        marks.PREPARE_PENDING,
         _GRANT_RIGHT,
         _format_heading("The places"),
         *map(_format_record, declarations),
@@ -257,7 +271,7 @@ def format_migration(declarations: Sequence[Declaration], cleaner: str) -> str:
         _format_grants(declarations, cleaner),
         _format_heading("Tidying up"),
         _TIDY,
-        f"DROP FUNCTION {SCHEMA}.drop_guards, {SCHEMA}.prepare_column, {SCHEMA}.grant_right;",
+        f"DROP FUNCTION {SCHEMA}.drop_guards, {SCHEMA}.prepare_column, {SCHEMA}.prepare_pending, {SCHEMA}.grant_right;",
     ]
     return _format_script(_format_introduction(declarations), parts)
 
@@ -323,15 +337,14 @@ def _format_record(declaration: Declaration) -> str:
     return f"""\
 PERFORM {SCHEMA}.drop_guards({handler}, {name},
     {names});
--- After a change of the prefix, an earlier entry may name no file in the place.
-IF EXISTS (SELECT FROM {PLACES} WHERE name = {name} AND prefix <> {prefix}) THEN
-    DELETE FROM {tables.DROPPED} WHERE place = {name} AND NOT starts_with(value, {prefix});
-END IF;
-INSERT INTO {PLACES} (name, format, handler, prefix, exceptions, columns, guards)
-VALUES ({name}, {FORMAT}, {handler}, {prefix}, {_format_array(declaration.exceptions)},
+{changes.format_changes(declaration)}
+INSERT INTO {PLACES} (name, format, handler, location, prefix, exceptions, pending, columns, guards)
+VALUES ({name}, {FORMAT}, {handler}, {quote_text(declaration.place)}, {prefix}, {_format_array(declaration.exceptions)},
+    {quote_text(marks.describe_pending(declaration))},
     {_format_array(each.label for each in declaration.columns)},
     {names})
-ON CONFLICT (name) DO UPDATE SET format = excluded.format, prefix = excluded.prefix,
+ON CONFLICT (name) DO UPDATE SET format = excluded.format, location = excluded.location, prefix = excluded.prefix,
+    pending = excluded.pending, pending_bodies = excluded.pending_bodies,
     exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;"""
 
 
@@ -349,6 +362,14 @@ def _format_guard(guard: Guard) -> Iterator[str]:
         f"PERFORM {SCHEMA}.prepare_column({quote_text(table)}, {quote_text(guard.column.name)}, '{guard.name}',",
         f"{quote_body(guard.condition, 'check')});",
     )
+    if guard.pending_function:
+        condition = guard.declaration.pending[guard.column.qualified_table]
+        yield _join_lines(
+            f"UPDATE {PLACES} SET pending_bodies = pending_bodies || jsonb_build_object('{guard.pending_function}',",
+            f"    {SCHEMA}.prepare_pending({quote_text(table)}, '{guard.pending_function}',",
+            f"{quote_body(condition, 'pending')}))",
+            f"WHERE name = {quote_text(guard.declaration.name)};",
+        )
     yield _join_lines(
         f"DROP TRIGGER IF EXISTS {guard.name} ON {table};",
         f"CREATE TRIGGER {guard.name} AFTER INSERT OR UPDATE OR DELETE ON {table}",

@@ -6,13 +6,10 @@ from collections.abc import Iterable, Sequence
 from garbagetruck.base.references import Holding
 
 
-def list_spellings(value: str, *, is_unicode: bool) -> list[str]:
-    """Return the value, and then those that differ from it only in Unicode normalisation or by `+` for each space.
-
-    `is_unicode` says whether the database can store every character.
-    """
+def list_spellings(value: str) -> list[str]:
+    """Return the value, and then those that differ from it only in Unicode normalisation or by `+` for each space."""
     forms = [value]
-    if is_unicode and not value.isascii():
+    if not value.isascii():
         forms += [unicodedata.normalize("NFC", value), unicodedata.normalize("NFD", value)]
     forms += [form.replace(" ", "+") for form in forms]
     return list(dict.fromkeys(forms))
@@ -29,6 +26,7 @@ def combine(exact: Sequence[Holding], similar: Sequence[Holding]) -> Holding:
     return Holding(
         columns=_unite(each.columns for each in every),
         pending_columns=_unite(each.pending_columns for each in exact),
+        doubtful_columns=_unite(each.doubtful_columns for each in every),
         undo_left_ms=max((each.undo_left_ms for each in every if each.undo_left_ms is not None), default=None),
         awaits_approval=any(each.awaits_approval for each in every),
         is_excepted=any(each.is_excepted for each in every),

@@ -17,12 +17,14 @@ SCHEMA = "garbagetruck"
 DROPPED = f"{SCHEMA}.dropped"
 TOMBSTONES = f"{SCHEMA}.tombstones"
 EXCESSES = f"{SCHEMA}.excesses"
-TABLES = (DROPPED, TOMBSTONES, EXCESSES)
+HELD = f"{SCHEMA}.held"
+TABLES = (DROPPED, TOMBSTONES, EXCESSES, HELD)
 
 CLEANER_RIGHTS = {
     DROPPED: ("SELECT", "UPDATE", "DELETE"),
     TOMBSTONES: ("SELECT", "INSERT", "UPDATE", "DELETE"),
     EXCESSES: ("SELECT", "INSERT", "UPDATE", "DELETE"),
+    HELD: ("SELECT", "DELETE"),
 }
 """What the nodes' account needs on each table. It needs no right on a sequence."""
 
@@ -68,6 +70,16 @@ BEGIN
             rows_max bigint NOT NULL,
             is_closed boolean NOT NULL
         );
+    END IF;
+
+    -- Marks of values whose files a row has held. A pending row with such a value still holds its file.
+    IF pg_catalog.to_regclass('{HELD}') IS NULL THEN
+        CREATE TABLE {HELD} (
+            place text NOT NULL,
+            value text NOT NULL
+        );
+        CREATE INDEX held_by_value ON {HELD} (pg_catalog.hashtextextended(value, 0));
+        ALTER TABLE {HELD} REPLICA IDENTITY FULL;
     END IF;
 END
 $$;"""

@@ -15,7 +15,7 @@ from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.interface import WrongStore
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError
-from garbagetruck.cluster.handlers.sql.references.verification import verify_tables
+from garbagetruck.cluster.handlers.sql.references.verification import format_pending_checks, verify_tables
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Connections
@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 IDLE_MS_MAX = 3_000
 """How long a frozen node keeps its locks. After that, the server ends its session."""
 
+_SEE_ALL_ROWS = "SET LOCAL row_security = off"
+"""Whatever the handler allows its own statements, a policy must raise an error here, and not hide a row."""
 _PLANNER_SETTINGS = """SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off; SET LOCAL plan_cache_mode = force_custom_plan"""
 """These keep all lookups on their indexes, even while a table's statistics are out of date."""
@@ -60,7 +62,8 @@ class Transactions:
                 if tables is not None and found != tables:
                     raise RowsUnknownError(f"a table of the references {self._declaration.name} was created again")
                 idle_setting = f"SET LOCAL idle_in_transaction_session_timeout = {IDLE_MS_MAX}"
-                await connection.execute(f"{idle_setting}; {_PLANNER_SETTINGS}")
+                checks = format_pending_checks(self._declaration)
+                await connection.execute("; ".join([idle_setting, _SEE_ALL_ROWS, _PLANNER_SETTINGS, *checks]))
                 yield Verified(connection, found, connections.translate_error)
         except (AttemptError, WrongStore) as error:
             may_have_committed = isinstance(error, CommitUnknownError)

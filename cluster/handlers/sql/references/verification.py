@@ -18,7 +18,7 @@ import msgspec
 
 from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.handlers.references import RowsUnknownError
-from garbagetruck.cluster.handlers.sql.references import guards, tables
+from garbagetruck.cluster.handlers.sql.references import guards, marks, tables
 from garbagetruck.cluster.handlers.sql.references.guards import FORMAT, PLACES, Guard, list_guards
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_table
 
@@ -89,6 +89,9 @@ class _Place(msgspec.Struct):
     prefix: str
     exceptions: list[str]
     guards: list[str]
+    pending: str
+    pending_bodies: dict[str, str]
+    """The bodies that the migration gave the functions of the `pending` conditions, by their names."""
     created_in: str
     """The transaction that first migrated the place. Removing and migrating it again loses its entries."""
     blind_truncations: int
@@ -161,6 +164,11 @@ async def verify_tables(connection: Any, declaration: Declaration) -> str:
     `connection` is the driver's, in a transaction. Raise `RowsUnknownError` if the database is not as declared, after
     which that transaction must be rolled back. Errors of the connection, and timeouts, pass through.
     """
+    if (encoding := connection.get_settings().server_encoding) != "UTF8":
+        raise RowsUnknownError(
+            f"the database cannot store every name of a file, because its encoding is {encoding}; dump it, and restore"
+            " it into a database with ENCODING UTF8"
+        )
     declared_tables = [quote_table(each) for each in declaration.columns]
     locked = dict.fromkeys([*declared_tables, *tables.TABLES])
     locks = " AND ".join(f"NOT EXISTS (SELECT FROM {each} WHERE false)" for each in locked)
@@ -169,7 +177,7 @@ async def verify_tables(connection: Any, declaration: Declaration) -> str:
             f"{_CATALOG} WHERE {locks}",
             declared_tables,
             [each.name for each in declaration.columns],
-            [each.name for each in list_guards(declaration)],
+            [name for each in list_guards(declaration) for name in (each.name, each.pending_function) if name],
             declaration.name,
             list(tables.TABLES),
         )
@@ -182,9 +190,17 @@ async def verify_tables(connection: Any, declaration: Declaration) -> str:
 
 async def check_pending(connection: Any, declaration: Declaration) -> None:
     """Have the database plan each `pending` condition. The driver's error for an invalid one passes through."""
-    for column in declaration.columns:
-        if condition := declaration.pending.get(column.qualified_table):
-            await connection.fetch(f"SELECT FROM {quote_table(column)} WHERE ({condition}) LIMIT 0")
+    for statement in format_pending_checks(declaration):
+        await connection.execute(statement)
+
+
+def format_pending_checks(declaration: Declaration) -> list[str]:
+    """Return statements that read no row, and fail if a `pending` condition no longer fits its table."""
+    return [
+        f"SELECT FROM {quote_table(column)} WHERE ({condition}) LIMIT 0"
+        for column in declaration.columns
+        if (condition := declaration.pending.get(column.qualified_table))
+    ]
 
 
 def _describe_refusal(declaration: Declaration, error: Any) -> str:
@@ -242,6 +258,8 @@ class _Inspection:
                 yield from self._doubt_trigger(guard, table, guard.name, _ROW_TRIGGER)
             yield from self._doubt_trigger(guard, root, guard.truncate_trigger, _TRUNCATE_TRIGGER)
             yield from self._doubt_function(guard.name, guard.body, is_trigger=True)
+            if guard.pending_function:
+                yield from self._doubt_pending_function(guard.pending_function)
             yield from self._doubt_strays(guard, family)
 
     def identify(self) -> str:
@@ -269,6 +287,7 @@ class _Inspection:
             "columns": set(place.guards) != {guard.name for guard, _ in self._families},
             "prefix": place.prefix != declaration.prefix,
             "except": set(place.exceptions) != set(declaration.exceptions),
+            "pending": place.pending != marks.describe_pending(declaration),
         }
         for option in (option for option, is_different in differs.items() if is_different):
             yield f"the database was migrated with another value of `{option}`; correct the option, or {self._remedy}"
@@ -350,6 +369,13 @@ class _Inspection:
             yield f"the function {tables.SCHEMA}.{name} is missing or was changed; {self._remedy}"
         elif found[0].is_public:
             yield f"every role may execute the function {tables.SCHEMA}.{name}; {self._remedy}"
+
+    def _doubt_pending_function(self, name: str) -> Iterator[str]:
+        place = self._catalog.place
+        assert place is not None, "a database without a record of the place is in doubt"
+        found = [(each.body, each.is_definer, each.settings) for each in self._catalog.functions if each.name == name]
+        if found != [(place.pending_bodies.get(name), False, marks.FUNCTION_SETTINGS)]:
+            yield f"the function {tables.SCHEMA}.{name} is missing or was changed; {self._remedy}"
 
     def _doubt_strays(self, guard: Guard, family: list[int]) -> Iterator[str]:
         """A table that was renamed and replaced keeps its triggers, and may still have the only rows of some files."""

@@ -1,0 +1,52 @@
+"""The part of the migration that adapts entries, tombstones and marks to a changed declaration.
+
+Invariant: no entry comes to name another file because `prefix` has changed. Where that is in doubt it is forgotten, and
+its file stays.
+"""
+
+from garbagetruck.base.references import Declaration
+from garbagetruck.cluster.handlers.sql.references import marks
+from garbagetruck.cluster.handlers.sql.references.guards import PLACES
+from garbagetruck.cluster.handlers.sql.references.quoting import quote_table, quote_text
+from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, HELD, TOMBSTONES
+
+
+def format_changes(declaration: Declaration) -> str:
+    """Return the statement that must run before the place's record is replaced."""
+    name = quote_text(declaration.name)
+    prefix = quote_text(declaration.prefix)
+    pending = quote_text(marks.describe_pending(declaration))
+    base = quote_text(declaration.place.removesuffix(declaration.prefix))
+    declared_tables = ", ".join(dict.fromkeys(map(quote_table, declaration.columns)))
+    has_old_prefix = f"place = {name} AND starts_with(value, earlier.prefix)"
+    new_value = f"{prefix} || substr(value, length(earlier.prefix) + 1)"
+    return f"""\
+-- Follow a change of the declaration.
+DECLARE
+    earlier record;
+BEGIN
+    SELECT * INTO earlier FROM {PLACES} WHERE name = {name};
+    IF earlier.prefix <> {prefix} OR earlier.pending <> {pending} THEN
+        LOCK TABLE {declared_tables};
+    END IF;
+    IF earlier.pending <> {pending} THEN
+        -- The rows that dropped these values may have held their files.
+        INSERT INTO {HELD} (place, value) SELECT DISTINCT place, value FROM {DROPPED} WHERE place = {name};
+    END IF;
+    IF earlier.prefix <> {prefix} AND earlier.location = {quote_text(declaration.place)} THEN
+        -- The same files have other values now.
+        UPDATE {DROPPED} SET value = {new_value}
+        WHERE {has_old_prefix};
+        UPDATE {HELD} SET value = {new_value}
+        WHERE {has_old_prefix};
+        -- Sorting makes all old values go before a new one could collide with them.
+        WITH lifted AS (DELETE FROM {TOMBSTONES} WHERE {has_old_prefix} RETURNING *)
+        INSERT INTO {TOMBSTONES} (place, value, deleted_at)
+        SELECT place, {new_value}, deleted_at FROM lifted ORDER BY deleted_at
+        ON CONFLICT DO NOTHING;
+    ELSIF earlier.prefix <> {prefix} THEN
+        -- The place has changed, too. Only the entries stay whose values name the same files as before.
+        DELETE FROM {DROPPED} WHERE place = {name}
+            AND NOT (starts_with(value, {prefix}) AND earlier.location = {base} || earlier.prefix);
+    END IF;
+END;"""
