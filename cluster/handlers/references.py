@@ -49,6 +49,8 @@ class Drop(NamedTuple):
 
     value: str
     entry_ids: tuple[int, ...]
+    has_no_file: bool = False
+    """Set this for `remove` if the store has no such file, since no decision will then follow."""
 
 
 class Entry(NamedTuple):

@@ -143,6 +143,17 @@ async def test_a_file_gets_one_mark_and_a_saved_row_needs_none(place):
     assert await list_marks(place) == [A]
 
 
+async def test_the_mark_of_a_value_without_a_file_goes_with_its_entry(place):
+    await place.drop(A, B, C)
+    await place.rows.age(UNDO_WINDOW_MS)
+    drops = await place.take()
+    await place.insert(B, state="pending")
+
+    await place.rows.remove([drop._replace(has_no_file=drop.value != C) for drop in drops])
+
+    assert await list_marks(place) == [B, C]
+
+
 async def test_values_that_were_dropped_before_there_was_a_condition_were_held(server):
     async with open_place(server, pending={}) as place:
         await place.drop(A)
@@ -286,7 +297,7 @@ async def test_a_row_for_which_the_condition_raises_stops_only_its_own_file(serv
         await place.rows.age(UNDO_WINDOW_MS)
 
         assert sorted(await place.rows.sample(10)) == [A, B]
-        assert await place.rows.look_ahead(0)
+        assert (await place.rows.look_ahead(0)).values == [C]
         assert await place.take_values() == [C]
         held, waiting, free = await place.decide(A, B, C)
         assert [each.answer.value for each in (held, waiting, free)] == ["held", "busy", "free"]

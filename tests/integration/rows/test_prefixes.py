@@ -3,6 +3,7 @@
 import pytest
 
 from garbagetruck.base.references import UNDO_WINDOW_MS
+from tests.integration.migration.looking import guard_name
 from tests.integration.rows.place import open_place, start_handler
 from tests.support.references import PHOTOS
 
@@ -34,3 +35,18 @@ async def test_entries_are_forgotten_if_they_would_name_files_of_another_place(p
     await migrate(place, place="s3://media/other/", prefix="")
 
     assert await place.entries() == []
+
+
+async def test_rewriting_the_rows_for_a_new_prefix_drops_no_file(server):
+    async with open_place(server) as place:
+        await place.insert("photos/a", "photos/photos/b")
+        owner = place.database.owner
+        async with owner.transaction():
+            await owner.execute(f"ALTER TABLE photos DROP CONSTRAINT {guard_name(place.database)}")
+            await owner.execute("UPDATE photos SET key = substr(key, 8)")
+            await migrate(place, prefix="")
+
+        async with start_handler(place.database) as changed:
+            await changed.rows.age(UNDO_WINDOW_MS)
+            assert await changed.take() == []
+            assert await changed.answers("a", "photos/b") == ["held", "held"]

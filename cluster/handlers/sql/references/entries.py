@@ -12,7 +12,7 @@ from typing import Any
 from garbagetruck.base.references import TOMBSTONE_MS, Declaration
 from garbagetruck.base.units import DAY_MS, MINUTE_MS
 from garbagetruck.cluster.handlers.references import Drop
-from garbagetruck.cluster.handlers.sql.references import fragments
+from garbagetruck.cluster.handlers.sql.references import fragments, marks
 from garbagetruck.cluster.handlers.sql.references.fragments import (
     HANDED_OVER,
     HOLDING,
@@ -23,7 +23,7 @@ from garbagetruck.cluster.handlers.sql.references.fragments import (
 )
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_text
 from garbagetruck.cluster.handlers.sql.references.rows_max import Span, find_gaps
-from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, EXCESSES, TOMBSTONES, hash_value
+from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, EXCESSES, HELD, TOMBSTONES, hash_value
 
 ROWS_PER_STATEMENT_MAX = 10_000
 """The number of entries or tombstones that one statement examines or changes. The caller repeats it for the rest."""
@@ -82,6 +82,8 @@ class Entries:
 
     async def finish(self, drops: Sequence[Drop]) -> None:
         await self._update_taken(drops, f"stage = {HANDED_OVER}, retry_at = NULL")
+        if without_file := [drop.value for drop in drops if drop.has_no_file]:
+            await self._connection.execute(self._remove_unused_marks(), without_file)
 
     async def purge(self) -> bool:
         """Delete some of the tombstones, entries and spans that are no longer needed. Return True if more are left."""
@@ -151,6 +153,15 @@ class Entries:
                     SELECT id FROM {DROPPED} gt_older WHERE {is_older} OFFSET 0
                 ) gt_found
             ))"""
+
+    def _remove_unused_marks(self) -> str:
+        """Return the statement that deletes the marks of those values in $1 that no row has."""
+        value = "gt_given.gt_value"
+        has_row = " OR ".join(fragments.has_row(column, value, "true") for column in self._declaration.columns)
+        return f"""DELETE FROM {HELD} WHERE ctid = ANY (ARRAY(
+            SELECT gt_found.ctid FROM pg_catalog.unnest($1::text[]) gt_given (gt_value), LATERAL (
+                SELECT ctid FROM {HELD} gt_mark WHERE {marks.is_mark_of(self._place, value)} OFFSET 0
+            ) gt_found WHERE NOT ({has_row})))"""
 
     async def _update_taken(self, drops: Sequence[Drop], change: str) -> None:
         is_taken = f"(place = {self._place} AND stage = {TAKEN}) IS TRUE"
