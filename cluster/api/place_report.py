@@ -17,6 +17,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.waits import Wait
+from garbagetruck.cluster.api.stopgaps import describe_risks
 from garbagetruck.cluster.machine.features import Features, format_members_behind, members_below_level
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import MemberRecord, MemberRole, RecordedPlace
@@ -249,9 +250,13 @@ class PlaceReport:
     def _find_unrecorded_places(self) -> Iterator[PlaceProblem]:
         unrecorded = {_identify(each): each for each in self._everywhere if _identify(each) not in self._recorded}
         for place in (each for each in unrecorded.values() if each.target):
-            text = f"nothing is deleted in {_name_place(place)}, because the cluster has not recorded it yet"
+            text = f"cleanups wait in {_name_place(place)}, because the cluster has not recorded it yet"
             if behind := members_below_level(self._members, Features.references.level):
                 text += f": {format_members_behind(behind, self._machine.feature_level)}; upgrade every member"
+                declaring = [
+                    node_id for node_id, own in self._declared.items() if _identify(place) in map(_identify, own)
+                ]
+                text += f"; {describe_risks(self._machine, declaring)}"
             elif other := next((each for each in self._recorded.values() if each.target == place.target), None):
                 if (removal := self._find_removal(other)) and removal.renamed:
                     continue  # That place's own problem says the same, with the remedy.

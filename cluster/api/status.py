@@ -13,8 +13,9 @@ from garbagetruck.cluster.access.grants import READ, Grant
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
-from garbagetruck.cluster.api.place_report import PlaceProblem, PlaceReport
+from garbagetruck.cluster.api.place_report import PlaceReport
 from garbagetruck.cluster.api.restarts import restart_warnings
+from garbagetruck.cluster.api.stopgaps import list_leftovers
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.gateway import ReadView
@@ -57,6 +58,8 @@ def cluster_status(
     warnings.extend(disabled)
     of_places = PlaceReport(view.machine, members, statuses, header.leader_id).list_problems()
     warnings.extend(each.to_warning() for each in of_places if each.is_fault)
+    leftovers = list_leftovers(view.machine, members, statuses)
+    warnings.extend(each.description for each in leftovers)
     warnings.extend(access_warnings(statuses.values()))
     warnings.extend(feature_level_warnings(members, view.machine.feature_level))
     differences = notices.digest_mismatch_warnings(view.machine.latest_digest_mismatch(), statuses)
@@ -80,7 +83,8 @@ def cluster_status(
         quorum=build_message(cluster_pb2.Quorum, _compute_quorum_status(members, statuses, header.leader_id)),
     )
     add_counts_and_limits(status, view.machine, view.clock_ms)
-    add_notices(status.cleanup, view, statuses.get(header.leader_id), report, of_places, call.rights.effective_grant)
+    for_places = [*(each.to_notice() for each in of_places if each.holds_back), *leftovers]
+    add_notices(status.cleanup, view, statuses.get(header.leader_id), report, for_places, call.rights.effective_grant)
     status.cleanup.unknown_handlers.extend(unknown_handlers(statuses.values()))
     add_removed_bytes(
         status.cleanup,
@@ -359,7 +363,7 @@ def add_notices(
     view: ReadView,
     leader: NodeStatus | None,
     report: StoreReport,
-    of_places: Sequence[PlaceProblem],
+    of_places: Sequence[notices.Notice],
     effective_grant: Grant,
 ) -> None:
     """Add the notices about delayed and ineffective cleanups to the status.
@@ -379,7 +383,7 @@ def add_notices(
         disabled,
         absent,
         discarding=leader.discarding_handlers if leader else (),
-        of_places=[each.to_notice() for each in of_places if each.holds_back],
+        of_places=of_places,
         may_name=lambda name: effective_grant.can(READ) and effective_grant.covers(name),
     )
     for messages, found, sees in (

@@ -12,7 +12,7 @@ Invariants:
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import endings, keeps, resources, sentences, stores, transitions, validation
+from garbagetruck.cluster.machine import endings, keeps, resources, sentences, stopgaps, stores, transitions, validation
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.model import (
     ALREADY_GONE,
@@ -33,7 +33,10 @@ UNKNOWN_ACTOR = "an operator"
 
 
 def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused:
-    """Record a place. If it is recorded already, only its location can change, as it does when a root moves."""
+    """Record a place, and end the pauses that waited for that.
+
+    If the place is recorded already, only its location can change, as it does when a root moves.
+    """
     if refusal := validation.check_place_operation(operation):
         return refusal
     place = state.places.get(operation.target)
@@ -46,6 +49,7 @@ def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused
         return Refused(Reason.STORES_DIFFER, f"{why}; end those with `handler accept`", "target")
     state.places.put(place.target, replace(place, location=operation.location))
     stores.record_use_of(state, operation.handler)  # so that its database and declarations are recorded, too
+    stopgaps.end_own_pauses(state)
     return Acknowledged()
 
 

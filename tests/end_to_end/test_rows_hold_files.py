@@ -130,13 +130,20 @@ async def test_i19_leader_of_the_last_release_deletes_no_file_of_a_row(tmp_path,
                 await truck.release(await lease_file(truck, file))
             await eventually(lambda: not (cluster.files / "outside").exists())
             assert has_logged(cluster, "n3", "cleanup_done")
-        assert sorted(each.name for each in photos.iterdir()) == ["abandoned", "saved"]
+
+            await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))  # now a hold would race the claim
+            await eventually(lambda: has_logged(cluster, "n1", "paused_for_place"))
+            hasty = [f"hasty-{number:02}" for number in range(40)]
+            for name in hasty:
+                await database.application.execute(INSERT, f"photos/{name}", "saved")
+                await truck.release(await lease_file(truck, photos / name))
+        assert sorted(each.name for each in photos.iterdir()) == ["abandoned", *hasty, "saved"]
 
         await upgrade("n2")
         await upgrade("n3")
         await eventually(lambda: not (photos / "abandoned").exists())
         await eventually(lambda: any(has_logged(cluster, each, "cleanup_referenced") for each in cluster.nodes))
-        assert (photos / "saved").exists()
+        assert sorted(each.name for each in photos.iterdir()) == [*hasty, "saved"]
 
 
 @pytest.mark.long

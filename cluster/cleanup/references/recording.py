@@ -2,22 +2,25 @@
 
 A leader of an earlier version knows no rows, and a cluster with such a member can record no place. But every version
 respects a hold. So until the upgrade is finished, each node that has a declaration places a hold on every resource in
-or around its place. It removes those holds once the place is recorded.
+or around its place. It removes those holds once the place is recorded. Where a hold could come too late, it also pauses
+the cleanups (`pauses.py`).
 """
 
 import asyncio
 import contextlib
-import hashlib
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from itertools import groupby
 
 import structlog
 
+from garbagetruck.cluster.cleanup.references.pauses import Pauses
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Places
 from garbagetruck.cluster.cleanup.references.questions import find_places
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Gateway
+from garbagetruck.cluster.machine import stopgaps
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.operations import PlaceHold, RecordPlace, RemoveHold
@@ -28,12 +31,6 @@ SUBMIT_TIMEOUT_S = 5.0
 LOOK_EVERY_S = 0.25
 LINGER_S = 30.0
 """For how long after a place is recorded a node still looks for holds, which a node that lags behind may place."""
-HOLD_ACTOR = "garbagetruck"
-HOLD_REASON = (
-    "rows of a database may refer to this file, and the cluster can ask for them only when every member is upgraded;"
-    " this hold then ends by itself"
-)
-"""FORMAT: nodes of different versions must place the same hold."""
 
 _log = structlog.get_logger(__name__)
 
@@ -47,11 +44,6 @@ async def record_place(place: Place, gateway: Gateway) -> None:
             _log.info("place_recorded", place=place.label, location=place.location)
 
 
-def name_hold(place: Place) -> str:
-    """FORMAT: return the id of the holds for a place. It outlasts a change of the declaration's name."""
-    return f"references-{hashlib.sha256(place.target.encode()).hexdigest()[:8]}"
-
-
 class Holds:
     """Places and removes the holds for one declaration. Runs on the node's main loop."""
 
@@ -63,6 +55,7 @@ class Holds:
         self._machine = machine
         self._gateway = gateway
         self._draw_id = draw_id
+        self._pauses = Pauses(machine, gateway)
         self._scanned_for: tuple[str, bool] | None = None
         """The place's target, and whether it was recorded, when all resources were last looked at."""
         self._until_s = 0.0
@@ -92,6 +85,7 @@ class Holds:
 
     async def settle(self, place: Place) -> None:
         """Place or remove the hold of each resource that has changed since the last call. Raises `OperatingError`."""
+        await self._settle_pauses(place)
         if self._scanned_for != (place.target, place.recorded is not None):
             await self._scan(place)
         try:
@@ -107,6 +101,13 @@ class Holds:
         for _, of_namespace in groupby(wrong, lambda each: each.namespace):
             await self._change_holds(place, of_namespace)
 
+    async def _settle_pauses(self, place: Place) -> None:
+        if place.recorded is None:
+            await self._pauses.pause_short_graces(SUBMIT_TIMEOUT_S)
+        elif any(map(stopgaps.has_own_pause, self._machine.namespaces())):
+            # The pause has arrived after the record. Recording the place again ends it.
+            await record_place(replace(place, location=place.recorded.location), self._gateway)
+
     async def _scan(self, place: Place) -> None:
         self._event_index = self._machine.event_index
         after = 0
@@ -121,7 +122,7 @@ class Holds:
         self._until_s = asyncio.get_running_loop().time() + LINGER_S
 
     def _needs_change(self, place: Place, resource: Resource) -> bool:
-        has_hold = any(each.id == name_hold(place) for each in resource.holds)
+        has_hold = any(each.id == stopgaps.name_hold(place.target) for each in resource.holds)
         if place.recorded is not None:
             return has_hold
         is_endangered = bool(find_places(resource, [place])) and self._machine.will_be_cleaned(resource)
@@ -140,7 +141,7 @@ class Holds:
                     _log.warning("place_not_held", place=place.label, resource=resource.name, error=outcome.message)
 
     def _build_operation(self, place: Place, resource: Resource) -> PlaceHold | RemoveHold:
-        common = (self._gateway.entered_ms(), resource.namespace, self._draw_id(), HOLD_ACTOR, resource.name)
+        common = (self._gateway.entered_ms(), resource.namespace, self._draw_id(), stopgaps.ACTOR, resource.name)
         if place.recorded is None:
-            return PlaceHold(*common, name_hold(place), HOLD_REASON)
-        return RemoveHold(*common, name_hold(place))
+            return PlaceHold(*common, stopgaps.name_hold(place.target), stopgaps.HOLD_REASON)
+        return RemoveHold(*common, stopgaps.name_hold(place.target))

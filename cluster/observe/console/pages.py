@@ -76,7 +76,7 @@ NOTICES = {
         "Some orphans stay, because they contain something kept",
         "Nothing inside these orphans is deleted. Either erase each orphan completely, or forget it.",
     ),
-    Wait.PLACE: ("Nothing is deleted in a place", "Its files stay until the cluster can tell which of them rows hold."),
+    Wait.PLACE: ("Cleanups wait in a place", ""),
     Wait.APPROVAL: ("Many rows were deleted", "Their files stay until somebody approves."),
     Wait.NOT_YET: ("Some cleanups are postponed", ""),
     "finds_nothing": (

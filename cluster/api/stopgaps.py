@@ -1,0 +1,95 @@
+"""Reports the holds and pauses that protect a place until it is recorded, and those that will not end (I19).
+
+Only a node that declares the place ends them. No node removes them for a declaration that is gone, because that may be
+a mistake, and rows may still refer to the files.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from garbagetruck.base.commands import PROGRAM, encode_words, format_inline
+from garbagetruck.base.durations import format_duration
+from garbagetruck.base.waits import Wait
+from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.machine import stopgaps
+from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.model import MemberRecord, Namespace, ResourceState
+from garbagetruck.cluster.notices import Notice
+from garbagetruck.cluster.status import NodeStatus
+
+PAGES_MAX = 5
+"""How many pages of the oldest orphans are searched for holds. A hold that never ends becomes one of the oldest."""
+NAMES_MAX = 5
+
+
+def describe_risks(machine: Machine, declaring: Sequence[str]) -> str:
+    """Say what protects the files of a place that cannot be recorded, and what does not."""
+    text = (
+        f"until then only the holds of {', '.join(declaring)} protect its files, so a file that a row refers to can be"
+        " deleted while no such node is up to date, or if `cleanup now` comes before its hold"
+    )
+    short = [each.name for each in machine.namespaces() if stopgaps.has_short_grace(each) and not each.paused]
+    if short and not machine.cleanups_paused:
+        names = ", ".join(short[:NAMES_MAX]) + (" and more" if short[NAMES_MAX:] else "")
+        safe = format_duration(stopgaps.SAFE_GRACE_MS)
+        text += f"; a hold can also come too late in namespace {names}, where cleanups run with a grace below {safe}"
+    return text
+
+
+def list_leftovers(
+    machine: Machine, members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus]
+) -> list[Notice]:
+    """Return a notice for each pause, and for each namespace's holds of one place, that only an operator can end."""
+    targets = {place.target for status in statuses.values() for place in status.places if place.is_declared}
+    everybody_answered = all(each.id in statuses for each in members)
+    paused = (each for each in machine.namespaces() if stopgaps.is_pause_for_place(each.pause_reason))
+    found = [_build_pause_notice(each) for each in paused if not (targets and stopgaps.has_own_pause(each))]
+    if machine.summary().held and "" not in targets:  # a place whose target is unknown may be the place of any hold
+        served = set(map(stopgaps.name_hold, targets))
+        left = sorted({each for each in _find_holds(machine) if each[1] not in served})
+        found += (_build_hold_notice(*each, is_certain=everybody_answered) for each in left)
+    return found
+
+
+def _find_holds(machine: Machine) -> Iterator[tuple[str, str]]:
+    """Yield (namespace, id) of the holds for places that the oldest orphans have."""
+    after = 0
+    for _ in range(PAGES_MAX):
+        states = (ResourceState.ORPHANED, ResourceState.DUE)
+        page = machine.cleanups(None, states, after, BATCH_MAX, lambda each: bool(each.holds))
+        for resource in page.items:
+            yield from ((resource.namespace, each.id) for each in resource.holds if stopgaps.is_hold_for_place(each))
+        after = page.next_after
+        if not after:
+            return
+
+
+def _build_pause_notice(namespace: Namespace) -> Notice:
+    resume = ("cleanup", "resume", "-n", namespace.name)
+    why = "no node that answered declares a place"
+    if not stopgaps.has_own_pause(namespace):
+        why = "the namespace has changed since, so an operator may want the pause, too"
+    text = (
+        f"namespace {namespace.name} was paused for a place during an upgrade, and that does not end by itself, because"
+        f" {why}; once the place is recorded or no longer needed, run {format_inline(*resume)}"
+    )
+    look = encode_words((PROGRAM, "handler", "list"))
+    return Notice(Wait.PAUSED, text, look, encode_words((PROGRAM, *resume)), namespace.name)
+
+
+def _build_hold_notice(namespace: str, hold_id: str, *, is_certain: bool) -> Notice:
+    selection = ("-n", namespace, "--hold", hold_id)
+    text = (
+        f"resources of namespace {namespace} have the hold {hold_id}, which protected a place during an upgrade, and"
+        " does not end, because no node that answered declares that place; "
+    )
+    go_on = ""
+    if is_certain:
+        unhold = ("resource", "unhold", *selection)
+        go_on = encode_words((PROGRAM, *unhold))
+        text += (
+            "put the declaration back, or else keep the files that rows still refer to, and let the others be deleted"
+            f" with {format_inline(*unhold)}"
+        )
+    else:
+        text += "start the other nodes first"
+    return Notice(Wait.HOLD, text, encode_words((PROGRAM, "resource", "list", *selection)), go_on, namespace)
