@@ -6,7 +6,8 @@ Invariants:
   exist. A leader that dies in between leaves the entry to the next one.
 - A value that names a folder, or nothing, makes no orphan. A file that is written there later is not that row's file.
 - An entry whose file cannot be handed over, for example because it is leased, is put aside and blocks no other.
-- Only a bounded number of these orphans wait at a time. The other entries stay in the database.
+- Only a bounded number of these orphans wait at a time. The other entries stay in the database, and if
+  that lasts, the place reports it.
 - Making an orphan deletes nothing: its cleanup passes the gate like any other.
 """
 
@@ -16,6 +17,8 @@ from collections.abc import Sequence
 
 import structlog
 
+from garbagetruck.base.commands import PROGRAM, format_inline
+from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.cleanup.ledger import Ledger
 from garbagetruck.cluster.cleanup.references import dropped_files
 from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles, Found
@@ -25,7 +28,7 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.references import Answer, Drop, RowsUnknownError
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.model import Cause, CleanupSpec, Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.operations import OrphanDropped
 from garbagetruck.cluster.machine.outcomes import DroppedOrphaned, Refused
 from garbagetruck.cluster.machine.validation import RESOURCE_BYTES_MAX
@@ -34,6 +37,8 @@ ORPHANS_MAX = 10_000
 """The most orphans of one place that wait for their cleanup before further entries are handed over."""
 QUOTA_SHARE = 0.1
 """The share of its namespace's `resources_max` that those orphans may take."""
+NO_ROOM_MS_MAX = 30_000
+"""How long those orphans may leave no room for others before that is reported."""
 DEFER_MS_MIN = 1_000
 DEFER_MS_MAX = 60_000
 """An entry is put aside for as long as the undo window, within these two limits."""
@@ -54,6 +59,7 @@ class Handover:
         self._files = DroppedFiles(watch.place, registry)
         self._orphans: set[ResourceKey] | None = None
         """The orphans in the place that may still be waiting. None until those of earlier leaders are found."""
+        self._had_room_ms = ledger.clock_ms()
 
     async def run_round(self) -> bool:
         """Hand over one batch of entries, and return True if more may be due.
@@ -61,8 +67,13 @@ class Handover:
         Raises `RowsUnknownError` or `ProposalError`.
         """
         watch = self.watch
-        if not self._may_hand_over() or not (room := await self._count_room()):
+        if not self._may_hand_over():
             return False
+        room = await self._count_room()
+        if not room:
+            await self._report_lack_of_room()
+            return False
+        self._had_room_ms = self._ledger.clock_ms()
         tables = await watch.get_tables()
         drops = await call_database(watch.database.take_due(room, tables), REVIEW_S_MAX)
         if not drops or not self._may_hand_over():
@@ -99,16 +110,35 @@ class Handover:
         quota = 0 if namespace is None else namespace.limits.resources_max
         orphans_max = min(ORPHANS_MAX, max(1, int(quota * QUOTA_SHARE)))
         free = quota - self._machine.usage(self._declaration.namespace).resources
-        if len(self._orphans) + BATCH_MAX > orphans_max:
+        if len(self._orphans) + BATCH_MAX > orphans_max or free <= 0:
             self._orphans = {key for key in self._orphans if self._is_waiting(self._machine.resource(*key))}
         return max(0, min(BATCH_MAX, orphans_max - len(self._orphans), free))
+
+    async def _report_lack_of_room(self) -> None:
+        """Raise `RowsUnknownError` if a file is due, unless earlier orphans are likely to make room for it soon."""
+        if self._orphans and self._ledger.clock_ms() < self._had_room_ms + NO_ROOM_MS_MAX:
+            return
+        tables = await self.watch.get_tables()
+        if await call_database(self.watch.database.take_due(1, tables), REVIEW_S_MAX):
+            raise RowsUnknownError(self._describe_lack_of_room())
+
+    def _describe_lack_of_room(self) -> str:
+        name = self._declaration.namespace
+        namespace = self._machine.namespace(name)
+        if namespace is not None and self._machine.usage(name).resources >= namespace.limits.resources_max:
+            raising = format_inline(PROGRAM, "namespace", "set", name, "--resources-max", "NUMBER")
+            return f"namespace {name} has as many resources as its quota allows; raise that with {raising}"
+        preview = format_inline(PROGRAM, "cleanup", "preview", "-n", name)
+        earlier = counted(len(self._orphans or ()), "earlier one")
+        return f"there is no room for more until the cleanup of {earlier}; {preview} says what delays that"
 
     async def _find_orphans(self) -> set[ResourceKey]:
         found: set[ResourceKey] = set()
         after = 0
         while True:
             page = self._machine.cleanups(self._declaration.namespace, _WAITING_STATES, after, BATCH_MAX)
-            found.update(each.key for each in page.items if find_places(each, [self.watch.place]))
+            waiting = filter(self._is_waiting, page.items)
+            found.update(each.key for each in waiting if find_places(each, [self.watch.place]))
             after = page.next_after
             if not after:
                 return found
@@ -116,8 +146,10 @@ class Handover:
 
     @staticmethod
     def _is_waiting(resource: object) -> bool:
-        """Return True for an orphan that will go without anybody's help."""
-        return isinstance(resource, Resource) and resource.state in _WAITING_STATES and not resource.holds
+        """Return True for the orphan of a dropped row that will go without anybody's help."""
+        if not isinstance(resource, Resource) or resource.why is None or resource.why.cause is not Cause.DROPPED:
+            return False
+        return resource.state in _WAITING_STATES and not resource.holds
 
     async def _select_files(self, drops: Sequence[Drop]) -> tuple[dict[Drop, CleanupSpec], list[Drop]]:
         """Return the cleanups of the files that exist and are not leased, and the drops that name no file.

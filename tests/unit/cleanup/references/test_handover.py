@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 from structlog.testing import capture_logs
 
 from garbagetruck.base.waits import Wait
@@ -12,7 +13,7 @@ from garbagetruck.cluster.handlers.interface import ABSENT, NotYet, ObservationE
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.machine.model import ResourceState
 from garbagetruck.cluster.machine.obstacles import list_dead_letter_advice
-from garbagetruck.cluster.machine.operations import PauseCleanups
+from garbagetruck.cluster.machine.operations import PauseCleanups, SetNamespace
 from garbagetruck.cluster.notices import held_back_notices
 from tests.unit.cleanup.references.stage import (
     Bucket,
@@ -207,3 +208,43 @@ async def test_any_key_is_deleted_as_it_is_written(key):
     async with staged(register("s3", bucket), register("app", RowsHandler(rows))) as stage:
         await stage.clean()
     assert bucket.deleted == [{"bucket": "media", "key": key}]
+
+
+async def test_uploads_in_their_grace_leave_room_for_dropped_files(stage, rows, drop, photos, monkeypatch):
+    monkeypatch.setattr(handover, "ORPHANS_MAX", 1)
+    drop("a")
+    stage.orphan(photos / "upload")
+    for stage.leads in (False, True):
+        await stage.references.catch_up()
+    assert rows.due == []
+
+
+async def report_handover(stage):
+    await stage.references.catch_up()
+    return stage.references.list_places()[0].problem
+
+
+async def test_full_quota_is_reported_while_a_file_waits_for_it(stage, rows, drop, tmp_path):
+    def set_quota(most):
+        now = stage.machine.namespace("default")
+        settings = (replace(now.limits, resources_max=most), now.cleanup, now.brake)
+        stage.ledger.apply(SetNamespace(stage.machine.clock_ms, "default", stage.draw_id(), "operator", *settings))
+
+    stage.orphan(tmp_path / "other")
+    set_quota(1)
+    assert await report_handover(stage) == ""
+    drop("a")
+    assert "namespace set default --resources-max" in await report_handover(stage)
+    set_quota(2)
+    assert (await report_handover(stage), rows.due) == ("", [])
+
+
+async def test_orphans_that_make_no_room_are_reported_after_a_while(stage, drop, monkeypatch):
+    monkeypatch.setattr(handover, "ORPHANS_MAX", 1)
+    drop("a")
+    drop("b")
+    assert await report_handover(stage) == ""
+    stage.ledger.advance(30_000)
+    assert "cleanup preview -n default" in await report_handover(stage)
+    await stage.clean()
+    assert await report_handover(stage) == ""
