@@ -4,6 +4,8 @@ Invariants:
 
 - The question covers every remaining cleanup of a resource that is in a place, whatever its handler. So a row that
   holds one file ends all cleanups of the resource.
+- An entry does so only until one of those cleanups has begun, which may have deleted the row itself. From then on the
+  others wait for its undo window.
 - A resource gets the ruling CLEAN from `decide` only if the database has written the tombstone of the file that is
   deleted next.
 - No folder or prefix in or around a place gets that ruling from `decide`.
@@ -25,6 +27,9 @@ from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 from garbagetruck.cluster.machine.sentences import FOLDER_IN_PLACE
 
 BUSY = "a transaction that is still open may refer to the file"
+ENTRY_HOLDS = "a row that was deleted or changed holds the file until its undo window ends"
+TAKING_S = 5.0
+"""How long after its undo window an entry usually still holds its file, because the handover has not taken it yet."""
 _WAITS = "rows decide about"
 
 
@@ -51,7 +56,7 @@ async def ask(resources: Sequence[Resource], watches: Watches) -> list[Ruling]:
         if positions:
             files = [_list_values(place, resources[at].cleanups_left) for at in positions]
             for at, ruling in zip(positions, await _ask_place(place, files, watches), strict=True):
-                rulings[at] = ruling
+                rulings[at] = _wait_if_begun(resources[at], place, ruling)
     return rulings
 
 
@@ -77,9 +82,21 @@ async def decide(
         files = {at: values for at, values in files.items() if values}
         if files:
             found = await _decide_in_place(watches.get(place), [*files.values()], remaining_s)
-            for at, ruling in zip(files, found, strict=True):
+            for at, answer in zip(files, found, strict=True):
+                ruling = _wait_if_begun(resources[at], place, answer)
                 rulings[at] = replace(ruling, has_changed_rows=True) if rulings[at].has_changed_rows else ruling
     return rulings
+
+
+def _wait_if_begun(resource: Resource, place: Place, ruling: Ruling) -> Ruling:
+    """Return the ruling, but a wait if an entry would end the cleanups of a resource that may be partly deleted."""
+    earlier_claims = resource.claims - (resource.claim is not None)
+    has_begun = len(resource.cleanups) > 1 and (resource.step > 0 or earlier_claims > 0)
+    if ruling.undo_left_ms is None or not has_begun:
+        return ruling
+    if not ruling.undo_left_ms:
+        return wait_for(place, "the file of a deleted row has not been handed over yet")
+    return Ruling(Course.WAIT, ENTRY_HOLDS, again_in_s=ruling.undo_left_ms / 1_000 + TAKING_S)
 
 
 def _select(resources: Sequence[Resource], rulings: Sequence[Ruling], place: Place) -> list[int]:
@@ -175,7 +192,9 @@ def _limit_s(remaining_s: Callable[[], float]) -> float:
 
 def _to_ruling(place: Place, decision: Decision, if_free: Ruling) -> Ruling:
     if decision.answer is Answer.HELD:
-        return Ruling(Course.FORGET, _describe_holding(decision.holding), held_in=place.key)
+        holding = decision.holding
+        undo_left_ms = None if holding.columns or holding.is_excepted else holding.undo_left_ms
+        return Ruling(Course.FORGET, _describe_holding(holding), held_in=place.key, undo_left_ms=undo_left_ms)
     return if_free if decision.answer is Answer.FREE else wait_for(place, decision.problem or BUSY)
 
 
@@ -184,4 +203,4 @@ def _describe_holding(holding: Holding) -> str:
         return f"a row refers to the file in {', '.join(holding.columns)}"
     if holding.is_excepted:
         return "the option `except` of its place covers the file"
-    return "a row that was deleted or changed holds the file until its undo window ends"
+    return ENTRY_HOLDS

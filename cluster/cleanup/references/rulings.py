@@ -46,6 +46,8 @@ class Ruling:
     """True if pending rows were deleted and tombstones written, or may have been."""
     held_in: tuple[str, str] | None = None
     """With FORGET: the key of the place whose rows hold the file."""
+    undo_left_ms: int | None = None
+    """With FORGET, if only an entry holds the file: how much longer its undo window lasts."""
 
     def to_operation(self, resource: Resource) -> KeepCleanup | PostponeCleanup:
         """Return what to propose instead of a claim."""

@@ -101,5 +101,11 @@ def may_mix_up_partitions(sql: SqlText) -> bool:
     return changes_rows(sql) and names_ctid(sql) and _ONE_TABLE.search(sql.code) is None
 
 
+def deletes_from(sql: SqlText, table: str) -> bool:
+    """Return True if the statement deletes rows of a table with this name, in whatever schema."""
+    name = rf"(?:\w+\s*\.\s*)?_?{re.escape(table)}_?"  # a quoted name has underscores in place of its quotes
+    return re.search(rf"\bDELETE\s+FROM\s+(?:ONLY\s+)?{name}(?![\w.])", sql.code, _FLAGS) is not None
+
+
 def skips_locked_rows(sql: SqlText) -> bool:
     return _SKIP_LOCKED.search(sql.code) is not None
