@@ -355,8 +355,8 @@ class Comparison:
         def is_used(target: str, in_doubt: bool) -> bool:
             key = self._inventory_key_for_reference(target)
             thing = self.inventory.things.get(key)
-            if thing is not None and thing.is_held_by_rows and not in_doubt:
-                return False  # Its cleanup will leave it to its rows.
+            if thing is not None and thing.is_held_by_rows:
+                return False  # Its cleanup will leave it to its rows, also after a restore.
             if key in used:
                 return True
             return in_doubt and (key in above or not unlisted.isdisjoint((key, *parent_folders(key))))
