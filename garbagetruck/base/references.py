@@ -146,6 +146,7 @@ class PlaceFacts:
     """The place's target as the cluster stores it, without a slash at its end. Empty if it matches no single store."""
     is_declared: bool
     is_recorded: bool
+    """True if the cluster has recorded the target, even under the name that a renamed declaration had before."""
     problem: str = ""
     """Why this node would clean nothing in the place, with the remedy. Only the leader asks the database for it."""
     undo_window_ms: int = 0

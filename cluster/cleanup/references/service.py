@@ -162,7 +162,7 @@ class NodeReferences(ApplyListener):
             location=place.location,
             target=place.target,
             is_declared=declaration is not None,
-            is_recorded=place.recorded is not None,
+            is_recorded=self._places.find_record(place.target) is not None,
             problem=place.problem,
             undo_window_ms=0 if declaration is None else declaration.undo_window_ms,
             namespace="" if declaration is None else declaration.namespace,

@@ -224,6 +224,7 @@ async def test_renamed_declaration_waits_for_its_acceptance(stage, photos):
     await stage.clean()
     assert all("renamed" in each.problem and "accept app" in each.problem for each in stage.references.list_places())
     assert file.exists()
+    assert stage.references.find_place_of(f"file:{file}").is_recorded, "so new files can still be leased"
 
 
 async def test_declaration_that_arrives_during_an_attempt_protects():
