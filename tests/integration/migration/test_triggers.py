@@ -275,7 +275,7 @@ async def test_truncate_under_an_old_snapshot_counts_as_a_rebuild(database):
     assert await identity(database) != before
 
 
-async def test_only_a_trigger_writes_entries(database):
+async def test_only_a_trigger_or_a_node_writes_entries(database):
     await database.owner.execute(
         f"{database.removal} ALTER DEFAULT PRIVILEGES GRANT USAGE ON SCHEMAS TO application;"
         f"ALTER DEFAULT PRIVILEGES GRANT EXECUTE ON FUNCTIONS TO application; {database.migration}"
@@ -286,10 +286,11 @@ async def test_only_a_trigger_writes_entries(database):
         for statement in (
             f"CREATE TRIGGER own AFTER DELETE ON own FOR EACH ROW EXECUTE FUNCTION {function}",
             "SELECT garbagetruck.refer('photos', 'photos/1')",
-            f"INSERT INTO {tables.DROPPED} (place, value) VALUES ('photos', 'photos/1')",
         ):
             with pytest.raises(asyncpg.InsufficientPrivilegeError):
                 await role.execute(statement)
+    with pytest.raises(asyncpg.InsufficientPrivilegeError):
+        await database.application.execute(f"INSERT INTO {tables.DROPPED} (place, value) VALUES ('photos', 'photos/1')")
 
 
 async def test_triggers_ignore_the_writers_search_path(server):

@@ -48,6 +48,7 @@ REPAIRED_BY_THE_MIGRATION = {
     "DROP FUNCTION garbagetruck.refer": "garbagetruck.refer is missing",
     "REVOKE DELETE ON photos FROM cleaner": "lacks DELETE on photos",
     "REVOKE SELECT ON avatars FROM cleaner": "avatars",
+    "REVOKE INSERT ON garbagetruck.dropped FROM cleaner": "lacks INSERT",
     "REVOKE INSERT ON garbagetruck.tombstones FROM cleaner": "lacks INSERT",
     "REVOKE USAGE ON SCHEMA garbagetruck FROM cleaner": "permission denied",
 }
@@ -184,7 +185,7 @@ async def test_partitions_are_guarded(server):
         await database.owner.execute("ALTER TABLE p2 DISABLE TRIGGER USER")
         assert "of p2 is disabled" in await doubt(database)
         await database.owner.execute(database.migration)
-        await database.owner.execute("ALTER TABLE photos DETACH PARTITION p2")
+        await database.owner.execute("ALTER TABLE photos DETACH PARTITION p2; DROP TABLE p2")
         assert await identity(database) == before
         await database.owner.execute("ALTER TABLE p1 SET UNLOGGED")
         assert "p1 is unlogged" in await doubt(database)

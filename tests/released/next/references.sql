@@ -51,6 +51,20 @@ IF current_setting('server_encoding') <> 'UTF8' THEN
         current_setting('server_encoding') USING HINT = 'Dump it, and restore it into a database with ENCODING UTF8.';
 END IF;
 
+DECLARE
+    its_owner regrole := (
+        SELECT coalesce(relowner, nspowner) FROM pg_namespace namespace
+            LEFT JOIN pg_class ON relnamespace = namespace.oid AND format('%s.%s', nspname, relname) = 'garbagetruck.places'
+        WHERE nspname = 'garbagetruck' AND (relowner IS NOT NULL OR NOT has_schema_privilege(namespace.oid, 'USAGE')));
+BEGIN
+    IF NOT pg_has_role(its_owner, 'USAGE') THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('what is in the schema garbagetruck belongs to the role %s', its_owner),
+            HINT = 'Run this SQL as a lasting member of both that role and the owner of the tables. For that, an '
+                || format('administrator can run: GRANT %s TO %I', its_owner, current_user);
+    END IF;
+END;
+
 IF to_regclass('garbagetruck.places') IS NOT NULL THEN
     IF EXISTS (SELECT FROM garbagetruck.places WHERE format > 1) THEN
         RAISE 'a newer GarbageTruck has migrated this database'
@@ -94,10 +108,15 @@ END IF;
 
 DO $$
 BEGIN
+    IF pg_catalog.to_regclass('garbagetruck.counter') IS NULL THEN
+        CREATE SEQUENCE garbagetruck.counter MAXVALUE 1048575 CYCLE;
+    END IF;
+
     -- Values that rows have dropped. Such an entry holds its file for the undo window.
     IF pg_catalog.to_regclass('garbagetruck.dropped') IS NULL THEN
         CREATE TABLE garbagetruck.dropped (
-            id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+            id bigint PRIMARY KEY DEFAULT pg_catalog.nextval('garbagetruck.counter')
+                + (pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) * 1000)::bigint * 1048576,
             place text NOT NULL,
             value text NOT NULL,
             dropped_at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
@@ -126,7 +145,8 @@ BEGIN
     -- Spans of time in which more than rows_max values were dropped. Their entries wait for an approval.
     IF pg_catalog.to_regclass('garbagetruck.excesses') IS NULL THEN
         CREATE TABLE garbagetruck.excesses (
-            id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+            id bigint PRIMARY KEY DEFAULT pg_catalog.nextval('garbagetruck.counter')
+                + (pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) * 1000)::bigint * 1048576,
             place text NOT NULL,
             starts_at timestamptz NOT NULL,
             ends_at timestamptz NOT NULL,
@@ -175,6 +195,11 @@ BEGIN
         END;
     END IF;
     IF is_deleted THEN
+        IF EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid()) THEN
+            -- The publisher has committed the row, so an error would only stop the replication.
+            RAISE WARNING 'a replicated row refers to the file %, which GarbageTruck has deleted', new_value;
+            RETURN;
+        END IF;
         RAISE foreign_key_violation USING
             MESSAGE = format('GarbageTruck has deleted the file %L, so no row can refer to it', new_value),
             HINT = 'Store the file under a new name. If you have put it back, first run: '
@@ -187,8 +212,9 @@ REVOKE ALL ON FUNCTION garbagetruck.refer FROM PUBLIC;
 -- Steps of this script, which it drops at its end -----------------------------------------------------------------
 
 -- Removes the guards of a place, except those to keep, and the functions of its `pending` conditions.
-CREATE FUNCTION garbagetruck.drop_guards(in_handler text, in_place text, kept text[]) RETURNS void
-LANGUAGE plpgsql AS $step$
+-- A copy of the schema without its rows has guards that are not recorded.
+CREATE FUNCTION garbagetruck.drop_guards(in_handler text, in_place text, kept text[], unrecorded text[] = '{}')
+RETURNS void LANGUAGE plpgsql AS $step$
 DECLARE
     recorded garbagetruck.places;
     guard text;
@@ -203,10 +229,12 @@ BEGIN
     FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I(anyelement)', guard);
     END LOOP;
-    FOR guard IN SELECT unnest(recorded.guards) EXCEPT SELECT unnest(kept) LOOP
+    FOR guard IN SELECT unnest(recorded.guards || unrecorded) EXCEPT SELECT unnest(kept) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I() CASCADE', guard);
+        EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I(anyelement)', guard || '_pending');
         LOOP
-            SELECT conrelid INTO relation FROM pg_constraint WHERE conname = guard AND coninhcount = 0;
+            SELECT conrelid INTO relation FROM pg_constraint JOIN pg_class class ON class.oid = conrelid
+            WHERE conname = guard AND coninhcount = 0 AND relpersistence <> 't';
             EXIT WHEN NOT FOUND;
             EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
         END LOOP;
@@ -221,6 +249,7 @@ DECLARE
     label text := format('%s.%I', relation, column_name);
     attribute pg_attribute;
     other text;
+    part regclass;
     offenders bigint;
     index_name text := guard || '_index';
 BEGIN
@@ -237,6 +266,15 @@ BEGIN
         RAISE '% does not compare names byte by byte', label
             USING HINT = 'Change its type to text or varchar, with a deterministic collation.';
     END IF;
+
+    -- A table that was made LIKE one of another place has a copy of its CHECK, but not its triggers.
+    FOR other IN
+        SELECT conname FROM garbagetruck.places JOIN pg_constraint ON conname = ANY (guards)
+        WHERE conrelid = relation AND conkey[1] = attribute.attnum AND guard <> ALL (guards) AND coninhcount = 0
+            AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = relation AND tgname = conname)
+    LOOP
+        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, other);
+    END LOOP;
     SELECT name INTO other FROM garbagetruck.places JOIN pg_constraint ON conname = ANY (guards)
     WHERE conrelid = relation AND conkey[1] = attribute.attnum AND guard <> ALL (guards);
     IF FOUND THEN
@@ -244,17 +282,26 @@ BEGIN
             USING HINT = 'Take it out of that declaration, or remove that with `garbagetruck handler sql --remove`.';
     END IF;
 
+    -- A table that has become a partition gets its triggers from its parent.
+    FOR part, other IN
+        SELECT tgrelid, tgname FROM pg_partition_tree(relation) JOIN pg_trigger ON tgrelid = relid
+        WHERE level > 0 AND tgparentid = 0 AND tgname IN (guard, guard || '_truncate')
+    LOOP
+        EXECUTE format('DROP TRIGGER %I ON %s', other, part);
+    END LOOP;
+
     -- An existing CHECK stays if it says the same as a new one, so that its rows are not read again.
     EXECUTE format('ALTER TABLE %s ADD CONSTRAINT garbagetruck_trial CHECK (%s) NOT VALID', relation, condition);
-    IF NOT EXISTS (
-        SELECT FROM pg_constraint kept JOIN pg_constraint trial USING (conrelid, connoinherit)
-        WHERE conrelid = relation AND kept.conname = guard AND trial.conname = 'garbagetruck_trial'
-            AND replace(translate(pg_get_expr(kept.conbin, conrelid), '()', ''), '::text', '')
-                = replace(translate(pg_get_expr(trial.conbin, conrelid), '()', ''), '::text', '')
-    ) THEN
-        IF EXISTS (SELECT FROM pg_constraint WHERE conrelid = relation AND conname = guard) THEN
-            EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
-        END IF;
+    FOR part IN
+        SELECT conrelid FROM pg_constraint kept JOIN pg_constraint trial USING (conrelid)
+        WHERE kept.conname = guard AND trial.conname = 'garbagetruck_trial'
+            AND (conrelid = relation OR kept.coninhcount = 0)
+            AND (kept.connoinherit OR replace(translate(pg_get_expr(kept.conbin, conrelid), '()', ''), '::text', '')
+                <> replace(translate(pg_get_expr(trial.conbin, conrelid), '()', ''), '::text', ''))
+    LOOP
+        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', part, guard);
+    END LOOP;
+    IF NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = relation AND conname = guard) THEN
         EXECUTE format('ALTER TABLE %s ADD CONSTRAINT %I CHECK (%s) NOT VALID', relation, guard, condition);
     END IF;
     EXECUTE format('ALTER TABLE %s DROP CONSTRAINT garbagetruck_trial', relation);
@@ -465,7 +512,16 @@ DECLARE
     old_value text;
     new_value text;
     is_read boolean := false;
+    is_blind boolean;
 BEGIN
+    -- A subscriber that receives the publisher's entries writes none of its own.
+    IF current_setting('session_replication_role') = 'replica' THEN
+        IF EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'garbagetruck.dropped'::regclass)
+            AND EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid()) THEN
+            RETURN NULL;
+        END IF;
+    END IF;
+
     -- The CHECK follows the column through a rename, so it tells which one is meant.
     SELECT (pg_identify_object_as_address('pg_class'::regclass, conrelid, conkey[1])).object_names[3]
     INTO column_name FROM pg_constraint
@@ -474,6 +530,7 @@ BEGIN
 
     IF TG_OP = 'TRUNCATE' THEN
         SET LOCAL enable_seqscan = on;
+        is_blind := current_setting('transaction_isolation') <> 'read committed';
         BEGIN
             FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
                 IF old_value <> ''
@@ -481,11 +538,12 @@ BEGIN
                     INSERT INTO garbagetruck.dropped (place, value) VALUES ('notes', old_value);
                 END IF;
             END LOOP;
-        EXCEPTION WHEN undefined_column THEN
-            RETURN NULL;
+        EXCEPTION
+            WHEN undefined_column THEN RETURN NULL;
+            WHEN insufficient_privilege THEN is_blind := true;
         END;
-        IF current_setting('transaction_isolation') <> 'read committed' THEN
-            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
+        IF is_blind THEN
+            -- A snapshot, row security or a missing right may have hidden rows, so the table counts as rebuilt.
             UPDATE garbagetruck.places SET blind_truncations = blind_truncations + 1 WHERE name = 'notes';
         END IF;
         RETURN NULL;
@@ -555,7 +613,16 @@ DECLARE
     old_value text;
     new_value text;
     is_read boolean := false;
+    is_blind boolean;
 BEGIN
+    -- A subscriber that receives the publisher's entries writes none of its own.
+    IF current_setting('session_replication_role') = 'replica' THEN
+        IF EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'garbagetruck.dropped'::regclass)
+            AND EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid()) THEN
+            RETURN NULL;
+        END IF;
+    END IF;
+
     -- The CHECK follows the column through a rename, so it tells which one is meant.
     SELECT (pg_identify_object_as_address('pg_class'::regclass, conrelid, conkey[1])).object_names[3]
     INTO column_name FROM pg_constraint
@@ -564,6 +631,7 @@ BEGIN
 
     IF TG_OP = 'TRUNCATE' THEN
         SET LOCAL enable_seqscan = on;
+        is_blind := current_setting('transaction_isolation') <> 'read committed';
         BEGIN
             FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
                 IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
@@ -575,11 +643,12 @@ BEGIN
                         ELSE NOT EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((old_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = old_value AND gt_mark.place = 'photos' OFFSET 0) END;
                 END IF;
             END LOOP;
-        EXCEPTION WHEN undefined_column THEN
-            RETURN NULL;
+        EXCEPTION
+            WHEN undefined_column THEN RETURN NULL;
+            WHEN insufficient_privilege THEN is_blind := true;
         END;
-        IF current_setting('transaction_isolation') <> 'read committed' THEN
-            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
+        IF is_blind THEN
+            -- A snapshot, row security or a missing right may have hidden rows, so the table counts as rebuilt.
             UPDATE garbagetruck.places SET blind_truncations = blind_truncations + 1 WHERE name = 'photos';
         END IF;
         RETURN NULL;
@@ -667,7 +736,16 @@ DECLARE
     old_value text;
     new_value text;
     is_read boolean := false;
+    is_blind boolean;
 BEGIN
+    -- A subscriber that receives the publisher's entries writes none of its own.
+    IF current_setting('session_replication_role') = 'replica' THEN
+        IF EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = 'garbagetruck.dropped'::regclass)
+            AND EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid()) THEN
+            RETURN NULL;
+        END IF;
+    END IF;
+
     -- The CHECK follows the column through a rename, so it tells which one is meant.
     SELECT (pg_identify_object_as_address('pg_class'::regclass, conrelid, conkey[1])).object_names[3]
     INTO column_name FROM pg_constraint
@@ -676,6 +754,7 @@ BEGIN
 
     IF TG_OP = 'TRUNCATE' THEN
         SET LOCAL enable_seqscan = on;
+        is_blind := current_setting('transaction_isolation') <> 'read committed';
         BEGIN
             FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
                 IF starts_with(old_value, 'photos/') AND NOT starts_with(old_value, 'defaults/')
@@ -687,11 +766,12 @@ BEGIN
                         ELSE NOT EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((old_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = old_value AND gt_mark.place = 'photos' OFFSET 0) END;
                 END IF;
             END LOOP;
-        EXCEPTION WHEN undefined_column THEN
-            RETURN NULL;
+        EXCEPTION
+            WHEN undefined_column THEN RETURN NULL;
+            WHEN insufficient_privilege THEN is_blind := true;
         END;
-        IF current_setting('transaction_isolation') <> 'read committed' THEN
-            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
+        IF is_blind THEN
+            -- A snapshot, row security or a missing right may have hidden rows, so the table counts as rebuilt.
             UPDATE garbagetruck.places SET blind_truncations = blind_truncations + 1 WHERE name = 'photos';
         END IF;
         RETURN NULL;
@@ -764,7 +844,8 @@ ALTER TABLE "public"."avatars" ENABLE ALWAYS TRIGGER garbagetruck_photos_avatars
 
 IF EXISTS (SELECT FROM pg_roles WHERE rolname = 'cleaner'::name) THEN
     GRANT USAGE ON SCHEMA garbagetruck TO "cleaner";
-    GRANT SELECT, UPDATE, DELETE ON garbagetruck.dropped TO "cleaner";
+    GRANT USAGE ON SEQUENCE garbagetruck.counter TO "cleaner";
+    GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.dropped TO "cleaner";
     GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.tombstones TO "cleaner";
     GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.excesses TO "cleaner";
     GRANT SELECT, DELETE ON garbagetruck.held TO "cleaner";

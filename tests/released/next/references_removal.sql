@@ -6,6 +6,20 @@
 DO $garbagetruck$
 BEGIN
 
+DECLARE
+    its_owner regrole := (
+        SELECT coalesce(relowner, nspowner) FROM pg_namespace namespace
+            LEFT JOIN pg_class ON relnamespace = namespace.oid AND format('%s.%s', nspname, relname) = 'garbagetruck.places'
+        WHERE nspname = 'garbagetruck' AND (relowner IS NOT NULL OR NOT has_schema_privilege(namespace.oid, 'USAGE')));
+BEGIN
+    IF NOT pg_has_role(its_owner, 'USAGE') THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('what is in the schema garbagetruck belongs to the role %s', its_owner),
+            HINT = 'Run this SQL as a lasting member of both that role and the owner of the tables. For that, an '
+                || format('administrator can run: GRANT %s TO %I', its_owner, current_user);
+    END IF;
+END;
+
 IF to_regclass('garbagetruck.places') IS NULL THEN
     RETURN;
 END IF;
@@ -18,8 +32,9 @@ IF to_regclass('garbagetruck.places') IS NOT NULL THEN
 END IF;
 
 -- Removes the guards of a place, except those to keep, and the functions of its `pending` conditions.
-CREATE FUNCTION garbagetruck.drop_guards(in_handler text, in_place text, kept text[]) RETURNS void
-LANGUAGE plpgsql AS $step$
+-- A copy of the schema without its rows has guards that are not recorded.
+CREATE FUNCTION garbagetruck.drop_guards(in_handler text, in_place text, kept text[], unrecorded text[] = '{}')
+RETURNS void LANGUAGE plpgsql AS $step$
 DECLARE
     recorded garbagetruck.places;
     guard text;
@@ -34,10 +49,12 @@ BEGIN
     FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I(anyelement)', guard);
     END LOOP;
-    FOR guard IN SELECT unnest(recorded.guards) EXCEPT SELECT unnest(kept) LOOP
+    FOR guard IN SELECT unnest(recorded.guards || unrecorded) EXCEPT SELECT unnest(kept) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I() CASCADE', guard);
+        EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I(anyelement)', guard || '_pending');
         LOOP
-            SELECT conrelid INTO relation FROM pg_constraint WHERE conname = guard AND coninhcount = 0;
+            SELECT conrelid INTO relation FROM pg_constraint JOIN pg_class class ON class.oid = conrelid
+            WHERE conname = guard AND coninhcount = 0 AND relpersistence <> 't';
             EXIT WHEN NOT FOUND;
             EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
         END LOOP;
@@ -45,14 +62,16 @@ BEGIN
 END
 $step$;
 
-PERFORM garbagetruck.drop_guards('app', 'notes', '{}');
+PERFORM garbagetruck.drop_guards('app', 'notes', '{}',
+    ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[]);
 DELETE FROM garbagetruck.dropped WHERE place = 'notes';
 DELETE FROM garbagetruck.tombstones WHERE place = 'notes';
 DELETE FROM garbagetruck.excesses WHERE place = 'notes';
 DELETE FROM garbagetruck.held WHERE place = 'notes';
 DELETE FROM garbagetruck.places WHERE name = 'notes';
 
-PERFORM garbagetruck.drop_guards('app', 'photos', '{}');
+PERFORM garbagetruck.drop_guards('app', 'photos', '{}',
+    ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[]);
 DELETE FROM garbagetruck.dropped WHERE place = 'photos';
 DELETE FROM garbagetruck.tombstones WHERE place = 'photos';
 DELETE FROM garbagetruck.excesses WHERE place = 'photos';
@@ -92,10 +111,13 @@ BEGIN
     END LOOP;
 END;
 
-IF NOT EXISTS (SELECT FROM garbagetruck.places) THEN
+IF NOT EXISTS (SELECT FROM garbagetruck.places) AND NOT EXISTS (
+    SELECT FROM pg_proc WHERE pronamespace = 'garbagetruck'::regnamespace AND proname ~ '^garbagetruck_[a-z0-9_]*_[0-9a-f]{8}$'
+) THEN
     DROP FUNCTION IF EXISTS garbagetruck.refer;
     DROP TABLE IF EXISTS garbagetruck.dropped, garbagetruck.tombstones, garbagetruck.excesses, garbagetruck.held;
     DROP TABLE garbagetruck.places, garbagetruck.grants;
+    DROP SEQUENCE IF EXISTS garbagetruck.counter;
     BEGIN
         DROP SCHEMA garbagetruck;
     EXCEPTION WHEN dependent_objects_still_exist OR insufficient_privilege THEN

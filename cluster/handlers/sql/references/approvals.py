@@ -42,6 +42,7 @@ async def record_spans(connection: Any, declaration: Declaration, spans: Sequenc
 async def approve(transactions: Transactions, declaration: Declaration, token: str) -> int:
     """Approve the entries of a token, and return how many of them held a file. After a failure, it can be repeated."""
     shown = _read_token(declaration, token)
+    await _check_snapshot(transactions, shown.snapshot)
     approved = 0
     for span in shown.spans:
         async with transactions.begin() as (connection, _, _):
@@ -65,6 +66,15 @@ def _read_token(declaration: Declaration, token: str) -> _Token:
     if read is None or read.name != declaration.name:
         raise RowsUnknownError(f"the token is not one of the references {declaration.name}; ask again what waits")
     return read
+
+
+async def _check_snapshot(transactions: Transactions, snapshot: str) -> None:
+    """Refuse a snapshot from the future. It is another server's, and would cover entries that nobody was shown."""
+    sql = """SELECT pg_catalog.pg_snapshot_xmax($1::text::pg_catalog.pg_snapshot)
+        > pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())"""
+    async with transactions.begin() as transaction:
+        if await transaction.connection.fetchval(sql, snapshot):
+            raise RowsUnknownError("the values were counted on another database server; ask again what waits")
 
 
 def _close(span: Span, now_ms: int) -> Span:

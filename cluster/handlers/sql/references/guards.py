@@ -8,6 +8,7 @@ Invariants:
 - Only the CHECK depends on the column, so that its type can change. The CHECK follows a rename, and so tells the
   function which column is meant.
 - A writer locks a value before it looks for a tombstone, and keeps the lock until its transaction ends.
+- No trigger stops logical replication, or fails because it may not read the application's table.
 - Our own SQL has no backslash, so it survives being pasted into a string of another language.
 """
 
@@ -46,6 +47,17 @@ INDEX_IS_USABLE = """indkey[0] = attribute.attnum AND indisvalid AND indpred IS 
                 WHERE class.oid = indclass[0] AND amname IN ('btree', 'hash') AND opcintype = 'text'::regtype)"""
 """The condition that a row of `pg_index` finds every value of the column `attribute`, a row of `pg_attribute`."""
 
+_IS_SUBSCRIBER = "EXISTS (SELECT FROM pg_stat_subscription WHERE pid = pg_backend_pid())"
+"""The condition that this session applies the changes of a subscription."""
+_SKIP_COPIED_CHANGE = f"""\
+    -- A subscriber that receives the publisher's entries writes none of its own.
+    IF current_setting('session_replication_role') = 'replica' THEN
+        IF EXISTS (SELECT FROM pg_subscription_rel WHERE srrelid = '{tables.DROPPED}'::regclass)
+            AND {_IS_SUBSCRIBER} THEN
+            RETURN NULL;
+        END IF;
+    END IF;"""
+
 REFER = "refer"
 """The name of the function that all trigger functions call for a new value. It runs with their rights and settings."""
 REFER_BODY = f"""\
@@ -74,6 +86,11 @@ BEGIN
         END;
     END IF;
     IF is_deleted THEN
+        IF {_IS_SUBSCRIBER} THEN
+            -- The publisher has committed the row, so an error would only stop the replication.
+            RAISE WARNING 'a replicated row refers to the file %, which GarbageTruck has deleted', new_value;
+            RETURN;
+        END IF;
         RAISE foreign_key_violation USING
             MESSAGE = format('GarbageTruck has deleted the file %L, so no row can refer to it', new_value),
             HINT = 'Store the file under a new name. If you have put it back, first run: '
@@ -144,7 +161,10 @@ DECLARE
     old_value text;
     new_value text;
     is_read boolean := false;
+    is_blind boolean;
 BEGIN
+{_SKIP_COPIED_CHANGE}
+
     -- The CHECK follows the column through a rename, so it tells which one is meant.
     SELECT (pg_identify_object_as_address('pg_class'::regclass, conrelid, conkey[1])).object_names[3]
     INTO column_name FROM pg_constraint
@@ -217,17 +237,19 @@ END"""
         return f"""\
     IF TG_OP = 'TRUNCATE' THEN
         SET LOCAL enable_seqscan = on;
+        is_blind := current_setting('transaction_isolation') <> 'read committed';
         BEGIN
             FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
                 IF {self._is_entry("old_value", indent=20)} THEN
                     INSERT INTO {tables.DROPPED} (place, value) VALUES ({place}, old_value);{self._format_mark(indent=20)}
                 END IF;
             END LOOP;
-        EXCEPTION WHEN undefined_column THEN
-            RETURN NULL;
+        EXCEPTION
+            WHEN undefined_column THEN RETURN NULL;
+            WHEN insufficient_privilege THEN is_blind := true;
         END;
-        IF current_setting('transaction_isolation') <> 'read committed' THEN
-            -- The snapshot may have hidden rows, so the cluster must treat the table as rebuilt.
+        IF is_blind THEN
+            -- A snapshot, row security or a missing right may have hidden rows, so the table counts as rebuilt.
             UPDATE {PLACES} SET blind_truncations = blind_truncations + 1 WHERE name = {place};
         END IF;
         RETURN NULL;

@@ -56,6 +56,21 @@ IF to_regclass('{_GRANTS}') IS NULL THEN
     );
 END IF;"""
 
+_CHECK_OWNER = f"""\
+DECLARE
+    its_owner regrole := (
+        SELECT coalesce(relowner, nspowner) FROM pg_namespace namespace
+            LEFT JOIN pg_class ON relnamespace = namespace.oid AND format('%s.%s', nspname, relname) = '{PLACES}'
+        WHERE nspname = '{SCHEMA}' AND (relowner IS NOT NULL OR NOT has_schema_privilege(namespace.oid, 'USAGE')));
+BEGIN
+    IF NOT pg_has_role(its_owner, 'USAGE') THEN
+        RAISE insufficient_privilege USING
+            MESSAGE = format('what is in the schema {SCHEMA} belongs to the role %s', its_owner),
+            HINT = 'Run this SQL as a lasting member of both that role and the owner of the tables. For that, an '
+                || format('administrator can run: GRANT %s TO %I', its_owner, current_user);
+    END IF;
+END;"""
+
 _CHECK_FORMAT = f"""\
 IF to_regclass('{PLACES}') IS NOT NULL THEN
     IF EXISTS (SELECT FROM {PLACES} WHERE format > {FORMAT}) THEN
@@ -72,8 +87,9 @@ END IF;"""
 
 _DROP_GUARDS = f"""\
 -- Removes the guards of a place, except those to keep, and the functions of its `pending` conditions.
-CREATE FUNCTION {SCHEMA}.drop_guards(in_handler text, in_place text, kept text[]) RETURNS void
-LANGUAGE plpgsql AS $step$
+-- A copy of the schema without its rows has guards that are not recorded.
+CREATE FUNCTION {SCHEMA}.drop_guards(in_handler text, in_place text, kept text[], unrecorded text[] = '{{}}')
+RETURNS void LANGUAGE plpgsql AS $step$
 DECLARE
     recorded {PLACES};
     guard text;
@@ -88,10 +104,12 @@ BEGIN
     FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS {SCHEMA}.%I(anyelement)', guard);
     END LOOP;
-    FOR guard IN SELECT unnest(recorded.guards) EXCEPT SELECT unnest(kept) LOOP
+    FOR guard IN SELECT unnest(recorded.guards || unrecorded) EXCEPT SELECT unnest(kept) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS {SCHEMA}.%I() CASCADE', guard);
+        EXECUTE format('DROP FUNCTION IF EXISTS {SCHEMA}.%I(anyelement)', guard || '{marks.FUNCTION_SUFFIX}');
         LOOP
-            SELECT conrelid INTO relation FROM pg_constraint WHERE conname = guard AND coninhcount = 0;
+            SELECT conrelid INTO relation FROM pg_constraint JOIN pg_class class ON class.oid = conrelid
+            WHERE conname = guard AND coninhcount = 0 AND relpersistence <> 't';
             EXIT WHEN NOT FOUND;
             EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
         END LOOP;
@@ -107,6 +125,7 @@ DECLARE
     label text := format('%s.%I', relation, column_name);
     attribute pg_attribute;
     other text;
+    part regclass;
     offenders bigint;
     index_name text := guard || '_index';
 BEGIN
@@ -123,6 +142,15 @@ BEGIN
         RAISE '% does not compare names byte by byte', label
             USING HINT = 'Change its type to text or varchar, with a deterministic collation.';
     END IF;
+
+    -- A table that was made LIKE one of another place has a copy of its CHECK, but not its triggers.
+    FOR other IN
+        SELECT conname FROM {PLACES} JOIN pg_constraint ON conname = ANY (guards)
+        WHERE conrelid = relation AND conkey[1] = attribute.attnum AND guard <> ALL (guards) AND coninhcount = 0
+            AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = relation AND tgname = conname)
+    LOOP
+        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, other);
+    END LOOP;
     SELECT name INTO other FROM {PLACES} JOIN pg_constraint ON conname = ANY (guards)
     WHERE conrelid = relation AND conkey[1] = attribute.attnum AND guard <> ALL (guards);
     IF FOUND THEN
@@ -130,17 +158,26 @@ BEGIN
             USING HINT = 'Take it out of that declaration, or remove that with `garbagetruck handler sql --remove`.';
     END IF;
 
+    -- A table that has become a partition gets its triggers from its parent.
+    FOR part, other IN
+        SELECT tgrelid, tgname FROM pg_partition_tree(relation) JOIN pg_trigger ON tgrelid = relid
+        WHERE level > 0 AND tgparentid = 0 AND tgname IN (guard, guard || '_truncate')
+    LOOP
+        EXECUTE format('DROP TRIGGER %I ON %s', other, part);
+    END LOOP;
+
     -- An existing CHECK stays if it says the same as a new one, so that its rows are not read again.
     EXECUTE format('ALTER TABLE %s ADD CONSTRAINT garbagetruck_trial CHECK (%s) NOT VALID', relation, condition);
-    IF NOT EXISTS (
-        SELECT FROM pg_constraint kept JOIN pg_constraint trial USING (conrelid, connoinherit)
-        WHERE conrelid = relation AND kept.conname = guard AND trial.conname = 'garbagetruck_trial'
-            AND replace(translate(pg_get_expr(kept.conbin, conrelid), '()', ''), '::text', '')
-                = replace(translate(pg_get_expr(trial.conbin, conrelid), '()', ''), '::text', '')
-    ) THEN
-        IF EXISTS (SELECT FROM pg_constraint WHERE conrelid = relation AND conname = guard) THEN
-            EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', relation, guard);
-        END IF;
+    FOR part IN
+        SELECT conrelid FROM pg_constraint kept JOIN pg_constraint trial USING (conrelid)
+        WHERE kept.conname = guard AND trial.conname = 'garbagetruck_trial'
+            AND (conrelid = relation OR kept.coninhcount = 0)
+            AND (kept.connoinherit OR replace(translate(pg_get_expr(kept.conbin, conrelid), '()', ''), '::text', '')
+                <> replace(translate(pg_get_expr(trial.conbin, conrelid), '()', ''), '::text', ''))
+    LOOP
+        EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', part, guard);
+    END LOOP;
+    IF NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = relation AND conname = guard) THEN
         EXECUTE format('ALTER TABLE %s ADD CONSTRAINT %I CHECK (%s) NOT VALID', relation, guard, condition);
     END IF;
     EXECUTE format('ALTER TABLE %s DROP CONSTRAINT garbagetruck_trial', relation);
@@ -235,10 +272,13 @@ BEGIN
 END;"""
 
 _DROP_THE_REST = f"""\
-IF NOT EXISTS (SELECT FROM {PLACES}) THEN
+IF NOT EXISTS (SELECT FROM {PLACES}) AND NOT EXISTS (
+    SELECT FROM pg_proc WHERE pronamespace = '{SCHEMA}'::regnamespace AND proname ~ '{NAME_PATTERN}$'
+) THEN
     DROP FUNCTION IF EXISTS {SCHEMA}.{guards.REFER};
     DROP TABLE IF EXISTS {", ".join(tables.TABLES)};
     DROP TABLE {PLACES}, {_GRANTS};
+    DROP SEQUENCE IF EXISTS {tables.COUNTER};
     BEGIN
         DROP SCHEMA {SCHEMA};
     EXCEPTION WHEN dependent_objects_still_exist OR insufficient_privilege THEN
@@ -251,6 +291,7 @@ def format_migration(declarations: Sequence[Declaration], cleaner: str) -> str:
     """Return the migration for one handler's declarations. `cleaner` is the role with which the nodes connect."""
     parts = [
         _CHECK_ENCODING,
+        _CHECK_OWNER,
         _CHECK_FORMAT,
         _format_heading("What all places share. The application needs no right in this schema."),
         _CREATE_RECORDS,
@@ -284,12 +325,19 @@ def format_removal(declarations: Sequence[Declaration]) -> str:
         "No row and no file is deleted. The files of dropped rows that are still in their undo window stay for good.",
         "While the nodes still have a declaration, they clean nothing in its place.",
     ]
-    parts = [f"IF to_regclass('{PLACES}') IS NULL THEN\n    RETURN;\nEND IF;", _CHECK_FORMAT, _DROP_GUARDS]
+    parts = [
+        _CHECK_OWNER,
+        f"IF to_regclass('{PLACES}') IS NULL THEN\n    RETURN;\nEND IF;",
+        _CHECK_FORMAT,
+        _DROP_GUARDS,
+    ]
     for declaration in declarations:
         name = quote_text(declaration.name)
+        names = _format_array(each.name for each in list_guards(declaration))
         parts.append(
             _join_lines(
-                f"PERFORM {SCHEMA}.drop_guards({quote_text(declaration.handler)}, {name}, '{{}}');",
+                f"PERFORM {SCHEMA}.drop_guards({quote_text(declaration.handler)}, {name}, '{{}}',",
+                f"    {names});",
                 *(f"{statement};" for statement in tables.forget_place(name)),
                 f"DELETE FROM {PLACES} WHERE name = {name};",
             )
@@ -388,6 +436,7 @@ def _format_grants(declarations: Sequence[Declaration], cleaner: str) -> str:
     rights = {**tables.CLEANER_RIGHTS, PLACES: ("SELECT",)}
     grants = [
         f"GRANT USAGE ON SCHEMA {SCHEMA} TO {role};",
+        f"GRANT USAGE ON SEQUENCE {tables.COUNTER} TO {role};",
         *(f"GRANT {', '.join(each)} ON {table} TO {role};" for table, each in rights.items()),
         *(
             f"PERFORM {SCHEMA}.grant_right('{right}', {quote_text(quote_table(guard.column))}, {role_text});"

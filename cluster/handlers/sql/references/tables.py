@@ -19,22 +19,31 @@ TOMBSTONES = f"{SCHEMA}.tombstones"
 EXCESSES = f"{SCHEMA}.excesses"
 HELD = f"{SCHEMA}.held"
 TABLES = (DROPPED, TOMBSTONES, EXCESSES, HELD)
+COUNTER = f"{SCHEMA}.counter"
+_IDS_PER_MS = 2**20
+_NEW_ID = f"""pg_catalog.nextval('{COUNTER}')
+                + (pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) * 1000)::bigint * {_IDS_PER_MS}"""
+"""An id is the time and a count. Logical replication copies no sequence, so a count alone would repeat a copied id."""
 
 CLEANER_RIGHTS = {
-    DROPPED: ("SELECT", "UPDATE", "DELETE"),
+    DROPPED: ("SELECT", "INSERT", "UPDATE", "DELETE"),
     TOMBSTONES: ("SELECT", "INSERT", "UPDATE", "DELETE"),
     EXCESSES: ("SELECT", "INSERT", "UPDATE", "DELETE"),
     HELD: ("SELECT", "DELETE"),
 }
-"""What the nodes' account needs on each table. It needs no right on a sequence."""
+"""What the nodes' account needs on each table. It also needs USAGE on `COUNTER`."""
 
 CREATE_TABLES = f"""\
 DO $$
 BEGIN
+    IF pg_catalog.to_regclass('{COUNTER}') IS NULL THEN
+        CREATE SEQUENCE {COUNTER} MAXVALUE {_IDS_PER_MS - 1} CYCLE;
+    END IF;
+
     -- Values that rows have dropped. Such an entry holds its file for the undo window.
     IF pg_catalog.to_regclass('{DROPPED}') IS NULL THEN
         CREATE TABLE {DROPPED} (
-            id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+            id bigint PRIMARY KEY DEFAULT {_NEW_ID},
             place text NOT NULL,
             value text NOT NULL,
             dropped_at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
@@ -63,7 +72,7 @@ BEGIN
     -- Spans of time in which more than rows_max values were dropped. Their entries wait for an approval.
     IF pg_catalog.to_regclass('{EXCESSES}') IS NULL THEN
         CREATE TABLE {EXCESSES} (
-            id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+            id bigint PRIMARY KEY DEFAULT {_NEW_ID},
             place text NOT NULL,
             starts_at timestamptz NOT NULL,
             ends_at timestamptz NOT NULL,

@@ -61,6 +61,11 @@ SELECT json_build_object(
             'function', proname, 'type', tgtype, 'fires_always', tgenabled = 'A',
             'is_conditional', tgqual IS NOT NULL OR tgattr::text <> '')
         FROM pg_trigger JOIN functions ON functions.oid = tgfoid),
+    'own_checks', ARRAY(
+        SELECT json_build_object('name', conname, 'table', conrelid::bigint, 'table_name', conrelid::regclass::text,
+            'columns', conkey)
+        FROM pg_constraint WHERE conname = ANY ($3::name[]) AND contype = 'c' AND coninhcount = 0
+            AND (SELECT relpersistence <> 't' FROM pg_class WHERE oid = conrelid)),
     'tables', ARRAY(
         SELECT json_build_object('id', class.oid::bigint, 'name', class.oid::regclass::text, 'kind', relkind,
             'is_logged', relpersistence = 'p', 'hides_rows', row_security_active(class.oid),
@@ -95,7 +100,7 @@ class _Place(msgspec.Struct):
     created_in: str
     """The transaction that first migrated the place. Removing and migrating it again loses its entries."""
     blind_truncations: int
-    """How often TRUNCATE ran under a snapshot that may have hidden rows, which then got no entries."""
+    """How often the trigger of a TRUNCATE may not have seen all rows, which then got no entries."""
 
 
 class _Function(msgspec.Struct):
@@ -131,6 +136,15 @@ class _Check(msgspec.Struct):
     condition: str | None
 
 
+class _OwnCheck(msgspec.Struct):
+    """A guard's CHECK on any table of the database. An inherited one is left out, since its parent stands for it."""
+
+    name: str
+    table: int
+    table_name: str
+    columns: list[int] | None
+
+
 class _Table(msgspec.Struct):
     id: int
     name: str
@@ -155,6 +169,7 @@ class _Catalog(msgspec.Struct):
     has_unique_tombstones: bool
     functions: list[_Function]
     triggers: list[_Trigger]
+    own_checks: list[_OwnCheck]
     tables: list[_Table]
 
 
@@ -261,6 +276,7 @@ class _Inspection:
             if guard.pending_function:
                 yield from self._doubt_pending_function(guard.pending_function)
             yield from self._doubt_strays(guard, family)
+        yield from self._doubt_copies()
 
     def identify(self) -> str:
         """Return the identity. Partitions come and go, and names may change, so neither is a part of it.
@@ -384,7 +400,25 @@ class _Inspection:
             if trigger.function == guard.name and trigger.table not in members:
                 yield (
                     f"{trigger.table_name} has the triggers of {guard.column.label}, but is not declared; add it to"
-                    " `columns`, or drop it or its triggers once its rows need no files"
+                    " `columns`, or drop its triggers and attach it as a partition, or drop it or its triggers once"
+                    " its rows need no files"
+                )
+
+    def _doubt_copies(self) -> Iterator[str]:
+        """A clone, or a partition that is detached or not yet attached, has only the CHECK. Its rows may name files."""
+        labels = {guard.name: guard.column.label for guard, _ in self._families}
+        declared = {
+            (table, column.number)
+            for guard, family in self._families
+            for table in family
+            if (column := self._tables[table].find_column(guard.column.name))
+        }
+        for check in self._catalog.own_checks:
+            if not any((check.table, number) in declared for number in check.columns or ()):
+                yield (
+                    f"{check.table_name} has the CHECK of {labels[check.name]}, so its rows may name files, but it is not"
+                    " declared; add it to `columns` and migrate again, or attach it as a partition; if its rows need"
+                    f" not hold files, run: ALTER TABLE {check.table_name} DROP CONSTRAINT {check.name}"
                 )
 
 
