@@ -83,6 +83,8 @@ class Holding:
     """True if an entry of the value is beyond `rows_max`, and holds its file until `handler approve`."""
     is_excepted: bool = False
     has_tombstone: bool = False
+    is_inexact: bool = False
+    """True if `columns`, or without any the rest of what holds the file, were found only for another spelling."""
 
     @property
     def is_held(self) -> bool:

@@ -102,6 +102,15 @@ async def test_a_row_holds_a_file_whose_name_differs_in_normalisation_or_by_plus
     assert await place.column("SELECT key FROM photos WHERE state = 'pending'") == ["photos/p+q"]
 
 
+async def test_a_holding_says_whether_only_another_spelling_was_found(place):
+    await place.insert("photos/a+b", "photos/c d", "photos/c+d")
+    await place.drop("photos/a b", "photos/e+f", "photos/g h")
+
+    found = await place.rows.look_up(["photos/a b", "photos/a+b", "photos/c d", "photos/e f", "photos/g h"])
+
+    assert [value for value, each in found.items() if each.is_inexact] == ["photos/a b", "photos/e f"]
+
+
 # -- Locks and tombstones ----------------------------------------------------------------------------------------------
 
 

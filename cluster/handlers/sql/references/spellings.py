@@ -31,7 +31,14 @@ def combine(exact: Sequence[Holding], similar: Sequence[Holding]) -> Holding:
         awaits_approval=any(each.awaits_approval for each in every),
         is_excepted=any(each.is_excepted for each in every),
         has_tombstone=any(each.has_tombstone for each in exact),
+        is_inexact=_is_inexact(exact, similar),
     )
+
+
+def _is_inexact(exact: Sequence[Holding], similar: Sequence[Holding]) -> bool:
+    if any(each.columns for each in similar):
+        return not any(each.columns or each.is_excepted for each in exact)
+    return any(each.is_held for each in similar) and not any(each.is_held for each in exact)
 
 
 def _unite(groups: Iterable[Sequence[str]]) -> tuple[str, ...]:
