@@ -174,7 +174,8 @@ class Handover:
             _log.warning(
                 "dropped_value_names_no_file", place=self.watch.place.label, value=drop.value, found=each.value
             )
-        return {drop: cleanups[drop] for drop, each in found_by_drop.items() if each is Found.FILE}, [*without_file]
+        files = {drop: cleanups[drop] for drop, each in found_by_drop.items() if each is Found.FILE}
+        return files, [drop._replace(has_no_file=True) for drop in without_file]
 
     async def _leave_out_held(self, cleanups: dict[Drop, CleanupSpec], tables: str) -> dict[Drop, CleanupSpec]:
         """Leave out the files that another spelling holds. That may be another file's, and will never drop this one."""

@@ -1,5 +1,6 @@
 """What the database remembers of a file follows a change of `prefix`, and never comes to mean another file."""
 
+import asyncpg
 import pytest
 
 from garbagetruck.base.references import UNDO_WINDOW_MS
@@ -41,6 +42,9 @@ async def test_rewriting_the_rows_for_a_new_prefix_drops_no_file(server):
     async with open_place(server) as place:
         await place.insert("photos/a", "photos/photos/b")
         owner = place.database.owner
+        with pytest.raises(asyncpg.RaiseError, match="still has values with the earlier prefix"):
+            await migrate(place, prefix="")
+
         async with owner.transaction():
             await owner.execute(f"ALTER TABLE photos DROP CONSTRAINT {guard_name(place.database)}")
             await owner.execute("UPDATE photos SET key = substr(key, 8)")

@@ -436,6 +436,15 @@ BEGIN
         INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT place, value FROM garbagetruck.dropped WHERE place = 'notes';
     END IF;
     IF earlier.prefix <> '' AND earlier.location = '/srv/notes/' THEN
+        IF length(earlier.prefix) > 0
+            AND EXISTS (SELECT FROM pg_constraint WHERE conname = 'garbagetruck_notes_notes_path_ec3c7885')
+            AND EXISTS (
+                SELECT FROM "notes" gt_row WHERE starts_with(gt_row."Path", earlier.prefix))
+        THEN
+            RAISE '% still has values with the earlier prefix %', 'notes.Path', earlier.prefix
+                USING HINT = 'In one transaction, drop the CHECK garbagetruck_notes_notes_path_ec3c7885, '
+                    || 'rewrite the values, and run this SQL.';
+        END IF;
         -- The same files have other values now.
         UPDATE garbagetruck.dropped SET value = '' || substr(value, length(earlier.prefix) + 1)
         WHERE place = 'notes' AND starts_with(value, earlier.prefix);
@@ -476,6 +485,24 @@ BEGIN
         INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT place, value FROM garbagetruck.dropped WHERE place = 'photos';
     END IF;
     IF earlier.prefix <> 'photos/' AND earlier.location = 's3://media/photos/' THEN
+        IF length(earlier.prefix) > 7
+            AND EXISTS (SELECT FROM pg_constraint WHERE conname = 'garbagetruck_photos_photos_key_b2ea50d4')
+            AND EXISTS (
+                SELECT FROM "photos" gt_row WHERE starts_with(gt_row."key", earlier.prefix))
+        THEN
+            RAISE '% still has values with the earlier prefix %', 'photos.key', earlier.prefix
+                USING HINT = 'In one transaction, drop the CHECK garbagetruck_photos_photos_key_b2ea50d4, '
+                    || 'rewrite the values, and run this SQL.';
+        END IF;
+        IF length(earlier.prefix) > 7
+            AND EXISTS (SELECT FROM pg_constraint WHERE conname = 'garbagetruck_photos_avatars_key_43c37b31')
+            AND EXISTS (
+                SELECT FROM "public"."avatars" gt_row WHERE starts_with(gt_row."key", earlier.prefix))
+        THEN
+            RAISE '% still has values with the earlier prefix %', 'public.avatars.key', earlier.prefix
+                USING HINT = 'In one transaction, drop the CHECK garbagetruck_photos_avatars_key_43c37b31, '
+                    || 'rewrite the values, and run this SQL.';
+        END IF;
         -- The same files have other values now.
         UPDATE garbagetruck.dropped SET value = 'photos/' || substr(value, length(earlier.prefix) + 1)
         WHERE place = 'photos' AND starts_with(value, earlier.prefix);

@@ -6,8 +6,8 @@ its file stays.
 
 from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.handlers.sql.references import marks
-from garbagetruck.cluster.handlers.sql.references.guards import PLACES
-from garbagetruck.cluster.handlers.sql.references.quoting import quote_table, quote_text
+from garbagetruck.cluster.handlers.sql.references.guards import PLACES, Guard, list_guards
+from garbagetruck.cluster.handlers.sql.references.quoting import quote_name, quote_table, quote_text
 from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, HELD, TOMBSTONES
 
 
@@ -20,6 +20,7 @@ def format_changes(declaration: Declaration) -> str:
     declared_tables = ", ".join(dict.fromkeys(map(quote_table, declaration.columns)))
     has_old_prefix = f"place = {name} AND starts_with(value, earlier.prefix)"
     new_value = f"{prefix} || substr(value, length(earlier.prefix) + 1)"
+    refusals = "\n".join(map(_format_refusal, list_guards(declaration)))
     return f"""\
 -- Follow a change of the declaration.
 DECLARE
@@ -34,6 +35,7 @@ BEGIN
         INSERT INTO {HELD} (place, value) SELECT DISTINCT place, value FROM {DROPPED} WHERE place = {name};
     END IF;
     IF earlier.prefix <> {prefix} AND earlier.location = {quote_text(declaration.place)} THEN
+{refusals}
         -- The same files have other values now.
         UPDATE {DROPPED} SET value = {new_value}
         WHERE {has_old_prefix};
@@ -50,3 +52,18 @@ BEGIN
             AND NOT (starts_with(value, {prefix}) AND earlier.location = {base} || earlier.prefix);
     END IF;
 END;"""
+
+
+def _format_refusal(guard: Guard) -> str:
+    """Return the statement that refuses rows with a longer prefix. The new CHECK may allow them, for other files."""
+    table = quote_table(guard.column)
+    return f"""\
+        IF length(earlier.prefix) > {len(guard.declaration.prefix)}
+            AND EXISTS (SELECT FROM pg_constraint WHERE conname = '{guard.name}')
+            AND EXISTS (
+                SELECT FROM {table} gt_row WHERE starts_with(gt_row.{quote_name(guard.column.name)}, earlier.prefix))
+        THEN
+            RAISE '% still has values with the earlier prefix %', {quote_text(guard.column.label)}, earlier.prefix
+                USING HINT = 'In one transaction, drop the CHECK {guard.name}, '
+                    || 'rewrite the values, and run this SQL.';
+        END IF;"""

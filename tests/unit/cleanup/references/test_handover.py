@@ -1,6 +1,7 @@
 """The files of dropped rows become orphans, and an entry goes only when it has done its job (I19)."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -155,8 +156,10 @@ async def test_only_an_object_that_may_exist_becomes_an_orphan_and_no_doubt_ends
     bucket = FaultyBucket(there="1", absent=ABSENT, denied=denied, down=down, throttled=NotYet("slow"), hangs=None)
     rows = MemoryRows(declare("s3://media/photos"))
     rows.due = [f"photos/{each}" for each in bucket.answers]
+    rows.remove = AsyncMock(wraps=rows.remove)
     async with staged(register("s3", bucket), register("app", RowsHandler(rows))) as stage:
         assert [each for each in bucket.answers if stage.find(f"s3://media/photos/{each}")] == ["there", "denied"]
+    assert [each.value for each in rows.remove.call_args.args[0] if each.has_no_file] == ["photos/absent"]
     assert sorted(rows.due) == sorted(rows.deferred) == ["photos/down", "photos/hangs", "photos/throttled"]
 
 
