@@ -3,11 +3,13 @@
 import asyncio
 import re
 import urllib.request
-from pathlib import Path
 
+import asyncpg
 import pytest
 
 import garbagetruck
+from garbagetruck.cluster.handlers.sql.references.tables import TABLES
+from tests.architecture.checkout import ROOT
 from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.support.references import OWNER, create_database, postgres_server
 from tests.support.waiting import until
@@ -16,7 +18,7 @@ from tests.unit.cli.running import as_printed
 pytestmark = pytest.mark.long
 
 FILES = 30
-REFERENCE = Path(__file__).parents[2] / "docs/reference/references.md"
+ROOT_HANDLER = '[handlers.uploads]\nkind = "file"\nroots = ["{root}"]\n'
 
 
 class Site:
@@ -81,6 +83,12 @@ def site(server, tmp_path):
         made.until_told(": healthy,")
         made.run("namespace set default --grace-min 0s")
         yield made
+
+
+def read_statements(page, heading):
+    """The SQL that a section of the manual has before and after the migration."""
+    section = (ROOT / page).read_text().partition(f"# {heading}\n")[2]
+    return section.partition("```sql")[2].partition("```")[0].split("\\i references.sql")
 
 
 def abandon(site, name):
@@ -163,8 +171,8 @@ def test_removed_declaration_is_ended_and_can_come_back(site):
 
 
 def test_i19_renamed_declaration_keeps_nothing_and_forgets_no_entry(site):
-    section = REFERENCE.read_text().partition("### Renaming a declaration")[2]
-    before, after = section.partition("```sql")[2].partition("```")[0].split("\\i references.sql")
+    before, after = read_statements("docs/reference/references.md", "Renaming a declaration")
+    assert all(f"UPDATE {each} " in after for each in TABLES)
     site.database.run("DELETE FROM photos WHERE key = '1.jpg'")
     site.database.references = {"pictures": site.database.references["photos"] | {"undo_window": "1s"}}
     site.handlers.write_text(site.database.handler_toml(site.handlers.parent))
@@ -175,3 +183,47 @@ def test_i19_renamed_declaration_keeps_nothing_and_forgets_no_entry(site):
     until(lambda: not free.exists() and not (site.place / "1.jpg").exists())
     site.until_told(": healthy,")
     assert (held.exists(), site.count_files()) == (True, FILES - 1)
+
+
+def test_i19_rows_with_absolute_paths_follow_a_moved_root(server, tmp_path):
+    old, new = tmp_path / "srv/uploads", tmp_path / "mnt/uploads"
+    (old / "photos").mkdir(parents=True)
+    new.parent.mkdir()
+    photos = {"place": f"{old}/photos/", "columns": ["photos.key"], "undo_window": "1h", "rows_max": 2}
+    database = asyncio.run(create_database(server, {"photos": photos}))
+    handlers = tmp_path / "handlers.toml"
+    handlers.write_text(ROOT_HANDLER.format(root=old) + database.handler_toml(tmp_path))
+
+    def insert(file):
+        database.run("INSERT INTO photos (key) VALUES ($1)", str(file))
+
+    for name in ("a", "b", "c", "d", "dropped"):
+        (old / "photos" / name).touch()
+        insert(old / "photos" / name)
+    database.run("DELETE FROM photos WHERE key LIKE '%/dropped'")
+    database.run("INSERT INTO garbagetruck.tombstones VALUES ('photos', $1)", f"{old}/photos/gone", role=OWNER)
+    with LocalCluster(tmp_path / "cluster", environ=STEADY, handlers=handlers) as cluster:
+        site = Site(cluster, database, new / "photos", handlers)
+        site.run("namespace set default --grace-min 0s")
+        site.run(f"lease acquire a --ttl 1s --grace 1h --cleanup uploads:path={old}/photos/a")
+        site.until_told(": healthy,")
+        old.rename(new)
+        photos["place"] = f"{new}/photos/"
+        handlers.write_text(ROOT_HANDLER.format(root=new) + database.handler_toml(tmp_path))
+        with pytest.raises(asyncpg.CheckViolationError):
+            site.migrate()
+        statements = read_statements("docs/operations/moving-a-root.md", "Rows with absolute paths")
+        site.migrate(*(re.sub("/(srv|mnt)/uploads", rf"{tmp_path}\g<0>", each) for each in statements))
+        site.until_told("go on: garbagetruck handler accept")
+        until(lambda: "STORES_DIFFER" not in site.run("handler accept uploads app --yes", None))
+        site.until_told(": healthy,")
+
+        assert database.run("SELECT value FROM garbagetruck.dropped", role=OWNER) == [(f"{new}/photos/dropped",)]
+        insert(site.place / "new")
+        with pytest.raises(asyncpg.ForeignKeyViolationError):
+            insert(site.place / "gone")
+        site.run("cleanup now a --reason test --yes")
+        database.run("DELETE FROM photos WHERE key LIKE '%/b'")
+        database.run("UPDATE garbagetruck.dropped SET dropped_at = dropped_at - interval '1h'", role=OWNER)
+        until(lambda: sorted(each.name for each in site.place.iterdir()) == ["a", "c", "d"])
+        until(lambda: site.metric("files_held_total") == 1)
