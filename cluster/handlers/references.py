@@ -6,7 +6,7 @@ Every method raises `RowsUnknownError` if the database cannot be reached, or is 
 on the node's main loop, and may be called concurrently with any number of values.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from typing import NamedTuple, Protocol
@@ -41,7 +41,10 @@ class Decision:
     holding: Holding
     """What was found, which explains the answer."""
     problem: str = ""
-    """With BUSY: why a pending row cannot be deleted, such as a foreign key. Empty if a transaction is in the way."""
+    """With BUSY: why a pending row cannot be deleted, such as a foreign key. Empty if a transaction is in the way.
+
+    With HELD: why the decision itself has written an entry, if it has.
+    """
 
 
 class Drop(NamedTuple):
@@ -109,13 +112,16 @@ class RowDatabase(Protocol):
         ...
 
     async def decide(
-        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool]
+        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool], dropped: Collection[str] = ()
     ) -> Sequence[Decision]:
         """Decide for good whether files may be deleted. Call this only under their claims.
 
         Each item of `files` has the values of one resource, usually one, and gets one answer for all of them. FREE
         means that their pending rows are deleted and their tombstones committed. Any other answer has changed nothing.
         Nothing is committed once `may_commit` returns False.
+
+        There is one exception. If a table is partitioned, a file that no row or tombstone names gets an entry and the
+        answer HELD, unless its values are in `dropped`, which have had their undo window.
         """
         ...
 

@@ -13,7 +13,7 @@ Invariants:
   handler may keep the resource.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
 from garbagetruck.base.references import Holding
@@ -23,7 +23,7 @@ from garbagetruck.cluster.cleanup.references.places import Place
 from garbagetruck.cluster.cleanup.references.rulings import CLEAN, Claimed, Course, Ruling
 from garbagetruck.cluster.cleanup.references.watch import QUESTION_S_MAX, Watch, Watches, call_database
 from garbagetruck.cluster.handlers.references import Answer, Decision, RowsUnknownError
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource
+from garbagetruck.cluster.machine.model import Cause, CleanupSpec, Resource
 from garbagetruck.cluster.machine.sentences import FOLDER_IN_PLACE
 
 BUSY = "a transaction that is still open may refer to the file"
@@ -81,7 +81,8 @@ async def decide(
         files = {at: _list_values(place, deleted[at]) for at in _select(resources, rulings, place)}
         files = {at: values for at, values in files.items() if values}
         if files:
-            found = await _decide_in_place(watches.get(place), [*files.values()], remaining_s)
+            dropped = {value for at, values in files.items() if _was_handed_over(resources[at]) for value in values}
+            found = await _decide_in_place(watches.get(place), [*files.values()], dropped, remaining_s)
             for at, answer in zip(files, found, strict=True):
                 ruling = _wait_if_begun(resources[at], place, answer)
                 rulings[at] = replace(ruling, has_changed_rows=True) if rulings[at].has_changed_rows else ruling
@@ -104,6 +105,12 @@ def _select(resources: Sequence[Resource], rulings: Sequence[Ruling], place: Pla
     return [
         at for at, each in enumerate(resources) if rulings[at].course is Course.CLEAN and find_places(each, [place])
     ]
+
+
+def _was_handed_over(resource: Resource) -> bool:
+    """Return True for the orphan of a dropped value. `cleanup now` replaces its cause, but it had no lease."""
+    is_dropped = resource.why is not None and resource.why.cause is Cause.DROPPED
+    return is_dropped or (resource.grace_ended and resource.ends is None)
 
 
 def _list_values(place: Place, cleanups: Sequence[CleanupSpec]) -> list[str]:
@@ -158,7 +165,7 @@ async def _ask_place(place: Place, files: Sequence[Sequence[str]], watches: Watc
 
 
 async def _decide_in_place(
-    watch: Watch, files: Sequence[Sequence[str]], remaining_s: Callable[[], float]
+    watch: Watch, files: Sequence[Sequence[str]], dropped: Collection[str], remaining_s: Callable[[], float]
 ) -> list[Ruling]:
     def may_commit() -> bool:
         return remaining_s() > 0 and watch.is_usable() and not watch.find_reason_not_to_delete()
@@ -172,7 +179,8 @@ async def _decide_in_place(
         reason = watch.find_reason_not_to_delete() or "the claim has run out, or the leader or its handlers changed"
         return [wait_for(place, reason)] * len(files)
     try:
-        decisions = await call_database(watch.database.decide(files, tables, may_commit), _limit_s(remaining_s))
+        deciding = watch.database.decide(files, tables, may_commit, dropped)
+        decisions = await call_database(deciding, _limit_s(remaining_s))
     except RowsUnknownError as error:
         return [wait_for(place, str(error), has_changed_rows=error.may_have_committed)] * len(files)
     if_free = Ruling(Course.CLEAN, has_changed_rows=True)
@@ -194,7 +202,9 @@ def _to_ruling(place: Place, decision: Decision, if_free: Ruling) -> Ruling:
     if decision.answer is Answer.HELD:
         holding = decision.holding
         undo_left_ms = None if holding.columns or holding.is_excepted else holding.undo_left_ms
-        return Ruling(Course.FORGET, _describe_holding(holding), held_in=place.key, undo_left_ms=undo_left_ms)
+        return Ruling(
+            Course.FORGET, decision.problem or _describe_holding(holding), held_in=place.key, undo_left_ms=undo_left_ms
+        )
     return if_free if decision.answer is Answer.FREE else wait_for(place, decision.problem or BUSY)
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from garbagetruck.base.references import Declaration, Holding
 from garbagetruck.cluster.handlers.sql.references import fragments, marks, tables
+from garbagetruck.cluster.handlers.sql.references.entries import count_changed
 from garbagetruck.cluster.handlers.sql.references.fragments import HANDED_OVER, HOLDING, NOW, TAKEN
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_name, quote_table, quote_text
 from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, EXCESSES, HELD, TOMBSTONES
@@ -110,6 +111,17 @@ class Batch:
             " AND gt_entry.dropped_at >= pg_catalog.transaction_timestamp()"
         )
         await self._run(f"DELETE FROM {DROPPED} WHERE id = ANY ({self._lock_entries(values, is_own)})")
+
+    async def has_partitions(self) -> bool:
+        """Return True if a declared table is partitioned."""
+        names = ", ".join(f"{quote_text(quote_table(each))}::regclass" for each in self._declaration.columns)
+        sql = f"SELECT FROM pg_catalog.pg_partitioned_table WHERE partrelid IN ({names})"
+        return count_changed(await self._connection.execute(sql)) > 0
+
+    async def write_entries(self, values: Collection[str]) -> None:
+        await self._run(
+            f"INSERT INTO {DROPPED} (place, value) SELECT {self._place}, gt_value FROM {self._select(values)}"
+        )
 
     async def write_tombstones(self, values: Collection[str]) -> None:
         await self._run(

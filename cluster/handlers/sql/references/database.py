@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from garbagetruck.base.references import Declaration, Excess, Holding
@@ -77,13 +77,13 @@ class SqlRowDatabase:
         return answers
 
     async def decide(
-        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool]
+        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool], dropped: Collection[str] = ()
     ) -> Sequence[Decision]:
         committed: list[Decision] = []
         try:
             for part in decisions.split(files):
                 async with self._deciding, self._transactions.begin(tables) as transaction:
-                    decided = await Question(transaction, self._declaration, part).decide()
+                    decided = await Question(transaction, self._declaration, part).decide(dropped)
                     _check_may_commit(may_commit)
                 committed += decided
         except RowsUnknownError as error:

@@ -5,11 +5,14 @@
 2. It looks for rows and entries, with a snapshot that is younger than the locks.
 3. It deletes the pending rows, and looks again: confirming a pending row changes no value, and so takes no such lock.
 4. It writes the tombstones, which the writers that waited will find, and removes the marks.
+
+A partition can be truncated or dropped without any trigger, and nothing shows afterwards which rows it had. So if a
+table is partitioned, a file of which step 2 finds no trace first gets an entry, as if a row had just dropped it.
 """
 
 import asyncio
 import random
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from garbagetruck.base.references import Declaration, Holding
@@ -25,6 +28,8 @@ GROUP_DELETION_MS_MAX = 500
 DELETING_S_MAX = 1.0
 """The time after which no further deletion of pending rows is begun. The files that are left are BUSY."""
 ROW_REMAINS = "a trigger or a rule keeps the row, or writes its value again"
+MAY_BE_LOST = "its row may have gone with a partition, so the file stays for the undo window"
+_NO_TRACE = Decision(Answer.FREE, Holding())
 _LOCK_NOT_AVAILABLE = "55P03"
 
 
@@ -77,8 +82,9 @@ class Question:
         found = await self._batch.look(self._batch.values)
         return [_answer(file.combine(found), is_busy=not busy.isdisjoint(file.spellings)) for file in self._files]
 
-    async def decide(self) -> list[Decision]:
+    async def decide(self, dropped: Collection[str]) -> list[Decision]:
         decisions = dict(zip(self._files, await self.ask(), strict=True))
+        decisions |= await self._begin_undo_windows(decisions, dropped)
         free = [file for file, decision in decisions.items() if decision.answer is Answer.FREE]
         cleared = [file for file in free if not decisions[file].holding.pending_columns]
         pending = [file for file in free if decisions[file].holding.pending_columns]
@@ -92,6 +98,21 @@ class Question:
             await self._batch.remove_marks(values)
             await self._batch.finish_taken_entries(values)
         return [decisions[file] for file in self._files]
+
+    async def _begin_undo_windows(
+        self, decisions: Mapping[_File, Decision], dropped: Collection[str]
+    ) -> dict[_File, Decision]:
+        """Write entries for the files whose rows may have gone with a partition, and return their new decisions."""
+        unknown = [
+            file
+            for file, decision in decisions.items()
+            if decision == _NO_TRACE and not all(value in dropped for value in file.values)
+        ]
+        if not unknown or not await self._batch.has_partitions():
+            return {}
+        await self._batch.write_entries(_list_values(unknown))
+        found = await self._batch.look(_list_spellings(unknown))
+        return {file: Decision(Answer.HELD, file.combine(found), MAY_BE_LOST) for file in unknown}
 
     async def _delete_pending_rows(self, files: Sequence[_File], cleared: Sequence[_File]) -> dict[_File, str]:
         """Delete the pending rows of `files`, and return those for which that failed or was not tried, with the reason.

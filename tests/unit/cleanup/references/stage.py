@@ -84,7 +84,7 @@ class MemoryRows:
         await self._begin("ask", files)
         return [self._answer(each, tables) for each in files]
 
-    async def decide(self, files, tables, may_commit):
+    async def decide(self, files, tables, may_commit, dropped):
         await self._begin("decide", files)
         decisions = [self._answer(each, tables) for each in files]
         if not may_commit():
