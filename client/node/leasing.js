@@ -35,14 +35,23 @@ const KEEP_TOO_OLD = `keepAs, and keep() without a lease, need version 0.5 on ev
 
 const drawName = () => `gt0${Array.from({ length: 13 }, () => NAME_CHARACTERS[randomInt(32)]).join("")}`;
 
+/** Resolves to "" for the cluster's default root. */
+async function realFolder(dir) {
+  return dir ? (await places.follow(places.asTyped(dir, "dir"), { refreshes: true })).real : "";
+}
+
 /** Its methods note in a `block` the `leases` that they take, also if they fail afterwards, and its owner's `lease`. */
 class Leasing {
   /** The answers of FindFolder, each with the place that was `asked` for, and the promise of its new files' `owner`. */
   #folders = new Map();
+  /** The folders whose files rows hold, by the cluster's latest answer. Unlike `#folders`, this outlasts an outage. */
+  #foldersOfRows = new Set();
   #findFolder = shared(async (key, location, forFolders) => {
     const asked = location ? await this.inKnownRoot(await places.placeOf(location)) : undefined;
     const found = await this.thread.inBackground(() => this.call("FindFolder", { place: asked, forFolders }));
     const folder = { ...found, asked };
+    if (!found.isHeldByRows) this.#foldersOfRows.delete(location);
+    else if (this.#foldersOfRows.size < FOLDERS_REMEMBERED_MAX) this.#foldersOfRows.add(location);
     const foreign = await places.clusterProblem(folder.place, folder.header.clusterId);
     if (foreign) throw invalid("dir", foreign);
     if (this.#folders.size >= FOLDERS_REMEMBERED_MAX) this.#folders.clear();
@@ -162,6 +171,8 @@ class Leasing {
     const place = await this.#leaseBriefly(block, () => this.make(block, dir, how), { fallsBack: true });
     if (place) {
       block.scratch = await scratch.Scratch.leased(place, this, block.lease, () => this.#endLeases(block));
+    } else if (this.#foldersOfRows.size && this.#foldersOfRows.has(await realFolder(dir))) {
+      throw scratch.rowsRefusal();
     } else {
       const name = [how.prefix, drawName(), how.suffix].join("");
       block.scratch = await scratch.Scratch.local(name, how.mode ?? undefined, how.isFolder);
@@ -173,7 +184,7 @@ class Leasing {
 
   /** Lease a new name in the folder `dir`, and make the thing. Returns its place. */
   async make(block, dir, how) {
-    const location = dir ? (await places.follow(places.asTyped(dir, "dir"), { refreshes: true })).real : "";
+    const location = await realFolder(dir);
     const key = `${how.isFolder} ${process.geteuid?.()} ${location}`;
     const known = this.#folders.get(key);
     try {
@@ -194,6 +205,7 @@ class Leasing {
 
   async #makeIn(block, folder, { prefix, suffix, mode, isFolder, fallback }) {
     if (fallback) scratch.checkFolder(folder.place.root);
+    if (fallback && folder.isHeldByRows) throw scratch.rowsRefusal();
     const { cleanup, nameParameter, resourcePrefix, choices, asked } = folder;
     const unseen = await places.sightProblem(folder.place, asked);
     const closed = unseen && (await places.accessProblem(folder.place.root, choices, isFolder, this.thread.access));

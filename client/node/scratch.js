@@ -208,6 +208,11 @@ function refusal(field, problem, remedy) {
   return invalid(field, `${rule}, so ${problem}; ${remedy}, or leave \`fallback\` out`);
 }
 
+/** Build the error for `fallback` in a place, where a row could name a file that this process deletes. */
+function rowsRefusal() {
+  return refusal("dir", "it cannot be in a place whose files rows hold", "give another folder");
+}
+
 // -- Deleting ---------------------------------------------------------------------------------------------------------
 
 /**
@@ -284,4 +289,4 @@ function makeDeletable(top) {
   }
 }
 
-module.exports = { Scratch, checkDestination, checkFolder, checkKeepAs, find, refusal };
+module.exports = { Scratch, checkDestination, checkFolder, checkKeepAs, find, refusal, rowsRefusal };

@@ -1133,6 +1133,8 @@ class New(Temporary):
             held = self._held[-1]
             assert held.block is not None
             made = Scratch.register_leased(self.path, self._leasing.caller.connection, held.block, held.lock)
+        elif location in self._leasing.folders_of_rows:
+            raise scratch.build_rows_error()
         else:
             made = Scratch.create_local(self._random_name(), self._mode, is_folder=self._is_folder)
         self._scratches.append(made)
@@ -1179,6 +1181,7 @@ class New(Temporary):
             if problem := describe_inaccessible(location, str(error)):
                 raise invalid("dir", problem) from error
             raise
+        self._leasing.note_rows(location, found)
         if problem := places.describe_root_mismatch(found.place, asked):
             inaccessible = describe_inaccessible(found.place.root, found.choices)
             raise invalid("dir", inaccessible or f"{problem}; your roots are: {found.choices}")
@@ -1197,6 +1200,8 @@ class New(Temporary):
             raise invalid("dir", problem)
         if self._fallback:
             scratch.reject_bucket_location(found.place.root)
+            if found.is_held_by_rows:
+                raise scratch.build_rows_error()
         name = self._random_name() + ("/" if found.name_parameter == "prefix" else "")
         parameters = dict(found.cleanup.parameters)
         place = Place()

@@ -97,6 +97,8 @@ class Leasing:
         """The client's open `Temporary` blocks. Any thread may add or remove one."""
         self.folders: dict[Hashable, Folder] = {}
         """The cache of `find_folder` responses. Any thread may change it."""
+        self.folders_of_rows: set[str] = set()
+        """The folders that were in a place whose files rows hold when the cluster last said so. "" is the default."""
         self._warned: set[str] = set()
         self._leases = leases
         self._sessions: dict[float, Session] = {}
@@ -172,6 +174,13 @@ class Leasing:
         if len(self.folders) >= CACHED_FOLDERS_MAX:
             self.folders.clear()
         self.folders[key] = folder
+
+    def note_rows(self, location: str, found: FindFolderResponse) -> None:
+        """Remember whether rows hold the files of this folder. Unlike the cache, this outlasts an outage."""
+        if not found.is_held_by_rows:
+            self.folders_of_rows.discard(location)
+        elif len(self.folders_of_rows) < CACHED_FOLDERS_MAX:
+            self.folders_of_rows.add(location)
 
     def warn_once(self, subject: str, text: str) -> None:
         if subject not in self._warned and len(self._warned) < WARNINGS_REMEMBERED_MAX:

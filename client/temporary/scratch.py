@@ -232,6 +232,11 @@ def reject_bucket_location(location: str) -> None:
         raise build_fallback_forbids_error("dir", f"it cannot be in the bucket {location}", "give a folder")
 
 
+def build_rows_error() -> InvalidArgument:
+    """Return the error for `fallback=True` in a place, where a row could name a file that this process deletes."""
+    return build_fallback_forbids_error("dir", "it cannot be in a place whose files rows hold", "give another folder")
+
+
 def check_keep_as(source: Path, destination: Place) -> None:
     """Raise `InvalidArgument` unless `source` is a file and `destination` is in a root.
 

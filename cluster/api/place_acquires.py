@@ -7,17 +7,19 @@ step of the state machine. So readers that come and go never miss each other's r
 Invariants (I19):
 - A protection never gives a resource a cleanup that runs, however its holder comes back.
 - A protection is granted only if the file is still there once the lease exists. From then on no cleanup can begin.
+- No protection comes beside another program's resource, such as an upload's, unless a row holds the file.
 - A reader whose protection is refused hears that the resource is not found, and so asks `FindOwner` again: see
   `reader_limits`.
 """
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.api import errors, place_entry, row_files, tickets
+from garbagetruck.cluster.api import errors, place_entry, row_files, rows, tickets
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.reader_limits import ALARM, RefusalKey
@@ -26,12 +28,13 @@ from garbagetruck.cluster.errors import MemoryLow, OperatingError, OutcomeUnknow
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted, Outcome, Reason, Refused
+from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import lease_pb2
 
 AnyAcquireRequest = lease_pb2.AcquireRequest | lease_pb2.AcquireItem
 
 ALARM_REASONS = ("STORAGE_LOW", "MEMORY_LOW")
-OTHER_RESOURCE = "a resource that this program cannot lease has the file, such as a reader's in another namespace"
+OTHER_RESOURCE = "a resource that this program cannot lease has the file, or a folder around it"
 PRESENCE_PROBLEMS = {
     Presence.FOLDER: "it is a folder, and rows hold only files; call `use` on each of its files",
     Presence.ABSENT: "the nodes do not see it",
@@ -64,6 +67,7 @@ async def commit(
     items = [_plan(call, request, operation) for request, operation in zip(requests, operations, strict=True)]
     for position, refusal in refusals.items():
         items[position].result = refusal
+    await _spare_unsaved_files(call, items)
     await _send(call, [each for each in items if each.result is None], is_first=True)
     repeated = [each for each in items if _should_try_other_form(call, each)]
     for each in repeated:
@@ -111,6 +115,32 @@ def _plan(call: Call, request: AnyAcquireRequest, operation: AcquireLease) -> _I
 
 def _is_left_to_rows(call: Call, operation: AcquireLease) -> bool:
     return row_files.is_left_to_rows(call.node.machine.resource(call.namespace, operation.resource))
+
+
+async def _spare_unsaved_files(call: Call, items: Sequence[_Item]) -> None:
+    """Take the protection from each item that would be a guest of an upload which no row is known to hold."""
+    visits = [(each, each.file.cleanup.target) for each in items if each.file and _visits_upload(call, each, each.file)]
+    if not visits:
+        return
+    saved: set[str] = set()
+    with suppress(RowsUnavailable):
+        holdings = await rows.look_up(call, [target for _, target in visits])
+        saved = {target for target, holding in holdings.items() if row_files.is_saved(holding)}
+    for item, target in visits:
+        if target not in saved:
+            item.file = None
+            item.is_protection = False
+
+
+def _visits_upload(call: Call, item: _Item, file: RowFile) -> bool:
+    """Return True if the protection would be a new guest of a resource that a program has leased with a cleanup."""
+    machine = call.node.machine
+    owner = machine.find_ownership(file.cleanup.target).owner
+    name = item.asked.resource
+    if owner is None or row_files.is_left_to_rows(owner) or owner.key == (call.namespace, name):
+        return False
+    is_back_after_restore = item.asked.lost_generation and machine.was_restored_recently
+    return not (is_back_after_restore or row_files.is_guest_name(call, file, name))
 
 
 async def _send(call: Call, items: Sequence[_Item], *, is_first: bool) -> None:

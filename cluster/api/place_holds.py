@@ -2,6 +2,7 @@
 
 Such a file has no resource, or only one that ends with its readers. So the node takes a lease that only protects, puts
 the hold on that resource, and releases the lease. If the node dies in between, the lease expires, and deletes nothing.
+If a reader of another tenant owns the file, the hold's resource is a guest.
 """
 
 from contextlib import suppress
@@ -29,9 +30,9 @@ async def place_hold(call: Call, operation: PlaceHold) -> ResourceChanged:
     if file is None:
         return await owners.submit_for_resource(call, operation)
     call.check(operation)
-    owner = call.node.machine.find_ownership(file.cleanup.target).owner
-    operation = replace(operation, resource=owner.name if owner else file.location)
-    if owner is not None and (owner.holds or not owner.only_protects):  # It does not end with its readers.
+    joined = _choose_resource(call, file)
+    operation = replace(operation, resource=joined.name if joined else file.location)
+    if joined is not None and (joined.holds or not joined.only_protects):  # It does not end with its readers.
         return await owners.submit_for_resource(call, operation)
     asked = AcquireLease(
         call.entered_ms, call.namespace, "", call.node.draw_id(), operation.resource, HOLDER, LEASE_TTL_MS
@@ -48,8 +49,25 @@ async def place_hold(call: Call, operation: PlaceHold) -> ResourceChanged:
 async def address_removal(call: Call, operation: RemoveHold) -> RemoveHold:
     """Return the removal of a hold with the name of the resource on which `place_hold` has put it."""
     file = await _find_file(call, operation.resource)
-    owner = file and call.node.machine.find_ownership(file.cleanup.target).owner
-    return replace(operation, resource=owner.name) if owner else operation
+    candidates = _list_resources(call, file) if file else []
+    holding = [each for each in candidates if any(hold.id == operation.hold_id for hold in each.holds)]
+    chosen = next(iter(holding + candidates), None)
+    return replace(operation, resource=chosen.name) if chosen else operation
+
+
+def _list_resources(call: Call, file: RowFile) -> list[Resource]:
+    """Return the file's resources that the caller may hold. The one that is named after the file comes first."""
+    owner = call.node.machine.find_ownership(file.cleanup.target).owner
+    found = row_files.list_guests(call, file.cleanup.target)
+    if owner is not None and owner.namespace == call.namespace:
+        found.append(owner)
+    found.sort(key=lambda each: each.name != file.location)
+    return [each for each in found if row_files.may_lease(call, file, each.name)]
+
+
+def _choose_resource(call: Call, file: RowFile) -> Resource | None:
+    """Return the resource for a new hold, if there is one. A retry must find the one that has its hold."""
+    return min(_list_resources(call, file), key=lambda each: not each.holds, default=None)
 
 
 async def _find_file(call: Call, text: str) -> RowFile | None:
@@ -67,11 +85,11 @@ async def _find_file(call: Call, text: str) -> RowFile | None:
     named = machine.resource(call.namespace, text)
     found = machine.find_ownership(file.cleanup.target)
     owner = found.owner
-    if isinstance(named, Resource) and named is not owner:
+    is_own = named is owner or row_files.is_guest_name(call, file, text)
+    if (isinstance(named, Resource) and not is_own) or found.is_kept or not row_files.is_left_to_rows(owner):
         return None
-    if found.is_kept or not row_files.is_left_to_rows(owner) or (owner and owner.namespace != call.namespace):
-        return None
-    return file if row_files.may_lease(call, file, owner.name if owner else file.location) else None
+    may_create = not found.is_going and row_files.may_lease(call, file, file.location)
+    return file if may_create or _list_resources(call, file) else None
 
 
 async def _require_file(call: Call, file: RowFile) -> None:

@@ -1,8 +1,9 @@
 """Tells a program that is about to read a file in a place what to lease, or why nothing can protect the file (I19).
 
 Invariants:
-- A reader's resource, or that of a dropped row, never makes another caller fail. A caller that cannot lease it is
-  treated as if the file were untracked, and is warned.
+- A reader's resource, that of a dropped row, or that of a file which a row holds, never makes another caller fail. A
+  caller that cannot lease it is treated as if the file were untracked, and its own resource becomes a guest.
+- A ticket in a place protects its file, or the file is kept.
 - A file that a row holds is never reported as gone.
 """
 
@@ -19,6 +20,7 @@ from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.model import Resource, ResourceState
 from garbagetruck.cluster.machine.operations import AcquireLease
+from garbagetruck.cluster.machine.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.standings import Ownership
 from garbagetruck.cluster.references import RowsUnavailable
 
@@ -39,9 +41,9 @@ class Offer(NamedTuple):
 
 
 async def find_ownership(call: Call, file: RowFile, ticket: str) -> Ownership:
-    """Return the file's ownership, without an owner that is left to the rows and that the caller cannot lease.
+    """Return the file's ownership, without an owner that the caller cannot lease, if rows decide about the file.
 
-    The result is current until the next `await`.
+    If the ticket is a guest's, that guest takes the place of the owner. The result is current until the next `await`.
     """
     machine = call.node.machine
     target = file.cleanup.target
@@ -49,32 +51,56 @@ async def find_ownership(call: Call, file: RowFile, ticket: str) -> Ownership:
         await _wait_for_decision(call, target)
         if machine.find_ownership(target).is_going:
             return Ownership()
-    found = machine.find_ownership(target)
-    owner = found.owner
-    if owner is None or not row_files.is_left_to_rows(owner) or _may_join(call, file, owner, ticket):
+    found = _find_ownership_now(call, file, ticket)
+    if found.is_kept or found.is_going or not _is_closed(call, found.owner, ticket):
         return found
-    lease = tickets.find_ticket_lease(call, ticket) if ticket else None
-    if lease and owner.namespace == call.namespace and tickets.is_lease_of_generation(lease, owner):
+    is_held = await _is_held_by_rows(call, file)
+    found = _find_ownership_now(call, file, ticket)
+    return Ownership(is_kept=found.is_kept) if is_held and _is_closed(call, found.owner, ticket) else found
+
+
+def _find_ownership_now(call: Call, file: RowFile, ticket: str) -> Ownership:
+    """Do that part of `find_ownership` which needs no database."""
+    found = call.node.machine.find_ownership(file.cleanup.target)
+    for guest in row_files.list_guests(call, file.cleanup.target):
+        if _is_ticket_of(call, ticket, guest) and not found.is_kept:
+            return Ownership(guest)
+    owner = found.owner
+    if owner is None or not row_files.is_left_to_rows(owner):
+        return found
+    if _may_join(call, file, owner, ticket) or _is_ticket_of(call, ticket, owner):
         return found
     return found._replace(owner=None, is_part=False)
 
 
+def _is_closed(call: Call, owner: Resource | None, ticket: str) -> bool:
+    """Return True if a program has leased the file with a cleanup, as for an upload, and the caller may not join it."""
+    if owner is None or row_files.is_left_to_rows(owner) or _is_ticket_of(call, ticket, owner):
+        return False
+    return owner.namespace != call.namespace or not call.rights.effective_grant.covers(*owner.key)
+
+
+def _is_ticket_of(call: Call, ticket: str, resource: Resource) -> bool:
+    lease = tickets.find_ticket_lease(call, ticket) if ticket else None
+    return bool(lease and resource.namespace == call.namespace and tickets.is_lease_of_generation(lease, resource))
+
+
 def _may_join(call: Call, file: RowFile, owner: Resource, ticket: str) -> bool:
-    return owner.namespace == call.namespace and row_files.may_lease(call, file, owner.name, ticket)
+    if owner.namespace != call.namespace or _is_closed(call, owner, ticket):
+        return False
+    return row_files.may_lease(call, file, owner.name, ticket)
 
 
 async def _is_held_by_rows(call: Call, file: RowFile) -> bool:
     """Return True if the database will stop the file's cleanup. Raise `CallError` if that may be so, but is unknown."""
     target = file.cleanup.target
     try:
-        holding = (await rows.look_up(call, [target]))[target]
+        return row_files.is_saved((await rows.look_up(call, [target]))[target])
     except RowsUnavailable:
         if call.node.machine.find_ownership(target).owner is None:  # Its cleanup is over.
             return False
-        message = f"it is not known whether {file.location} is being deleted: its database does not answer; try again"
+        message = f"it is not known whether a row holds {file.location}: its database does not answer; try again"
         raise errors.from_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS) from None
-    is_held = holding.columns or holding.undo_left_ms or holding.awaits_approval or holding.is_excepted
-    return bool(is_held) and not holding.has_tombstone
 
 
 async def _wait_for_decision(call: Call, target: str) -> None:
@@ -99,34 +125,46 @@ def contains_only_readers(call: Call, folder: str) -> bool:
 
 async def make_offer(call: Call, file: RowFile, presence: Presence, ticket: str) -> Offer:
     """Choose the resource for a reader of a file that is left to its rows."""
-    if not file.place.is_recorded:
-        return Offer(obstacle=f"the cluster has not yet recorded that rows hold the files of {file.place.location}")
-    has_alarm = await call.node.reader_limits.has_alarm()
+    has_alarm = file.place.is_recorded and await call.node.reader_limits.has_alarm()
     offer = _choose_resource(call, file, presence, ticket)
     if offer.obstacle:
         return offer
     machine = call.node.machine
-    owner = machine.find_ownership(file.cleanup.target).owner
-    obstacle = ALARM if has_alarm else describe_full_quota(machine, call.namespace, owner)
+    named = machine.resource(call.namespace, offer.resource)
+    joined = named if isinstance(named, Resource) else None
+    obstacle = ALARM if has_alarm else describe_full_quota(machine, call.namespace, joined)
     obstacle = obstacle or call.node.reader_limits.find_refusal(build_refusal_key(call, file))
     return Offer(obstacle=obstacle) if obstacle else offer
 
 
 async def protect_by_ticket(call: Call, operation: AcquireLease, file: RowFile, ticket: str) -> AcquireLease:
-    """Return the acquire of a new ticket as a protection of the file, or as it is if the caller can have none.
+    """Return the acquire of a new ticket as a protection of the file. Raise `CallError` if it would protect nothing.
 
-    `ticket` is the caller's earlier ticket for the file, if it has one.
+    `ticket` is the caller's earlier ticket for the file, if it has one. An acquire with a generation already joins a
+    resource that has the file, so it is returned as it is if the caller can have no other protection.
     """
-    if not (file.place.is_recorded and row_files.may_read(call, file, ticket)):
+    presence = await row_files.inspect(call, file) if row_files.may_read(call, file, ticket) else Presence.UNKNOWN
+    offer = _choose_resource(call, file, presence, ticket)
+    if offer.resource:
+        return row_files.to_protection(replace(operation, resource=offer.resource), file)
+    if operation.generation:
         return operation
-    offer = _choose_resource(call, file, await row_files.inspect(call, file), ticket)
-    return row_files.to_protection(replace(operation, resource=offer.resource), file) if offer.resource else operation
+    message = f"a ticket for {file.location} would protect nothing: {offer.obstacle}; pass on its path or URL instead"
+    if not row_files.choose_name(call, file, ticket):
+        call.rights.refuse(message)
+    if not file.place.is_recorded:
+        raise errors.from_refusal(Refused(Reason.FEATURE_NOT_ENABLED, message))
+    if presence is Presence.ABSENT:
+        raise errors.from_reason("GONE", f"{file.location} is gone, or was never written")
+    raise errors.from_reason("INVALID_ARGUMENT", message, field="place")
 
 
 def _choose_resource(call: Call, file: RowFile, presence: Presence, ticket: str) -> Offer:
-    """Choose the resource through which the caller can protect a file in a recorded place, if no limit refuses it."""
+    """Choose the resource through which the caller can protect a file in a place, if no limit refuses it."""
     found = call.node.machine.find_ownership(file.cleanup.target)
     name = row_files.choose_name(call, file, ticket)
+    if not file.place.is_recorded:
+        return Offer(obstacle=f"the cluster has not yet recorded that rows hold the files of {file.place.location}")
     if not name:
         return Offer(obstacle=f'grant "{call.rights.grant.name}" may not lease the files of {file.place.location}')
     if presence is not Presence.FILE:
@@ -135,11 +173,16 @@ def _choose_resource(call: Call, file: RowFile, presence: Presence, ticket: str)
         return Offer(obstacle=rival)
     if found.is_going:
         return Offer(obstacle="an attempt to clean it has begun, and has not been settled yet")
-    if found.owner is not None:
-        return Offer(found.owner.name) if _may_join(call, file, found.owner, ticket) else Offer(obstacle=OTHER_RESOURCE)
+    if found.owner is not None and _may_join(call, file, found.owner, ticket):
+        return Offer(found.owner.name)
+    return Offer(obstacle=OTHER_RESOURCE) if found.is_part else _offer_name(call, file, name)
+
+
+def _offer_name(call: Call, file: RowFile, name: str) -> Offer:
+    """Offer the caller's own name for the file, unless no resource of that name can protect it."""
     if not row_files.can_be_protected(call, file, name):
         return Offer(obstacle="its path cannot be the name of a resource, as when it is too long")
     named = call.node.machine.resource(call.namespace, name)
-    if isinstance(named, Resource) and named.cleanup is not None:
-        return Offer(obstacle="a resource with another target has its path as a name")
+    if isinstance(named, Resource) and named.cleanup is not None and not row_files.is_guest_name(call, file, name):
+        return Offer(obstacle="a resource that this program cannot use for the file has its path as a name")
     return Offer(name)

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from garbagetruck.base.references import PlaceFacts
+from garbagetruck.base.references import Holding, PlaceFacts
 from garbagetruck.cluster.api import places, tickets
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
@@ -83,6 +83,21 @@ def is_left_to_rows(record: Resource | Tombstone | None) -> bool:
     if not isinstance(record, Resource):
         return True
     return record.only_protects or (record.why is not None and record.why.cause is Cause.DROPPED)
+
+
+def is_saved(holding: Holding) -> bool:
+    """Return True if the database would stop the file's cleanup, and go on holding the file."""
+    is_held = holding.columns or holding.undo_left_ms or holding.awaits_approval or holding.is_excepted
+    return bool(is_held) and not holding.has_tombstone
+
+
+def list_guests(call: Call, target: str) -> list[Resource]:
+    """Return the resources of the call's namespace that protect this target without owning it."""
+    return [each for each in call.node.machine.list_guests(target) if each.namespace == call.namespace]
+
+
+def is_guest_name(call: Call, file: RowFile, name: str) -> bool:
+    return any(each.name == name for each in list_guests(call, file.cleanup.target))
 
 
 # -- Rights and names --------------------------------------------------------------------------------------------------

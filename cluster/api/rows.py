@@ -33,7 +33,7 @@ class Tracking(Enum):
     UNTRACKED = auto()
     TO_BE_CLEANED = auto()
     PROTECTED = auto()
-    """A resource owns the file, but will not clean it."""
+    """A resource has the file, but will not clean it."""
     KEPT = auto()
 
 
@@ -70,7 +70,7 @@ def _build_subject(references: References, machine: Machine, target: str, place:
     if ownership.is_kept:
         tracking = Tracking.KEPT
     elif owner is None:
-        tracking = Tracking.UNTRACKED
+        tracking = Tracking.PROTECTED if machine.list_guests(target) else Tracking.UNTRACKED
     elif machine.will_be_cleaned(owner) and not ownership.is_part:
         tracking = Tracking.TO_BE_CLEANED
     else:

@@ -104,6 +104,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
         cleaner_uid=folder.root.cleaner_uid,
         cleaner_gids=folder.root.cleaner_gids,
         choices=places.format_usable_folders(call, for_folders=for_folders),
+        is_held_by_rows=held is not None,
     )
 
 
@@ -359,6 +360,8 @@ async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> 
     file is gone, or the caller may not use it.
     """
     await _validate_and_catch_up(call, request)
+    if isinstance(request, temporary_pb2.HandOverRequest) and (visited := _look_up_file_of_guest(call, request)):
+        return visited
     if not request.ticket:
         thing = await _look_up_file_for_caller(call, request.place)
         _refuse_if_another_tenant_leases(call, thing)
@@ -373,6 +376,21 @@ async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> 
         raise await _unknown_ticket_error(call, place)
     thing = _require_file_usable(call, place, await _look_up_file_for_caller(call, place, request.ticket))
     return _require_file_of_ticket(call, place, lease, thing)
+
+
+def _look_up_file_of_guest(call: Call, request: temporary_pb2.HandOverRequest) -> _Thing | None:
+    """If the caller's block protects its file through a guest, return the file with that guest as its owner."""
+    if not (request.generation and call.node.references.list_places()):
+        return None
+    place = tickets.decode_ticket_location(call, request.ticket) if request.ticket else request.place
+    thing = _look_up_file_at_place(call, place)
+    owner = thing.ownership.owner
+    if thing.cleanup is None or thing.ownership.is_kept or (owner and owner.generation == request.generation):
+        return None
+    guests = row_files.list_guests(call, thing.cleanup.target)
+    guests.sort(key=lambda each: each.generation != request.generation)
+    visited = (_Thing(thing.place, thing.cleanup, Ownership(each)) for each in guests)
+    return next((each for each in visited if _is_leased_by_caller(call, each)), None)
 
 
 def _require_file_of_ticket(call: Call, place: temporary_pb2.Place, lease: LeaseView, thing: _Thing) -> _Thing:
@@ -788,9 +806,8 @@ def _is_in_row_place(call: Call, thing: _Thing) -> bool:
 def _require_right_to_name_permanent_file(call: Call, thing: _Thing) -> None:
     """Deny a ticket for a file without a resource, unless the caller may have it deleted. Its receiver trusts it."""
     if thing.cleanup and not _may_clean(call, thing.cleanup):
-        state = "has no lease" if thing.is_left_to_rows else "is permanent"
         location = places.full_path_or_url(thing.place)
-        call.rights.deny(f"make a ticket for {location}, which {state}", call.rights.grant.cleanups)
+        call.rights.deny(f"make a ticket for {location}, which is permanent", call.rights.grant.cleanups)
 
 
 async def end_ticket(call: Call, request: temporary_pb2.EndTicketRequest) -> temporary_pb2.EndTicketResponse:

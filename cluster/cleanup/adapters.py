@@ -344,6 +344,10 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.may_commit_row_batch(key, token)
 
     @override
+    def has_guests(self, resource: Resource) -> bool:
+        return self._machine.has_guests(resource)
+
+    @override
     def is_kept(self, target: str) -> bool:
         return self._machine.is_kept(target)
 

@@ -102,6 +102,9 @@ class Ledger(Protocol):
     def is_kept(self, target: str) -> bool:
         """Return True if the cluster remembers that this target was kept. A kept target cannot be claimed."""
 
+    def has_guests(self, resource: Resource) -> bool:
+        """Return True if other resources protect a target of this one. It then cannot be claimed."""
+
     def has_lost_keeps(self) -> bool:
         """Return True if an earlier cluster with the same id may have kept targets that this cluster has no record of.
 

@@ -34,6 +34,7 @@ from garbagetruck.cluster.machine import (
     leases,
     obstacles,
     places,
+    protections,
     quarantine,
     resources,
     row_batches,
@@ -154,6 +155,8 @@ def _check_claim(
         return resources.not_found_refusal(operation.namespace, operation.resource)
     if resource.generation != operation.generation or resource.revision != operation.revision:
         return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} changed since the claim was proposed")
+    if state.guests and protections.has_guests(state, resource):
+        return Refused(Reason.CLEANUP_NOT_DUE, f"another resource protects the target of {resource.name!r}")
     return obstacles.refuse_if_not_claimable(state, operation, resource, sweep_behind=sweep_behind)
 
 

@@ -232,10 +232,12 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
     A resource is not forgotten if it has been leased more recently, has a hold, or is in another namespace. If a
     resource that stays has a different name than the requested one, the holder's lease cannot protect its target. That
     resource therefore gets a hold.
+
+    A lease that only protects may have been a guest's, so it proves nothing about the owner of its target.
     """
     generation = operation.lost_generation
     key = (operation.namespace, operation.resource)
-    cleanups = (operation.cleanup, *operation.later) if operation.cleanup else ()
+    cleanups = (operation.cleanup, *operation.later) if operation.cleanup and not operation.only_protects else ()
     owners = [owner.key for each in cleanups for owner in resources.find_overlapping_owners(state, each.target)]
     for each_key in dict.fromkeys((key, *owners)):
         if (other := state.resources.get(each_key)) is not None:

@@ -895,6 +895,11 @@ class Resource(Record, frozen=True):
 
     Added in feature level 13 (a version of the cluster's data format).
     """
+    is_guest: bool = False
+    """True if the resource protects its target without owning it, because another resource had it: see `protections`.
+
+    It never changes. Added in feature level 13 (a version of the cluster's data format).
+    """
 
     @override
     def fields_to_write(self) -> Sequence[object]:

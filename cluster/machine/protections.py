@@ -1,6 +1,7 @@
 """The rules for resources that *only protect*: those that a reader creates for a file that only rows hold (I19).
 
-Such a resource owns its target, so that a dropped row has to wait for the reader: see `dropped_rows`.
+Such a resource owns its target, so that a dropped row has to wait for the reader: see `dropped_rows`. If another
+resource has the target already, as a reader's of another tenant may, the new one is a *guest*, and does not own it.
 
 Invariants:
 - Its cleanup never runs. It never becomes due, and it ends without a fingerprint or a row in the history.
@@ -9,6 +10,8 @@ Invariants:
 - It is forgotten when its last lease and hold end, unless a holder may still be reading (I1). That is so if a renewed
   lease has expired, or somebody else has released a lease. It then stays for as long as an ordinary orphan would be
   left alone: for its grace, and while a brake applies. Its `due_ms` is the end of that wait, or 0 without one.
+- While a target has a guest, no resource takes it, and its owner's cleanups are not claimed.
+- A guest never gets a cleanup that runs. No guest comes once a cleanup may have deleted the target.
 """
 
 from collections.abc import Collection
@@ -24,6 +27,25 @@ BRAKE_CHECK_MS = 60_000
 _WAITS_FOR_HOLDERS = frozenset({Wait.BRAKE, Wait.FLEET_BRAKE, Wait.SWEEP})
 
 Cleanups = tuple[CleanupSpec, ...]
+
+
+def needs_guest(state: State, operation: AcquireLease) -> bool:
+    """Return True if a new resource for this acquire, which only protects, would be a guest."""
+    assert operation.cleanup is not None, "an acquire that only protects must name its target"
+    target = operation.cleanup.target
+    if target in state.guests:
+        return True
+    generation = state.targets.owner(target)
+    return generation is not None and state.resources.get_by_generation(generation).is_intact
+
+
+def has_guests(state: State, resource: Resource) -> bool:
+    """Return True if a guest protects a target of the resource's remaining cleanups."""
+    return any(each.target in state.guests for each in resource.cleanups_left)
+
+
+def list_guests(state: State, target: str) -> list[Resource]:
+    return [state.resources[key] for key in sorted(state.guests.get(target, ()))]
 
 
 def covers_same_target(operation: AcquireLease, resource: Resource, requested: Cleanups) -> bool:

@@ -35,6 +35,7 @@ from garbagetruck.cluster.machine import (
     obstacles,
     overdue,
     places,
+    protections,
     quarantine,
     scale_ins,
     sweep,
@@ -816,6 +817,14 @@ class Queries:
     def only_protects(self, resource: Resource) -> bool:
         """Return True if the resource owns its target only to protect it. It is then neither cleaned nor kept."""
         return resource.only_protects
+
+    def list_guests(self, target: str) -> list[Resource]:
+        """Return the resources that protect this target without owning it."""
+        return protections.list_guests(self._state, target)
+
+    def has_guests(self, resource: Resource) -> bool:
+        """Return True if the resource's cleanups must wait, because other resources protect one of its targets."""
+        return protections.has_guests(self._state, resource)
 
     def may_lose_target(self, resource: Resource) -> bool:
         """Return True if the resource's cleanup, or a dropped row, may delete its target after its leases and holds."""

@@ -90,7 +90,8 @@ def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Re
     if resource is None:
         if operation.existing and not keeps.is_name_kept(state, *key):
             return _build_missing_resource_refusal(state, operation)
-        return check_new_resource(state, key, _requested_cleanups(operation), is_back=is_back)
+        is_guest = operation.only_protects and protections.needs_guest(state, operation)
+        return check_new_resource(state, key, () if is_guest else _requested_cleanups(operation), is_back=is_back)
     if not resource.is_intact:
         return being_cleaned_refusal(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
@@ -110,6 +111,9 @@ def _check_requested_cleanups(state: State, operation: AcquireLease, resource: R
     """
     requested = _requested_cleanups(operation)
     present = resource.cleanups
+    if resource.is_guest and not operation.only_protects:
+        why = f"resource {resource.name!r} only protects a file that is being read; try again after its last lease"
+        return Refused(Reason.CLEANUP_CONFLICT, why, "cleanup")
     if protections.covers_same_target(operation, resource, requested):
         return _check_targets_not_owned(state, resource, requested)
     if (kept := state.kept.get(resource.key)) is not None:
@@ -213,6 +217,9 @@ def check_target_available(state: State, target: str) -> Refused | None:
             "cleanup",
             metadata=(("target", target), ("owner", owner.name), ("owner_namespace", owner.namespace)),
         )
+    if target in state.guests:
+        why = f"the cleanup's target {target!r} is being read, or has a hold; try again afterwards"
+        return Refused(Reason.TARGET_IN_USE, why, "cleanup", metadata=(("target", target),))
     overlap = state.targets.overlap(target)
     if overlap is not None:
         return _build_overlap_refusal(state, target, overlap)
@@ -279,7 +286,9 @@ def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resourc
         if not state.features.retiming:
             grace_ms = max(grace_ms, state.namespaces.rows[lease.namespace].cleanup.grace_ms_min)
         drawn_in = state.incarnation if operation.is_drawn and not operation.lost_generation else 0
-        attached = transitions.create(state, lease, _requested_cleanups(operation), grace_ms, drawn_in)
+        is_guest = operation.only_protects and protections.needs_guest(state, operation)
+        cleanups = _requested_cleanups(operation)
+        attached = transitions.create(state, lease, cleanups, grace_ms, drawn_in, is_guest=is_guest)
         if operation.only_protects:
             attached = transitions.set_only_protects(state, attached, only_protects=True)
     else:

@@ -545,6 +545,10 @@ class Loader:
         owned = [(each.cleanup.target, each.generation) for each in outlines if each.cleanup is not None]
         for resource in others:
             owned += [(step.target, resource.generation) for step in resource.cleanups if step != resource.cleanup]
+        if guests := {each.generation: each for each in others if each.is_guest}:
+            owned = [(target, generation) for target, generation in owned if generation not in guests]
+            for guest in guests.values():
+                state.index_guest(guest)
         state.targets.bulk_load(owned)
         live: dict[str, list[int]] = defaultdict(list)
         for each, generation in zip(outlines, generations, strict=True):

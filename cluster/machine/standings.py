@@ -35,7 +35,7 @@ def classify_targets(state: State, cleanups: Iterable[CleanupSpec]) -> list[Stan
 
     def classify_target(cleanup: CleanupSpec) -> Standing:
         target = cleanup.target
-        if owned.owner(target) is not None or owned.overlap(target) is not None:
+        if owned.owner(target) is not None or owned.overlap(target) is not None or target in state.guests:
             return Standing.TRACKED
         if has_keeps and any(map(is_kept, parent_paths(target))):
             return Standing.KEPT

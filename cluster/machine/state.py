@@ -513,6 +513,8 @@ class State:
     def _create_empty_indexes(self) -> None:
         self.timers = Timers(self.deadline_of)
         self.targets = TargetIndex()
+        self.guests: dict[str, set[ResourceKey]] = {}
+        """The resources that protect a target without owning it, by that target. No set is empty."""
         self.leases_by_holder: Multimap[HolderKey, str] = Multimap()
         self.leases_by_session: Multimap[str, str] = Multimap()
         self.holders: SortedSets[str, str] = SortedSets()
@@ -772,8 +774,20 @@ class State:
             if key in history_table.rows:
                 history_table.pop(key)
         self.index_resource(resource)
+        if resource.is_guest:
+            self.index_guest(resource)
+            return
         for each in resource.cleanups:
             self.targets.take(each.target, resource.generation)
+
+    def index_guest(self, guest: Resource) -> None:
+        self.guests.setdefault(guest.cleanups[0].target, set()).add(guest.key)
+
+    def _unindex_guest(self, guest: Resource) -> None:
+        target = guest.cleanups[0].target
+        self.guests[target].remove(guest.key)
+        if not self.guests[target]:
+            del self.guests[target]
 
     def index_resource(self, resource: Resource) -> None:
         """Add a stored resource to its namespace's resource count, the index by generation, and its timer or queue."""
@@ -856,6 +870,9 @@ class State:
         self._unschedule_resource(resource)
         if resource.generation in self.delays.rows:
             self.delays.discard(resource.generation)
+        if resource.is_guest:
+            self._unindex_guest(resource)
+            return
         for each in resource.cleanups:
             self.targets.free(each.target)
 

@@ -203,7 +203,9 @@ def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource
 # -- Leases and holds --------------------------------------------------------------------------------------------------
 
 
-def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int, drawn_in: int = 0) -> Resource:
+def create(
+    state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_ms: int, drawn_in: int, *, is_guest: bool
+) -> Resource:
     """Create a new generation of a resource, with `lease` as its first lease."""
     resource = Resource(
         namespace=lease.namespace,
@@ -221,6 +223,7 @@ def create(state: State, lease: Lease, cleanups: tuple[CleanupSpec, ...], grace_
         steps=_make_steps(cleanups),
         drawn_in=drawn_in,
         is_scratch=drawn_in > 0 and state.features.scratch_graces,
+        is_guest=is_guest,
     )
     state.add_resource(resource)
     return resource

@@ -152,6 +152,23 @@ async def test_a_token_may_come_slowly_through_a_pipe(script, tmp_path):
 # -- The host program --------------------------------------------------------------------------------------------------
 
 
+async def test_i19_no_file_of_a_place_falls_back(script, monkeypatch, tmp_path):
+    body = """
+        const truck = await connect(given.address, { timeoutMs: 30000 });
+        const attempt = () => truck.tempFile(given.folder, { fallback: true }, String).catch((error) => error.message);
+        say(await attempt());
+        say(await attempt());
+    """
+    monkeypatch.setattr("tests.unit.client.fake_cluster.FILES", (*FILES, temporary_pb2))
+    found = temporary_pb2.FindFolderResponse(header={}, place={"root": str(tmp_path)}, is_held_by_rows=True)
+    async with nodes(1) as (node,):
+        node.answer("FindFolder", found, hang)
+        said, _ = await script(body, address=node.address, folder=tmp_path)
+    assert ["whose files rows hold" in each for each in said] == [True, True]
+    assert len(node.requests("FindFolder")) == 2
+
+
+@pytest.mark.long
 async def test_calls_that_start_at_once_share_their_questions(script, monkeypatch):
     body = """
         const truck = await connect(given.address, { token: "gtk_secret", timeoutMs: 30000 });

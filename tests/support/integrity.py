@@ -70,7 +70,7 @@ def check_records(state: State) -> None:
         assert (resource.state is ResourceState.CLAIMED) == (resource.claim is not None)
         assert live or resource.cleanup is not None or resource.holds, "nothing keeps it"
         assert live or resource.orphaned_ms <= state.clock_ms
-        targets.update(each.target for each in resource.cleanups)
+        targets.update(each.target for each in resource.cleanups if not resource.is_guest)
         if resource.steps is not None:
             assert resource.cleanup == resource.cleanups[resource.steps.done]
             assert resource.claims or not resource.steps.done, "what is partly gone is never adopted"
@@ -121,6 +121,7 @@ def check_keeps(state: State) -> None:
 
 def check_protections(state: State) -> None:
     for each in state.resources.values():
+        assert not (each.is_guest and state.will_be_cleaned(each)), "I1: a guest would delete what it does not own"
         if each.only_protects:
             assert each.state in (ResourceState.LIVE, ResourceState.ORPHANED), "I19: what only protects became due"
             assert each.leases or each.holds or each.due_ms, "nobody has it any more"
@@ -198,7 +199,10 @@ def check_resource_indexes(state: State) -> None:
         (each.generation, state.resources[key]) for key, each in state.resources.items()
     ]
     assert len(state.resources) == len(list(state.resources))
-    owners = {step.target: each.generation for each in every for step in each.cleanups}
+    owners = {step.target: each.generation for each in every for step in each.cleanups if not each.is_guest}
+    guests = {(each.cleanup.target, each.key) for each in every if each.is_guest}
+    assert {(target, key) for target, keys in state.guests.items() for key in keys} == guests
+    assert all(state.guests.values())
     assert dict(state.targets._owners.items()) == {indexes._hash(target): owner for target, owner in owners.items()}
     below: Counter[str] = Counter()
     for target in owners:

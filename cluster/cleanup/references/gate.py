@@ -45,6 +45,7 @@ PATIENCE_S = 1.0
 Until then they delay the cleanups behind them. But postponed files return slowly, so one slow answer must not do that.
 """
 TOO_SLOW = "the database answers too slowly for all files that are due"
+HAS_GUESTS = "another resource protects the file, because it is being read, or has a ticket or a hold"
 CLEARED_S = 10.0
 """How long a clearance lasts. A resource that gets no attempt in that time is asked about again."""
 WAIT_SHARE = 0.1
@@ -197,10 +198,12 @@ class Gate:
         until_ns = self._monotonic_ns() + round(CLEARED_S * NS_PER_S)
         stopped = []
         for resource, ruling in zip(batch, rulings, strict=True):
-            if ruling.course is Course.CLEAN:
-                self._cleared[resource.generation, resource.revision] = until_ns
-            else:
+            if ruling.course is not Course.CLEAN:
                 stopped.append((resource, ruling))
+            elif self._ledger.has_guests(resource):
+                stopped.append((resource, Ruling(Course.WAIT, HAS_GUESTS)))
+            else:
+                self._cleared[resource.generation, resource.revision] = until_ns
         return await self._propose(lane, stopped)
 
     async def _turn_away(self, lane: _Lane, batch: Sequence[Resource]) -> set[ResourceKey]:

@@ -16,7 +16,7 @@ from garbagetruck.v1 import cleanup_spec_pb2 as garbagetruck_dot_v1_dot_cleanup_
 from garbagetruck.v1 import header_pb2 as garbagetruck_dot_v1_dot_header__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fgarbagetruck/v1/temporary.proto\x12\x0fgarbagetruck.v1\x1a\"garbagetruck/v1/cleanup_spec.proto\x1a\x1cgarbagetruck/v1/header.proto\"w\n\x05Place\x12\x0c\n\x04root\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07root_id\x18\x03 \x01(\t\x12\x0c\n\x04host\x18\x04 \x01(\t\x12\x0f\n\x07handler\x18\x05 \x01(\t\x12\r\n\x05mount\x18\x06 \x01(\t\x12\x13\n\x0bmount_point\x18\x07 \x01(\t\"b\n\x11\x46indFolderRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x13\n\x0b\x66or_folders\x18\x03 \x01(\x08\"\x9d\x02\n\x12\x46indFolderResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x17\n\x0fresource_prefix\x18\x03 \x01(\t\x12-\n\x07\x63leanup\x18\x04 \x01(\x0b\x32\x1c.garbagetruck.v1.CleanupSpec\x12\x16\n\x0ename_parameter\x18\x05 \x01(\t\x12\x18\n\x0b\x63leaner_uid\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\x14\n\x0c\x63leaner_gids\x18\x07 \x03(\r\x12\x0f\n\x07\x63hoices\x18\x08 \x01(\tB\x0e\n\x0c_cleaner_uid\"n\n\x10\x46indOwnerRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x0e\n\x06ticket\x18\x03 \x01(\t\x12\x10\n\x08lease_id\x18\x04 \x01(\t\"\xed\x01\n\x11\x46indOwnerResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x10\n\x08resource\x18\x03 \x01(\t\x12\x12\n\ngeneration\x18\x04 \x01(\x03\x12\x0f\n\x07is_part\x18\x05 \x01(\x08\x12\x17\n\x0fticket_was_used\x18\x06 \x01(\x08\x12\r\n\x05\x64oubt\x18\x07 \x01(\t\x12\x0f\n\x07is_kept\x18\x08 \x01(\x08\x12\x10\n\x08is_alone\x18\t \x01(\x08\"\xef\x02\n\x0bKeepRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12%\n\x05place\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x0e\n\x06ticket\x18\x04 \x01(\t\x12\x0e\n\x06holder\x18\x05 \x01(\t\x12\x16\n\x0eis_destination\x18\x06 \x01(\x08\x12\x15\n\rearlier_token\x18\x07 \x01(\x03\x12\x18\n\x10\x65\x61rlier_lease_id\x18\x08 \x01(\t\x12\x10\n\x08resource\x18\t \x01(\t\x12.\n\x08\x63leanups\x18\n \x03(\x0b\x32\x1c.garbagetruck.v1.CleanupSpec\x12\x38\n\x06labels\x18\x0b \x03(\x0b\x32(.garbagetruck.v1.KeepRequest.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"u\n\x0cKeepResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\r\n\x05token\x18\x03 \x01(\x03\"\xa3\x01\n\x0fHandOverRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12%\n\x05place\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x0e\n\x06ticket\x18\x04 \x01(\t\x12\x12\n\ngeneration\x18\x05 \x01(\x03\x12\x0e\n\x06secret\x18\x06 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x07 \x01(\x03\"S\n\x10HandOverResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x0e\n\x06ticket\x18\x02 \x01(\t\"I\n\x10\x45ndTicketRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x0e\n\x06ticket\x18\x03 \x01(\t\"D\n\x11\x45ndTicketResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader2\xa7\x03\n\x10TemporaryService\x12U\n\nFindFolder\x12\".garbagetruck.v1.FindFolderRequest\x1a#.garbagetruck.v1.FindFolderResponse\x12R\n\tFindOwner\x12!.garbagetruck.v1.FindOwnerRequest\x1a\".garbagetruck.v1.FindOwnerResponse\x12\x43\n\x04Keep\x12\x1c.garbagetruck.v1.KeepRequest\x1a\x1d.garbagetruck.v1.KeepResponse\x12O\n\x08HandOver\x12 .garbagetruck.v1.HandOverRequest\x1a!.garbagetruck.v1.HandOverResponse\x12R\n\tEndTicket\x12!.garbagetruck.v1.EndTicketRequest\x1a\".garbagetruck.v1.EndTicketResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1fgarbagetruck/v1/temporary.proto\x12\x0fgarbagetruck.v1\x1a\"garbagetruck/v1/cleanup_spec.proto\x1a\x1cgarbagetruck/v1/header.proto\"w\n\x05Place\x12\x0c\n\x04root\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0f\n\x07root_id\x18\x03 \x01(\t\x12\x0c\n\x04host\x18\x04 \x01(\t\x12\x0f\n\x07handler\x18\x05 \x01(\t\x12\r\n\x05mount\x18\x06 \x01(\t\x12\x13\n\x0bmount_point\x18\x07 \x01(\t\"b\n\x11\x46indFolderRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x13\n\x0b\x66or_folders\x18\x03 \x01(\x08\"\xb6\x02\n\x12\x46indFolderResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x17\n\x0fresource_prefix\x18\x03 \x01(\t\x12-\n\x07\x63leanup\x18\x04 \x01(\x0b\x32\x1c.garbagetruck.v1.CleanupSpec\x12\x16\n\x0ename_parameter\x18\x05 \x01(\t\x12\x18\n\x0b\x63leaner_uid\x18\x06 \x01(\rH\x00\x88\x01\x01\x12\x14\n\x0c\x63leaner_gids\x18\x07 \x03(\r\x12\x0f\n\x07\x63hoices\x18\x08 \x01(\t\x12\x17\n\x0fis_held_by_rows\x18\t \x01(\x08\x42\x0e\n\x0c_cleaner_uid\"n\n\x10\x46indOwnerRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x0e\n\x06ticket\x18\x03 \x01(\t\x12\x10\n\x08lease_id\x18\x04 \x01(\t\"\xed\x01\n\x11\x46indOwnerResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x10\n\x08resource\x18\x03 \x01(\t\x12\x12\n\ngeneration\x18\x04 \x01(\x03\x12\x0f\n\x07is_part\x18\x05 \x01(\x08\x12\x17\n\x0fticket_was_used\x18\x06 \x01(\x08\x12\r\n\x05\x64oubt\x18\x07 \x01(\t\x12\x0f\n\x07is_kept\x18\x08 \x01(\x08\x12\x10\n\x08is_alone\x18\t \x01(\x08\"\xef\x02\n\x0bKeepRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12%\n\x05place\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x0e\n\x06ticket\x18\x04 \x01(\t\x12\x0e\n\x06holder\x18\x05 \x01(\t\x12\x16\n\x0eis_destination\x18\x06 \x01(\x08\x12\x15\n\rearlier_token\x18\x07 \x01(\x03\x12\x18\n\x10\x65\x61rlier_lease_id\x18\x08 \x01(\t\x12\x10\n\x08resource\x18\t \x01(\t\x12.\n\x08\x63leanups\x18\n \x03(\x0b\x32\x1c.garbagetruck.v1.CleanupSpec\x12\x38\n\x06labels\x18\x0b \x03(\x0b\x32(.garbagetruck.v1.KeepRequest.LabelsEntry\x1a-\n\x0bLabelsEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"u\n\x0cKeepResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12%\n\x05place\x18\x02 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\r\n\x05token\x18\x03 \x01(\x03\"\xa3\x01\n\x0fHandOverRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12%\n\x05place\x18\x03 \x01(\x0b\x32\x16.garbagetruck.v1.Place\x12\x0e\n\x06ticket\x18\x04 \x01(\t\x12\x12\n\ngeneration\x18\x05 \x01(\x03\x12\x0e\n\x06secret\x18\x06 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x07 \x01(\x03\"S\n\x10HandOverResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x0e\n\x06ticket\x18\x02 \x01(\t\"I\n\x10\x45ndTicketRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x12\n\nrequest_id\x18\x02 \x01(\t\x12\x0e\n\x06ticket\x18\x03 \x01(\t\"D\n\x11\x45ndTicketResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader2\xa7\x03\n\x10TemporaryService\x12U\n\nFindFolder\x12\".garbagetruck.v1.FindFolderRequest\x1a#.garbagetruck.v1.FindFolderResponse\x12R\n\tFindOwner\x12!.garbagetruck.v1.FindOwnerRequest\x1a\".garbagetruck.v1.FindOwnerResponse\x12\x43\n\x04Keep\x12\x1c.garbagetruck.v1.KeepRequest\x1a\x1d.garbagetruck.v1.KeepResponse\x12O\n\x08HandOver\x12 .garbagetruck.v1.HandOverRequest\x1a!.garbagetruck.v1.HandOverResponse\x12R\n\tEndTicket\x12!.garbagetruck.v1.EndTicketRequest\x1a\".garbagetruck.v1.EndTicketResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -31,25 +31,25 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_FINDFOLDERREQUEST']._serialized_start=239
   _globals['_FINDFOLDERREQUEST']._serialized_end=337
   _globals['_FINDFOLDERRESPONSE']._serialized_start=340
-  _globals['_FINDFOLDERRESPONSE']._serialized_end=625
-  _globals['_FINDOWNERREQUEST']._serialized_start=627
-  _globals['_FINDOWNERREQUEST']._serialized_end=737
-  _globals['_FINDOWNERRESPONSE']._serialized_start=740
-  _globals['_FINDOWNERRESPONSE']._serialized_end=977
-  _globals['_KEEPREQUEST']._serialized_start=980
-  _globals['_KEEPREQUEST']._serialized_end=1347
-  _globals['_KEEPREQUEST_LABELSENTRY']._serialized_start=1302
-  _globals['_KEEPREQUEST_LABELSENTRY']._serialized_end=1347
-  _globals['_KEEPRESPONSE']._serialized_start=1349
-  _globals['_KEEPRESPONSE']._serialized_end=1466
-  _globals['_HANDOVERREQUEST']._serialized_start=1469
-  _globals['_HANDOVERREQUEST']._serialized_end=1632
-  _globals['_HANDOVERRESPONSE']._serialized_start=1634
-  _globals['_HANDOVERRESPONSE']._serialized_end=1717
-  _globals['_ENDTICKETREQUEST']._serialized_start=1719
-  _globals['_ENDTICKETREQUEST']._serialized_end=1792
-  _globals['_ENDTICKETRESPONSE']._serialized_start=1794
-  _globals['_ENDTICKETRESPONSE']._serialized_end=1862
-  _globals['_TEMPORARYSERVICE']._serialized_start=1865
-  _globals['_TEMPORARYSERVICE']._serialized_end=2288
+  _globals['_FINDFOLDERRESPONSE']._serialized_end=650
+  _globals['_FINDOWNERREQUEST']._serialized_start=652
+  _globals['_FINDOWNERREQUEST']._serialized_end=762
+  _globals['_FINDOWNERRESPONSE']._serialized_start=765
+  _globals['_FINDOWNERRESPONSE']._serialized_end=1002
+  _globals['_KEEPREQUEST']._serialized_start=1005
+  _globals['_KEEPREQUEST']._serialized_end=1372
+  _globals['_KEEPREQUEST_LABELSENTRY']._serialized_start=1327
+  _globals['_KEEPREQUEST_LABELSENTRY']._serialized_end=1372
+  _globals['_KEEPRESPONSE']._serialized_start=1374
+  _globals['_KEEPRESPONSE']._serialized_end=1491
+  _globals['_HANDOVERREQUEST']._serialized_start=1494
+  _globals['_HANDOVERREQUEST']._serialized_end=1657
+  _globals['_HANDOVERRESPONSE']._serialized_start=1659
+  _globals['_HANDOVERRESPONSE']._serialized_end=1742
+  _globals['_ENDTICKETREQUEST']._serialized_start=1744
+  _globals['_ENDTICKETREQUEST']._serialized_end=1817
+  _globals['_ENDTICKETRESPONSE']._serialized_start=1819
+  _globals['_ENDTICKETRESPONSE']._serialized_end=1887
+  _globals['_TEMPORARYSERVICE']._serialized_start=1890
+  _globals['_TEMPORARYSERVICE']._serialized_end=2313
 # @@protoc_insertion_point(module_scope)

@@ -121,6 +121,7 @@ class FindFolderResponse(_message.Message):
     CLEANER_UID_FIELD_NUMBER: _builtins.int
     CLEANER_GIDS_FIELD_NUMBER: _builtins.int
     CHOICES_FIELD_NUMBER: _builtins.int
+    IS_HELD_BY_ROWS_FIELD_NUMBER: _builtins.int
     resource_prefix: _builtins.str
     """The resource's name is this, followed by the thing's name."""
     name_parameter: _builtins.str
@@ -129,6 +130,8 @@ class FindFolderResponse(_message.Message):
     """The user that deletes there. Absent: the nodes do not know it, as for a worker, or it does not matter."""
     choices: _builtins.str
     """All folders that the caller may use, for the message of a client that finds it cannot use this one."""
+    is_held_by_rows: _builtins.bool
+    """The folder is in a place whose files rows hold. A row may name a new file, so a client must not make it elsewhere."""
     @_builtins.property
     def header(self) -> _header_pb2.ResponseHeader:
         """The response's header."""
@@ -156,10 +159,11 @@ class FindFolderResponse(_message.Message):
         cleaner_uid: _builtins.int | None = ...,
         cleaner_gids: _abc.Iterable[_builtins.int] | None = ...,
         choices: _builtins.str = ...,
+        is_held_by_rows: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_cleaner_uid", b"_cleaner_uid", "cleaner_uid", b"cleaner_uid", "cleanup", b"cleanup", "header", b"header", "place", b"place"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cleaner_uid", b"_cleaner_uid", "choices", b"choices", "cleaner_gids", b"cleaner_gids", "cleaner_uid", b"cleaner_uid", "cleanup", b"cleanup", "header", b"header", "name_parameter", b"name_parameter", "place", b"place", "resource_prefix", b"resource_prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cleaner_uid", b"_cleaner_uid", "choices", b"choices", "cleaner_gids", b"cleaner_gids", "cleaner_uid", b"cleaner_uid", "cleanup", b"cleanup", "header", b"header", "is_held_by_rows", b"is_held_by_rows", "name_parameter", b"name_parameter", "place", b"place", "resource_prefix", b"resource_prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__cleaner_uid: _TypeAlias = _typing.Literal["cleaner_uid"]  # noqa: Y015
     _WhichOneofArgType__cleaner_uid: _TypeAlias = _typing.Literal["_cleaner_uid", b"_cleaner_uid"]  # noqa: Y015

@@ -86,7 +86,8 @@ class TemporaryServiceServicer:
     def HandOver(self, request, context):
         """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
 
-        Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED).
+        Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a
+        place whose files rows hold, a ticket that would protect nothing is refused.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -43,7 +43,8 @@ class TemporaryServiceStub:
     HandOver: _aio.UnaryUnaryMultiCallable[_temporary_pb2.HandOverRequest, _temporary_pb2.HandOverResponse]
     """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
 
-    Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED).
+    Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a
+    place whose files rows hold, a ticket that would protect nothing is refused.
     """
     EndTicket: _aio.UnaryUnaryMultiCallable[_temporary_pb2.EndTicketRequest, _temporary_pb2.EndTicketResponse]
     """Ends a ticket. Any client of its namespace may. A ticket that has ended, or is not known, is no error.
@@ -104,7 +105,8 @@ class TemporaryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_temporary_pb2.HandOverResponse]:
         """Makes a ticket, which protects a thing for a time without any renewal. Needs feature level 9.
 
-        Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED).
+        Errors: as for FindOwner; FAILED_PRECONDITION (FEATURE_NOT_ENABLED); RESOURCE_EXHAUSTED (QUOTA_EXCEEDED). In a
+        place whose files rows hold, a ticket that would protect nothing is refused.
         """
 
     @_abc_1.abstractmethod

@@ -91,6 +91,10 @@ class MachineLedger(Ledger):
         return self.driver.machine.may_commit_row_batch(key, token)
 
     @override
+    def has_guests(self, resource: Resource) -> bool:
+        return self.driver.machine.has_guests(resource)
+
+    @override
     def is_kept(self, target: str) -> bool:
         return self.driver.machine.is_kept(target)
 

@@ -1,6 +1,7 @@
 """An application's test sees the file of a deleted row go, without waiting."""
 
 import asyncio
+from contextlib import nullcontext
 
 import psycopg
 import pytest
@@ -49,6 +50,22 @@ def test_file_of_a_deleted_row_goes_when_its_undo_window_is_over(cluster, declar
     assert photo.exists()
     cluster.advance("2d")
     assert not photo.exists()
+
+
+@pytest.mark.parametrize("origin", ["argument", "environment"])
+def test_i19_no_file_of_a_place_falls_back(cluster, declare, monkeypatch, origin):
+    declare(IN_FOLDER, place="photos/")
+    folder = cluster.root / "photos"
+    folder.mkdir()
+    monkeypatch.setenv("GARBAGETRUCK_DIR", str(folder))
+    given = [folder] if origin == "argument" else []
+    for state in (nullcontext(), cluster.unavailable()):
+        with state, pytest.raises(garbagetruck.InvalidArgument, match="whose files rows hold"):
+            garbagetruck.temp_file(*given, fallback=True).__enter__()
+        with garbagetruck.temp_file(*given) as photo:
+            assert photo.lease
+    with cluster.unavailable(), garbagetruck.temp_file(cluster.root, fallback=True) as elsewhere:
+        assert elsewhere.lease is None
 
 
 def test_object_goes_within_one_advance_and_its_tombstone_in_another(cluster, declare):

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from itertools import permutations
 
 import msgspec
 import pytest
@@ -146,7 +147,8 @@ async def test_readers_of_several_tenants_come_and_go_without_an_error(api):
 
     trucks = [api.admin, api.reader, api.prefixed, api.partner, api.guest] * 2
     results = await asyncio.gather(*map(read, trucks))
-    assert {each for result in results for each in result} == {"leased", "entered"}
+    expected = [{"entered" if each is api.guest else "leased"} for each in trucks]
+    assert list(map(set, results)) == expected
     assert owner(api) is None
 
 
@@ -214,7 +216,70 @@ async def test_guest_cannot_protect_a_file_by_its_name(api):
     assert owner(api) is None
 
 
-@pytest.mark.parametrize("name", ["partner", "guest", "narrow", "prefixed"])
+@pytest.mark.parametrize(("first", "second"), [*permutations(["reader", "prefixed", "partner"], 2)])
+async def test_i19_reader_and_its_ticket_outlast_a_reader_of_another_grant(api, caplog, first, second):
+    async with AsyncExitStack() as earlier:
+        await earlier.enter_async_context(getattr(api, first).use(URL))
+        async with getattr(api, second).use(URL) as photo:
+            await earlier.aclose()
+            assert isinstance(drop(api), Refused)
+            ticket = await photo.hand_over("1h")
+    assert isinstance(drop(api), Refused)
+    async with (api.guest if second == "partner" else api.narrow).take_over(ticket) as photo:
+        assert photo.lease
+        again = await photo.hand_over("1h")
+    assert isinstance(drop(api), Refused)
+    assert await outcome(getattr(api, second).take_over(again)) == "leased"
+    assert isinstance(drop(api), DroppedOrphaned)
+    assert not caplog.text
+
+
+async def test_reader_gains_no_right_to_the_resource_of_another(api):
+    async with api.reader.use(URL), api.prefixed.use(URL) as photo:
+        assert photo.lease.resource == f"app/{URL}"
+        with pytest.raises(garbagetruck.PermissionDenied):
+            await api.prefixed.acquire(URL, ttl=10, existing=True)
+
+
+async def upload(api, key=KEY):
+    api.bucket.objects.add(key)
+    spec = garbagetruck.Cleanup("media", bucket="media", key=key)
+    await api.prefixed.release(await api.prefixed.acquire("app/upload", ttl=60, grace="1d", cleanup=spec))
+
+
+@pytest.mark.parametrize(("name", "expected"), [("partner", "leased"), ("guest", "entered"), ("narrow", "entered")])
+async def test_upload_that_a_row_holds_is_read_as_after_its_grace(api, name, expected):
+    await upload(api)
+    api.rows.holding = Holding(columns=("photos.key",))
+    assert await outcome(getattr(api, name).use(URL)) == expected
+    assert api.gateway.machine.will_be_cleaned(owner(api))
+
+
+@pytest.mark.parametrize("holding", [Holding(), Holding(pending_columns=("photos.key",)), None])
+async def test_upload_that_no_row_holds_stays_closed_to_other_tenants(api, holding):
+    await upload(api)
+    api.rows.holding = holding
+    asked = {"resource": URL, "holder": "partner", "ttl_ms": 10_000, "namespace": "team"}
+    for name, reason in (("partner", "TARGET_IN_USE"), ("guest", "PERMISSION_DENIED")):
+        place = {"root": "s3://media", "path": KEY}
+        found = await Caller(api.channel, name).reason("FindOwner", place=place, namespace="team")
+        assert found == (reason if holding else "OWNER_UNKNOWN")
+    assert await Caller(api.channel, "partner").reason("Acquire", existing=True, **asked) == "RESOURCE_NOT_FOUND"
+    await Caller(api.channel, "partner")("Acquire", lost_generation=77, **asked)
+    assert api.gateway.machine.resource("team", URL).cleanup is None
+
+
+async def test_ticket_of_a_reader_beside_an_upload_outlasts_the_row(api):
+    key = "ours/photos/named.jpg"
+    await upload(api, key)
+    api.rows.holding = Holding(columns=("photos.key",))
+    async with api.partner.use(f"s3://media/{key}") as photo:
+        ticket = await photo.hand_over("1h")
+    api.rows.holding = Holding()
+    assert await outcome(api.guest.take_over(ticket)) == "leased"
+
+
+@pytest.mark.parametrize("name", ["guest", "narrow"])
 @pytest.mark.parametrize("is_dropped", [False, True])
 async def test_resource_that_a_reader_cannot_join_only_warns(api, caplog, name, is_dropped):
     if is_dropped:
@@ -327,10 +392,10 @@ async def test_i19_reader_protects_again_after_a_restore_has_lost_its_lease(api,
     assert owner(api) is None
 
 
-async def test_reader_whose_lease_was_lost_gets_one_although_another_resource_has_the_file(api):
+async def test_reader_whose_lease_was_lost_protects_although_another_resource_has_the_file(api):
     async with api.prefixed.use(URL):
-        lease = await Caller(api.channel, "reader").acquire(URL, lost_generation=77)
-        assert api.gateway.machine.resource("default", lease.resource).cleanup is None
+        await Caller(api.channel, "reader").acquire(URL, lost_generation=77)
+    assert isinstance(drop(api), Refused)
 
 
 # -- Tickets and keeps -------------------------------------------------------------------------------------------------
@@ -372,6 +437,21 @@ async def test_old_ticket_protects_a_file_whose_resource_was_forgotten(api, key,
         assert owner(api, key).only_protects != is_dropped
         await photo.hand_over("1h")
         assert len(owner(api, key).leases) == 2
+
+
+@pytest.mark.parametrize("feature_level", [LEVEL - 1])
+async def test_i17_no_ticket_is_made_before_the_place_is_recorded(unrecorded):
+    async with unrecorded.admin.use(URL) as photo:
+        with pytest.raises(FeatureNotEnabled, match="would protect nothing"):
+            await photo.hand_over("1h")
+
+
+async def test_i17_no_ticket_is_made_for_a_file_that_cannot_be_protected(api):
+    api.bucket.objects.add(key := "ours/photos/named.jpg")
+    await api.admin.acquire(f"s3://media/{key}", ttl=60, cleanup=garbagetruck.Cleanup("media", key="ours/other"))
+    async with api.admin.use(f"s3://media/{key}") as photo:
+        with pytest.raises(garbagetruck.InvalidArgument, match="would protect nothing"):
+            await photo.hand_over("1h")
 
 
 async def test_ticket_admits_to_no_other_file(api):
@@ -426,6 +506,17 @@ async def test_i19_hold_wins_over_a_dropped_row(api, reader):
     assert isinstance(drop(api), Refused)
     await api.admin.resources.unhold(URL, hold_id)
     assert owner(api) is None
+
+
+@pytest.mark.parametrize("is_reading", [False, True])
+async def test_i19_reader_of_another_namespace_does_not_stop_a_hold(api, is_reading):
+    async with api.partner.use(URL):
+        hold_id = await api.admin.resources.hold(URL, reason="a lawsuit")
+    assert isinstance(drop(api), Refused)
+    async with api.partner.use(URL) if is_reading else AsyncExitStack():
+        await api.admin.resources.unhold(URL, await api.admin.resources.hold(URL, reason="another"))
+        await api.admin.resources.unhold(URL, hold_id)
+    assert isinstance(drop(api), DroppedOrphaned)
 
 
 async def test_retried_hold_is_placed_once(api):

@@ -184,6 +184,10 @@ class FakeLedger(Ledger):
         return False
 
     @override
+    def has_guests(self, resource: Resource) -> bool:
+        return False
+
+    @override
     def is_kept(self, target: str) -> bool:
         return False
 

@@ -14,6 +14,7 @@ from garbagetruck.cluster.machine.operations import (
     OperatorVerdict,
 )
 from garbagetruck.cluster.machine.outcomes import (
+    CleanupClaimed,
     CleanupReported,
     DroppedKept,
     DroppedOrphaned,
@@ -23,6 +24,7 @@ from garbagetruck.cluster.machine.outcomes import (
     TargetKept,
 )
 from garbagetruck.cluster.machine.protections import BRAKE_CHECK_MS
+from garbagetruck.cluster.machine.standings import Standing
 from tests.support import integrity
 from tests.support.machine_driver import INCARNATION, accepted, file, refused
 from tests.support.restores import restore
@@ -165,6 +167,59 @@ def test_a_writer_under_a_moved_root_leaves_it_its_target(log):
     log.read(PHOTO)
     acquire(log, cleanup=replace(file(PHOTO), target="file:/moved/a.jpg"))
     assert (only_protects(log), log.resource(PHOTO).cleanup.target) == (False, TARGET)
+
+
+# -- Guests ------------------------------------------------------------------------------------------------------------
+
+
+def visit(log, name="guest", **fields):
+    return accepted(log.one(replace(log.reading(PHOTO), resource=name, **fields)), LeaseGranted).lease
+
+
+def test_i1_guests_outlast_the_owner_and_a_snapshot(log):
+    reader, first = log.read(PHOTO), visit(log)
+    log.release(reader.id)
+    second = visit(log, "second")
+    log.release(first.id)
+    pass_time(log, 1)
+    refused(log.one(log.dropping(PHOTO)), Reason.TARGET_IN_USE)
+    refused(log.one(log.acquiring(PHOTO, cleanup=file(PHOTO))), Reason.TARGET_IN_USE)
+    assert log.machine.classify_targets([file(PHOTO)]) == [Standing.TRACKED]
+    log.release(second.id)
+    accepted(log.one(log.dropping(PHOTO)), DroppedOrphaned)
+
+
+@pytest.mark.parametrize("fields", [{}, {"cleanup": ROW, "later": (file(PHOTO),)}], ids=["one", "several"])
+def test_i1_no_claim_passes_a_guest(log, fields):
+    orphan(log, **fields)
+    guest = visit(log)
+    refused(log.one(log.claiming(PHOTO)), Reason.CLEANUP_NOT_DUE)
+    log.release(guest.id)
+    accepted(log.one(log.claiming(PHOTO)), CleanupClaimed)
+    refused(log.one(replace(log.reading(PHOTO), resource="late")), Reason.TARGET_IN_USE)
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_i1_a_guest_never_gets_a_cleanup_that_runs(log, is_kept):
+    log.read(PHOTO)
+    visit(log)
+    log.release(visit(log).id, keep=is_kept)
+    asked = replace(log.acquiring("guest", cleanup=file(PHOTO)), unkeep=is_kept)
+    refused(log.one(asked), Reason.CLEANUP_CONFLICT)
+
+
+def test_i14_a_guest_can_keep(log):
+    reader = log.read(PHOTO)
+    log.release(visit(log).id, keep=True)
+    log.release(reader.id)
+    assert log.one(log.dropping(PHOTO)) == DroppedKept()
+
+
+def test_i1_a_guest_that_the_restore_lost_leaves_the_owner_its_leases(log):
+    reader = log.read(PHOTO)
+    restore(log, resume=False)
+    visit(log, lost_generation=LOST)
+    assert log.resource(PHOTO).leases == (reader.id,)
 
 
 # -- Keeps -------------------------------------------------------------------------------------------------------------
