@@ -231,7 +231,7 @@ class Gate:
 
     def _schedule(self, lane: _Lane, resource: Resource, ruling: Ruling) -> Ruling:
         """Add to a ruling to wait when to ask again: at a whole second that has room, so that batches form."""
-        if ruling.course is not Course.WAIT:
+        if ruling.course is not Course.WAIT or ruling.again_in_s is not None:
             return ruling
         now_ms = self._ledger.clock_ms()
         waited_ms = now_ms - resource.orphaned_ms - resource.grace_ms
