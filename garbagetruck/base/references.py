@@ -91,6 +91,13 @@ class Holding:
         """True if a row, an entry or the option `except` decides what becomes of the file."""
         return bool(self.columns) or self.undo_left_ms is not None or self.is_excepted
 
+    def describe_other_spelling(self) -> str:
+        """Return a clause that says what holds the file if `is_inexact`."""
+        holder = "the option `except`" if self.is_excepted else "a deleted or changed row"
+        if self.columns:
+            holder = f"a row in {' and '.join(self.columns)}"
+        return f"{holder} has another spelling of the file's name (a + for each space, or another Unicode form)"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Excess:

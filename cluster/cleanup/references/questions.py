@@ -56,7 +56,7 @@ async def ask(resources: Sequence[Resource], watches: Watches) -> list[Ruling]:
         if positions:
             files = [_list_values(place, resources[at].cleanups_left) for at in positions]
             for at, ruling in zip(positions, await _ask_place(place, files, watches), strict=True):
-                rulings[at] = _wait_if_begun(resources[at], place, ruling)
+                rulings[at] = _wait_if_forgetting_leaks(resources[at], place, ruling)
     return rulings
 
 
@@ -84,9 +84,16 @@ async def decide(
             dropped = {value for at, values in files.items() if _was_handed_over(resources[at]) for value in values}
             found = await _decide_in_place(watches.get(place), [*files.values()], dropped, remaining_s)
             for at, answer in zip(files, found, strict=True):
-                ruling = _wait_if_begun(resources[at], place, answer)
+                ruling = _wait_if_forgetting_leaks(resources[at], place, answer)
                 rulings[at] = replace(ruling, has_changed_rows=True) if rulings[at].has_changed_rows else ruling
     return rulings
+
+
+def _wait_if_forgetting_leaks(resource: Resource, place: Place, ruling: Ruling) -> Ruling:
+    """Return the ruling, but a wait if nothing would bring back what the resource has yet to delete."""
+    if ruling.is_inexact and _was_handed_over(resource):  # its entry has ended, and no row will drop its value again
+        return wait_for(place, ruling.reason)
+    return _wait_if_begun(resource, place, ruling)
 
 
 def _wait_if_begun(resource: Resource, place: Place, ruling: Ruling) -> Ruling:
@@ -202,13 +209,16 @@ def _to_ruling(place: Place, decision: Decision, if_free: Ruling) -> Ruling:
     if decision.answer is Answer.HELD:
         holding = decision.holding
         undo_left_ms = None if holding.columns or holding.is_excepted else holding.undo_left_ms
+        reason = decision.problem or _describe_holding(holding)
         return Ruling(
-            Course.FORGET, decision.problem or _describe_holding(holding), held_in=place.key, undo_left_ms=undo_left_ms
+            Course.FORGET, reason, held_in=place.key, undo_left_ms=undo_left_ms, is_inexact=holding.is_inexact
         )
     return if_free if decision.answer is Answer.FREE else wait_for(place, decision.problem or BUSY)
 
 
 def _describe_holding(holding: Holding) -> str:
+    if holding.is_inexact:
+        return holding.describe_other_spelling()
     if holding.columns:
         return f"a row refers to the file in {', '.join(holding.columns)}"
     if holding.is_excepted:

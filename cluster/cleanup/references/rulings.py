@@ -48,6 +48,8 @@ class Ruling:
     """With FORGET: the key of the place whose rows hold the file."""
     undo_left_ms: int | None = None
     """With FORGET, if only an entry holds the file: how much longer its undo window lasts."""
+    is_inexact: bool = False
+    """With FORGET: True if the file is held only under another spelling of its name."""
 
     def to_operation(self, resource: Resource) -> KeepCleanup | PostponeCleanup:
         """Return what to propose instead of a claim."""

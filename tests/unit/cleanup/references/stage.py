@@ -62,7 +62,7 @@ class MemoryRows:
         if self.rows.intersection(values):
             return Decision(Answer.HELD, Holding(columns=("photos.key",)))
         if self.rows.intersection(each.replace(" ", "+") for each in values):
-            return Decision(Answer.HELD, Holding(columns=("photos.key",)))
+            return Decision(Answer.HELD, Holding(columns=("photos.key",), is_inexact=True))
         return Decision(Answer.BUSY if self.locked.intersection(values) else Answer.FREE, Holding())
 
     async def identify_tables(self):

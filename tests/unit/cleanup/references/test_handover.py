@@ -188,6 +188,17 @@ async def test_entry_waits_while_another_spelling_holds_its_file(stage, rows, dr
     assert not file.exists()
 
 
+async def test_orphan_waits_if_another_spelling_comes_after_the_handover(stage, rows, drop):
+    file = drop("my pic")
+    await stage.references.catch_up()
+    rows.rows.add("photos/my+pic")
+    await stage.clean()
+    assert "another spelling" in stage.why_it_waits(str(file))
+    rows.rows.clear()
+    await stage.clean(60_000)
+    assert not file.exists()
+
+
 async def test_folder_that_takes_the_place_of_an_orphan_is_to_be_discarded(stage, drop):
     file = drop("a")
     await stage.references.catch_up()
