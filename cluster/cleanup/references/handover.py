@@ -33,6 +33,8 @@ from garbagetruck.cluster.machine.operations import OrphanDropped
 from garbagetruck.cluster.machine.outcomes import DroppedOrphaned, Refused
 from garbagetruck.cluster.machine.validation import RESOURCE_BYTES_MAX
 
+ROUND_MAX = 4 * BATCH_MAX
+"""The most entries of one round. Each round costs the database several transactions, whatever its size."""
 ORPHANS_MAX = 10_000
 """The most orphans of one place that wait for their cleanup before further entries are handed over."""
 QUOTA_SHARE = 0.1
@@ -110,9 +112,9 @@ class Handover:
         quota = 0 if namespace is None else namespace.limits.resources_max
         orphans_max = min(ORPHANS_MAX, max(1, int(quota * QUOTA_SHARE)))
         free = quota - self._machine.usage(self._declaration.namespace).resources
-        if len(self._orphans) + BATCH_MAX > orphans_max or free <= 0:
+        if len(self._orphans) + ROUND_MAX > orphans_max or free <= 0:
             self._orphans = {key for key in self._orphans if self._is_waiting(self._machine.resource(*key))}
-        return max(0, min(BATCH_MAX, orphans_max - len(self._orphans), free))
+        return max(0, min(ROUND_MAX, orphans_max - len(self._orphans), free))
 
     async def _report_lack_of_room(self) -> None:
         """Raise `RowsUnknownError` if a file is due, unless earlier orphans are likely to make room for it soon."""
@@ -190,7 +192,9 @@ class Handover:
         """Return the drops whose files have become orphans, or are kept."""
         namespace = self._declaration.namespace
         operations = [OrphanDropped(namespace, self._name_orphan(drop.value), each) for drop, each in cleanups.items()]
-        outcomes = await self._ledger.propose(operations) if operations else ()
+        outcomes: list[object] = []
+        for start in range(0, len(operations), BATCH_MAX):
+            outcomes += await self._ledger.propose(operations[start : start + BATCH_MAX])
         assert self._orphans is not None, "the room must have been counted"
         for operation, outcome in zip(operations, outcomes, strict=True):
             if isinstance(outcome, DroppedOrphaned):

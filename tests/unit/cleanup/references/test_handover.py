@@ -56,7 +56,7 @@ async def test_row_that_returns_after_the_handover_holds_its_file(stage, rows, d
 
 
 async def test_leased_file_blocks_no_other_and_a_kept_one_stays(stage, rows, drop, monkeypatch):
-    monkeypatch.setattr(handover, "BATCH_MAX", 1)
+    monkeypatch.setattr(handover, "ROUND_MAX", 1)
     leased, kept, free = drop("leased"), drop("kept"), drop("free")
     stage.driver.one(stage.acquiring(("file", {"path": str(leased)})))
     stage.use(("file", {"path": str(kept)}), resource="kept", keep=True)
