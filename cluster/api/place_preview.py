@@ -54,4 +54,4 @@ def _describe_outlook(place: PlaceFacts, outlook: Outlook) -> str:
     if outlook.awaiting_approval:
         approve = format_inline("handler", "approve", *argument_words(place.handler))
         description += f"; {approve} would add {at_least}{counted(outlook.awaiting_approval, 'file')}"
-    return description + rows.describe_wait(place)
+    return description + rows.describe_wait_of_dropped(place)

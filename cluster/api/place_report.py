@@ -279,6 +279,9 @@ class PlaceReport:
         advice = _advise("approve", place.handler)
         if place.problem:
             yield self._build_blocked_problem(self._leader_id, place)
+        elif place.handover_problem:
+            text = f"the files of deleted rows wait in {_name_place(place)}: {place.handover_problem}"
+            yield PlaceProblem(place=place, reason=WarningReason.PLACE_BLOCKED, text=text, node_id=self._leader_id)
         if place.rebuilt_wait_ms:
             text = (
                 f"nothing is deleted in {_name_place(place)} for another {format_remaining(place.rebuilt_wait_ms)},"

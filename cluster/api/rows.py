@@ -160,7 +160,7 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, undo_u
     if columns:
         return f"a row refers to it in {columns}, so it stays for as long as a row does"
     if holding.undo_left_ms is not None:
-        return _describe_entry(subject, holding, undo_until_wall_ms) + describe_wait(subject.place)
+        return _describe_entry(subject, holding, undo_until_wall_ms) + describe_wait_of_dropped(subject.place)
     if holding.has_tombstone:
         return _describe_tombstone(subject, presence)
     return _describe_file_without_holder(subject, holding, presence)
@@ -190,7 +190,7 @@ def _describe_entry(subject: Subject, holding: Holding, undo_until_wall_ms: int)
     cleaned = "it is cleaned" if subject.tracking is Tracking.UNTRACKED else "it is cleaned once it is not in use"
     if holding.undo_left_ms:
         return f"a deleted or changed row holds it: {window}, and then {cleaned}"
-    return f"its row was deleted or changed, and {window}, so now {cleaned}"
+    return f"its row was deleted or changed, and {window}, so the leader hands it over when it can, and then {cleaned}"
 
 
 def _describe_file_without_holder(subject: Subject, holding: Holding, presence: Presence) -> str:
@@ -208,6 +208,12 @@ def _describe_file_without_holder(subject: Subject, holding: Holding, presence: 
     if subject.tracking is Tracking.UNTRACKED:
         return f"{rows}, so if it exists, nobody will delete it"
     return f"{rows}, so it stays"
+
+
+def describe_wait_of_dropped(place: PlaceFacts) -> str:
+    """Return a clause, with its semicolon, that says why the files of dropped rows wait in the place, or ""."""
+    why = place.handover_problem
+    return describe_wait(place) or (why and f"; but the files of deleted rows wait: {why}")
 
 
 def describe_wait(place: PlaceFacts) -> str:

@@ -176,8 +176,11 @@ class PlaceFacts:
     """The limit that `excess_values` went beyond."""
     rebuilt_wait_ms: int = 0
     """How much longer nothing is deleted because the place's tables were created again."""
+    handover_problem: str = ""
+    """Why the files of dropped rows wait, with the remedy. Other cleanups in the place go on."""
 
     @property
     def is_blocked(self) -> bool:
-        """True if this node would clean nothing in the place."""
-        return bool(self.problem or self.rebuilt_wait_ms) or not (self.is_declared and self.is_recorded)
+        """True if this node would clean nothing in the place, or no file of a dropped row."""
+        has_problem = bool(self.problem or self.handover_problem or self.rebuilt_wait_ms)
+        return has_problem or not (self.is_declared and self.is_recorded)

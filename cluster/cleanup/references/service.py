@@ -175,7 +175,8 @@ class NodeReferences(ApplyListener):
         excess = watch.review.excess
         return replace(
             facts,
-            problem=place.problem or watch.failure or watch.wrong_place or watch.handover_problem,
+            problem=place.problem or watch.failure or watch.wrong_place,
+            handover_problem=watch.handover_problem,
             entries=watch.review.entries,
             excess_values=0 if excess is None else excess.values,
             rows_max=0 if excess is None else excess.rows_max,
@@ -332,10 +333,9 @@ class NodeReferences(ApplyListener):
 
 
 def _note_handover_problem(watch: Watch, reason: str) -> None:
-    problem = reason and f"the files of deleted rows wait: {reason}"
-    if problem and problem != watch.handover_problem:
+    if reason and reason != watch.handover_problem:
         _log.warning("handover_waits", place=watch.place.label, reason=reason)
-    watch.handover_problem = problem
+    watch.handover_problem = reason
 
 
 @contextlib.contextmanager

@@ -65,6 +65,7 @@ async def test_working_place_causes_no_warning(api, rows):
         ((LACKING, PHOTOS, PHOTOS), "place_not_declared", "the leader, n1, lacks", "leader transfer --to n2", False),
         ((LACKING, LACKING, LACKING), "place_not_declared", "put the declaration back", "handler accept app", False),
         ((replace(PHOTOS, problem="no trigger"), PHOTOS, PHOTOS), "place_blocked", ": no trigger", "", False),
+        ((replace(PHOTOS, handover_problem="full"), PHOTOS, PHOTOS), "place_blocked", "deleted rows wait", "", False),
         ((replace(PHOTOS, target="", problem="no store"), PHOTOS, PHOTOS), "place_blocked", ": no store", "", False),
         (
             (replace(PHOTOS, rebuilt_wait_ms=2 * HOUR_MS), PHOTOS, PHOTOS),

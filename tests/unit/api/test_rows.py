@@ -95,7 +95,7 @@ async def orphan(site, name, *paths):
     [
         ("row", "refers to it in photos.key and avatars.key", {"columns": ["photos.key", "avatars.key"]}),
         ("undo", "its undo window lasts for 2d more", {"undo_left_ms": 2 * DAY_MS}),
-        ("over", "its undo window is over, so now it is cleaned", {"undo_left_ms": 0}),
+        ("over", "its undo window is over, so the leader hands it over", {"undo_left_ms": 0}),
         ("excess", "until `handler approve app`", {"awaits_approval": True}),
         ("default", "`except`", {"is_excepted": True}),
         ("pending", "only a pending row names it", {"pending_columns": ["photos.key"]}),

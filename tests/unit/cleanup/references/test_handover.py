@@ -84,10 +84,10 @@ async def test_failure_of_the_handover_is_shown_until_it_ends(stage, rows, drop)
     drop("a")
     rows.before["remove"] = fail
     await stage.references.catch_up()
-    assert "permission denied" in stage.references.list_places()[0].problem
+    assert "permission denied" in stage.references.list_places()[0].handover_problem
     rows.before = {}
     await stage.references.catch_up()
-    assert not stage.references.list_places()[0].problem
+    assert not stage.references.list_places()[0].handover_problem
 
 
 @pytest.mark.parametrize("reason", ["paused", "rebuilt", "deposed"])
@@ -167,12 +167,12 @@ async def test_store_that_is_down_is_shown_until_it_answers():
     bucket, rows = FaultyBucket(secret=ObservationError("secret is down")), MemoryRows(declare("s3://media/photos"))
     rows.due = ["photos/secret"]
     async with staged(register("s3", bucket), register("app", RowsHandler(rows))) as stage:
-        problem = stage.references.list_places()[0].problem
+        problem = stage.references.list_places()[0].handover_problem
         assert "the handler 's3' cannot tell" in problem
         assert "secret" not in problem
         bucket.answers["secret"] = "1"
         await stage.references.catch_up()
-        assert (rows.due, stage.references.list_places()[0].problem) == ([], "")
+        assert (rows.due, stage.references.list_places()[0].handover_problem) == ([], "")
 
 
 async def test_entry_waits_while_another_spelling_holds_its_file(stage, rows, drop):
@@ -235,7 +235,7 @@ async def test_uploads_in_their_grace_leave_room_for_dropped_files(stage, rows, 
 
 async def report_handover(stage):
     await stage.references.catch_up()
-    return stage.references.list_places()[0].problem
+    return stage.references.list_places()[0].handover_problem
 
 
 async def test_full_quota_is_reported_while_a_file_waits_for_it(stage, rows, drop, tmp_path):
