@@ -73,10 +73,7 @@ def cluster_status(
         leader_id=header.leader_id,
         term=header.term,
         clock_ms=view.clock_ms,
-        nodes=[
-            build_node_status_message(member, statuses.get(member.id), call.node.last_heard.get(member.id))
-            for member in members
-        ],
+        nodes=_build_node_messages(call, members, statuses),
         incarnation=view.machine.incarnation,
         warning_advice={warning: advice for warning, advice in advised.items() if advice},
         feature_level=view.machine.feature_level,
@@ -108,6 +105,13 @@ def cluster_status(
     if not call.rights.may_see(""):
         _hide_other_tenants(status, call.rights.effective_grant)
     return status
+
+
+def _build_node_messages(
+    call: Call, members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus]
+) -> list[cluster_pb2.NodeStatus]:
+    last_heard = call.node.last_heard
+    return [build_node_status_message(each, statuses.get(each.id), last_heard.get(each.id)) for each in members]
 
 
 def _mark_unsafe_to_stop(quorum: cluster_pb2.Quorum, restarts: Sequence[WarningDetail], *, with_cause: bool) -> None:

@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from garbagetruck.base.commands import PROGRAM, encode_words, format_inline
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.machine import stopgaps
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import MemberRecord, Namespace, ResourceState
+from garbagetruck.cluster.machine.queries import SCANNED_ROWS_MAX
 from garbagetruck.cluster.notices import Notice
 from garbagetruck.cluster.status import NodeStatus
 
@@ -55,7 +55,7 @@ def _find_holds(machine: Machine) -> Iterator[tuple[str, str]]:
     after = 0
     for _ in range(PAGES_MAX):
         states = (ResourceState.ORPHANED, ResourceState.DUE)
-        page = machine.cleanups(None, states, after, BATCH_MAX, lambda each: bool(each.holds))
+        page = machine.cleanups(None, states, after, SCANNED_ROWS_MAX, lambda each: bool(each.holds))
         for resource in page.items:
             yield from ((resource.namespace, each.id) for each in resource.holds if stopgaps.is_hold_for_place(each))
         after = page.next_after
