@@ -154,7 +154,10 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, undo_u
     columns = " and ".join(holding.columns)
     if subject.tracking is Tracking.KEPT:
         rows = f"a row refers to it in {columns}" if columns else "no row holds it"
+        rows = holding.describe_other_spelling() if holding.is_inexact else rows
         return f"{rows}, but a kept file outlives its row"
+    if holding.is_inexact:
+        return f"{holding.describe_other_spelling()}, so it is not deleted for as long as that is so"
     if holding.is_excepted:
         return f"the option `except` of the references {subject.place.name!r} covers it, so it is never deleted"
     if columns:

@@ -257,6 +257,13 @@ async def test_the_database_is_asked_before_the_first_of_several_cleanups(site):
     assert (await site.get("/resources")).text.count(ASKED) == 1
 
 
+async def test_another_spelling_is_not_said_to_refer_to_the_file(site, monkeypatch):
+    monkeypatch.setitem(HOLDINGS, "other", Holding(columns=("photos.key",), is_inexact=True))
+    said = await output_of(site.api, "resource explain /srv/p/other")
+    assert "a row in photos.key has another spelling" in said
+    assert "refers to it" not in said
+
+
 async def test_the_preview_counts_what_deleted_rows_hand_over(site):
     await add_namespace(site, "media")
     (place,) = (await fields(site.api, "cleanup preview --within 3d -A"))["places"]
