@@ -458,13 +458,13 @@ def _build_lost_keep_notices(machine: Queries, may_name: Callable[[str], bool]) 
     if len(counts) > 1 and may_name(""):
         text = f"{len(counts)} namespaces have {counted(sum(counts.values()), 'thing')} in doubt"
         is_wait_over = all(machine.wait_left_ms(each.name) is None for each in machine.namespaces())
-        yield _build_lost_keep_notice("", text, is_wait_over=is_wait_over)
+        yield _build_lost_keep_notice(machine, "", text, is_wait_over=is_wait_over)
     for name, number in counts.items():
         text = f"namespace {name} has {counted(number, 'thing')} in doubt"
-        yield _build_lost_keep_notice(name, text, is_wait_over=machine.wait_left_ms(name) is None)
+        yield _build_lost_keep_notice(machine, name, text, is_wait_over=machine.wait_left_ms(name) is None)
 
 
-def _build_lost_keep_notice(name: str, text: str, *, is_wait_over: bool) -> Notice:
+def _build_lost_keep_notice(machine: Queries, name: str, text: str, *, is_wait_over: bool) -> Notice:
     """Build the notice about resources for which a restore may have lost a request to keep them.
 
     An empty `name` means all namespaces.
@@ -477,6 +477,8 @@ def _build_lost_keep_notice(name: str, text: str, *, is_wait_over: bool) -> Noti
         ", because the restore may have lost keeps; keep them all, or find the ones that you need with scan"
         " --references and keep those (see `garbagetruck docs disaster-recovery`)"
     )
+    if machine.recorded_places():
+        text += ", but not the files that rows hold, which are safe, and would outlive their rows if you kept all"
     go_on = ""
     if is_wait_over:
         text += f"; {END_WAIT_RISK}"

@@ -145,7 +145,7 @@ class PlaceReport:
 
     def _locate(self, place: PlaceFacts | RecordedPlace) -> str:
         """Return the place's location, or its real one if another is written alike, as after a changed link."""
-        known = (*self._recorded.values(), *self._everywhere)
+        known: tuple[PlaceFacts | RecordedPlace, ...] = (*self._recorded.values(), *self._everywhere)
         targets = {each.target for each in known if each.target and each.location == place.location}
         return to_real_location(place.target) if place.target and len(targets) > 1 else place.location
 

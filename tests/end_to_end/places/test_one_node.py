@@ -44,6 +44,7 @@ def test_scan_after_a_restore_keeps_no_file_that_a_row_holds(tmp_path, server):
         report = node.line.json(
             f"scan --folder {node.root} --cleanup shared:path={{path}} --references {tmp_path}/used"
         )
+        assert "but not the files that rows hold" in node.line("status", exits=None)[0]
     assert [each["resource"] for each in report["on_trial"]] == ["photos/only-listed"]
     assert "photos/held" not in " ".join(report["keep_commands"])
 
