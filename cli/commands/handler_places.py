@@ -52,8 +52,8 @@ def describe_ending(place: HandlerPlace) -> str:
         )
     return (
         f"No node has references.{place.name} for {place.location} any more, so this place will be ended, and those"
-        " rows will no longer hold its files. The cluster will keep what it tracks there, unless another place covers"
-        f" that, for good: {counted(place.resources, 'resource')}."
+        " rows will no longer hold its files. What the cluster tracks there, and no other place covers, will be kept for"
+        f" good: {counted(place.resources, 'resource')}."
     )
 
 

@@ -223,5 +223,6 @@ def describe_wait(place: PlaceFacts) -> str:
     """Return a clause, with its semicolon, that says why this node would clean nothing in the place, or ""."""
     why = place.problem
     if place.rebuilt_wait_ms and not why:
-        why = f"its tables were created again, so it waits for {format_remaining(place.rebuilt_wait_ms)} more"
+        left = format_remaining(place.rebuilt_wait_ms)
+        why = f"its tables were created again, or others were declared, so it waits for {left} more"
     return f"; but nothing in {place.location} is cleaned for now: {why}" if why else ""

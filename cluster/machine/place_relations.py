@@ -1,11 +1,22 @@
 """Pure functions that relate targets to places, and one place to another (I19)."""
 
 from collections.abc import Sequence
+from typing import Protocol
 
-from garbagetruck.base.references import PlaceFacts
-from garbagetruck.cluster.machine.model import CleanupSpec, RecordedPlace, Resource
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 
-AnyPlace = PlaceFacts | RecordedPlace
+
+class AnyPlace(Protocol):
+    """A place that is recorded, or that a node declares."""
+
+    @property
+    def handler(self) -> str: ...
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def target(self) -> str: ...
 
 
 def is_within(target: str, folder: str) -> bool:

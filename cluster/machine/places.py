@@ -130,7 +130,7 @@ def end_place(state: State, operation: EndPlace) -> PlaceEnded:
     """
     if state.places.discard(operation.target) is None:
         return PlaceEnded(0)
-    endangered = list_endangered_resources(state, operation.target)
+    endangered = _list_endangered_resources(state, operation.target)
     for each in endangered:
         resources.mark_permanent(state, each, operation.actor or UNKNOWN_ACTOR)
         if each.claim is None:  # A running attempt cannot be stopped: see `finish_keep_after_claim`.
@@ -138,7 +138,7 @@ def end_place(state: State, operation: EndPlace) -> PlaceEnded:
     return PlaceEnded(len(endangered))
 
 
-def list_endangered_resources(state: State, target: str) -> list[Resource]:
+def _list_endangered_resources(state: State, target: str) -> list[Resource]:
     """Return the resources that would be cleaned in or around a place, and that no other place covers.
 
     This scans all resources.

@@ -34,7 +34,6 @@ from garbagetruck.cluster.machine import (
     membership,
     obstacles,
     overdue,
-    places,
     protections,
     quarantine,
     scale_ins,
@@ -833,10 +832,6 @@ class Queries:
     def recorded_places(self) -> tuple[RecordedPlace, ...]:
         """Return the places whose files are held by rows, in the order in which they were recorded."""
         return tuple(self._state.places.rows.values())
-
-    def count_resources_of_place(self, target: str) -> int:
-        """Return how many resources the end of this place would keep. This scans all resources."""
-        return len(places.list_endangered_resources(self._state, target))
 
     def follow_recorded_places(self) -> Mapping[str, RecordedPlace]:
         """Return the recorded places by target, as a view that stays current until a snapshot replaces the state."""

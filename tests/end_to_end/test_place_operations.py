@@ -210,7 +210,7 @@ def test_i19_rows_with_absolute_paths_follow_a_moved_root(server, tmp_path):
         old.rename(new)
         photos["place"] = f"{new}/photos/"
         handlers.write_text(ROOT_HANDLER.format(root=new) + database.handler_toml(tmp_path))
-        with pytest.raises(asyncpg.CheckViolationError):
+        with pytest.raises(asyncpg.CheckViolationError, match="garbagetruck docs moving-a-root"):
             site.migrate()
         statements = read_statements("docs/operations/moving-a-root.md", "Rows with absolute paths")
         site.migrate(*(re.sub("/(srv|mnt)/uploads", rf"{tmp_path}\g<0>", each) for each in statements))

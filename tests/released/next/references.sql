@@ -250,6 +250,7 @@ DECLARE
     attribute pg_attribute;
     other text;
     part regclass;
+    has_other_check boolean := false;
     offenders bigint;
     index_name text := guard || '_index';
 BEGIN
@@ -279,7 +280,8 @@ BEGIN
     WHERE conrelid = relation AND conkey[1] = attribute.attnum AND guard <> ALL (guards);
     IF FOUND THEN
         RAISE '% already belongs to the references named %', label, other
-            USING HINT = 'Take it out of that declaration, or remove that with `garbagetruck handler sql --remove`.';
+            USING HINT = 'If you have renamed those, see "Renaming a declaration" in `garbagetruck docs references`. '
+                || 'Otherwise take it out of that declaration, or remove that with `garbagetruck handler sql --remove`.';
     END IF;
 
     -- A table that has become a partition gets its triggers from its parent.
@@ -300,6 +302,7 @@ BEGIN
                 <> replace(translate(pg_get_expr(trial.conbin, conrelid), '()', ''), '::text', ''))
     LOOP
         EXECUTE format('ALTER TABLE %s DROP CONSTRAINT %I', part, guard);
+        has_other_check := true;
     END LOOP;
     IF NOT EXISTS (SELECT FROM pg_constraint WHERE conrelid = relation AND conname = guard) THEN
         EXECUTE format('ALTER TABLE %s ADD CONSTRAINT %I CHECK (%s) NOT VALID', relation, guard, condition);
@@ -317,7 +320,11 @@ BEGIN
                 (SELECT prefix FROM garbagetruck.places WHERE guard = ANY (guards)))
                 || 'It cannot have %XX, a question mark, a backslash, a control character, an empty or dot segment, '
                 || 'or white space at its end.',
-            HINT = 'Correct these rows, or change `prefix` or `except` and print this SQL again. To list them, run: '
+            HINT = CASE WHEN has_other_check
+                THEN 'The present CHECK may refuse other values, and the trigger would count these as dropped. '
+                    || 'To rewrite them, follow "Rows with absolute paths" in `garbagetruck docs moving-a-root`. Or'
+                ELSE 'Correct these rows, or' END
+                || ' change `prefix` or `except` and print this SQL again. To list them, run: '
                 || format('SELECT * FROM %s WHERE NOT (%s)', relation, condition);
     END;
 
