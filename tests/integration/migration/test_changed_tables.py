@@ -114,3 +114,13 @@ async def test_new_owner_can_write_and_is_told_how_to_migrate(database):
             await superuser.execute(f"GRANT CREATE ON SCHEMA public TO {heir}")
             await connection.execute(database.migration)
     assert not await doubt(database)
+
+
+async def test_other_spelling_of_a_column_does_not_hide_its_clone(database):
+    await database.owner.execute(f"{CLONE}; CREATE TABLE forgotten (LIKE photos INCLUDING ALL)")
+    database.references = {"photos": PHOTOS | {"columns": ["public.photos.key", "tenant.photos.key"], "pending": {}}}
+    with pytest.raises(asyncpg.RaiseError, match="forgotten has the CHECK") as caught:
+        await database.owner.execute(database.migration)
+    await database.owner.execute(caught.value.hint.partition("run: ")[2])
+    await database.owner.execute(database.migration)
+    assert not await doubt(database)

@@ -428,6 +428,21 @@ $step$;
 
 -- The places ------------------------------------------------------------------------------------------------------
 
+DECLARE
+    copied record;
+BEGIN
+    SELECT conrelid::regclass AS relation, conname INTO copied
+    FROM garbagetruck.places JOIN pg_constraint ON conname = ANY (guards) JOIN pg_class class ON class.oid = conrelid
+    WHERE name = 'notes' AND coninhcount = 0 AND relpersistence <> 't'
+        AND conname NOT IN ('garbagetruck_notes_notes_path_ec3c7885')
+        AND conrelid NOT IN ('"notes"'::regclass)
+        AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = conrelid AND tgname = conname);
+    IF FOUND THEN
+        RAISE '% has the CHECK of a column that was declared, so its rows may name files', copied.relation
+            USING HINT = 'Add it to `columns`, or attach it as a partition. If its rows need not hold files, run: '
+                || format('ALTER TABLE %s DROP CONSTRAINT %I', copied.relation, copied.conname);
+    END IF;
+END;
 PERFORM garbagetruck.drop_guards('app', 'notes',
     ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[]);
 -- Follow a change of the declaration.
@@ -477,6 +492,21 @@ ON CONFLICT (name) DO UPDATE SET format = excluded.format, location = excluded.l
     pending = excluded.pending, pending_bodies = excluded.pending_bodies,
     exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;
 
+DECLARE
+    copied record;
+BEGIN
+    SELECT conrelid::regclass AS relation, conname INTO copied
+    FROM garbagetruck.places JOIN pg_constraint ON conname = ANY (guards) JOIN pg_class class ON class.oid = conrelid
+    WHERE name = 'photos' AND coninhcount = 0 AND relpersistence <> 't'
+        AND conname NOT IN ('garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31')
+        AND conrelid NOT IN ('"photos"'::regclass, '"public"."avatars"'::regclass)
+        AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = conrelid AND tgname = conname);
+    IF FOUND THEN
+        RAISE '% has the CHECK of a column that was declared, so its rows may name files', copied.relation
+            USING HINT = 'Add it to `columns`, or attach it as a partition. If its rows need not hold files, run: '
+                || format('ALTER TABLE %s DROP CONSTRAINT %I', copied.relation, copied.conname);
+    END IF;
+END;
 PERFORM garbagetruck.drop_guards('app', 'photos',
     ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[]);
 -- Follow a change of the declaration.

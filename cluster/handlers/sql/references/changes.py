@@ -11,6 +11,28 @@ from garbagetruck.cluster.handlers.sql.references.quoting import quote_name, quo
 from garbagetruck.cluster.handlers.sql.references.tables import DROPPED, HELD, TOMBSTONES
 
 
+def format_check_of_copies(declaration: Declaration) -> str:
+    """Return the statement that must run before guards are dropped, whose CHECK is all that betrays a table's copy."""
+    kept = ", ".join(quote_text(each.name) for each in list_guards(declaration))
+    declared = ", ".join(f"{quote_text(quote_table(each))}::regclass" for each in declaration.columns)
+    return f"""\
+DECLARE
+    copied record;
+BEGIN
+    SELECT conrelid::regclass AS relation, conname INTO copied
+    FROM {PLACES} JOIN pg_constraint ON conname = ANY (guards) JOIN pg_class class ON class.oid = conrelid
+    WHERE name = {quote_text(declaration.name)} AND coninhcount = 0 AND relpersistence <> 't'
+        AND conname NOT IN ({kept})
+        AND conrelid NOT IN ({declared})
+        AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = conrelid AND tgname = conname);
+    IF FOUND THEN
+        RAISE '% has the CHECK of a column that was declared, so its rows may name files', copied.relation
+            USING HINT = 'Add it to `columns`, or attach it as a partition. If its rows need not hold files, run: '
+                || format('ALTER TABLE %s DROP CONSTRAINT %I', copied.relation, copied.conname);
+    END IF;
+END;"""
+
+
 def format_changes(declaration: Declaration) -> str:
     """Return the statement that must run before the place's record is replaced."""
     name = quote_text(declaration.name)

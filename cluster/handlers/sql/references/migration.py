@@ -390,6 +390,7 @@ def _format_record(declaration: Declaration) -> str:
     prefix = quote_text(declaration.prefix)
     names = _format_array(each.name for each in list_guards(declaration))
     return f"""\
+{changes.format_check_of_copies(declaration)}
 PERFORM {SCHEMA}.drop_guards({handler}, {name},
     {names});
 {changes.format_changes(declaration)}
