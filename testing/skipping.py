@@ -19,7 +19,6 @@ from garbagetruck.cluster.cleanup.references.questions import is_wait_for_place
 from garbagetruck.cluster.machine import transitions
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType, Resource, ResourceKey, ResourceState
-from garbagetruck.cluster.machine.sentences import describe_referenced
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.testing.messages import Attempt, ClusterError
@@ -91,8 +90,6 @@ class SkippingMachine(Machine):
         """The ids of the crashed sessions, which are left to expire."""
         self.cleaned_names: list[str] = []
         self.attempts: list[Attempt] = []
-        self._just_claimed: dict[tuple[str, str], Attempt] = {}
-        """The attempts of the resources whose latest event is their claim."""
 
     @override
     def apply(self, payload: bytes) -> Applied:
@@ -103,18 +100,12 @@ class SkippingMachine(Machine):
         if self.until_ms is None and self.event_index > seen:
             self._time.skipped_ms += 1  # distinct times make cleanups run in the order of the releases
         for event in self.events_after(seen, self.event_index - seen):
-            key = (event.namespace, event.resource)
-            attempt = self._just_claimed.pop(key, None)
             if event.type is EventType.CLEANUP_DONE:
                 self.cleaned_names.append(event.resource)
             elif event.type is EventType.CLEANUP_CLAIMED:
                 claimed = self.resource(event.namespace, event.resource)
                 if isinstance(claimed, Resource) and (spec := claimed.cleanup) is not None:
-                    self._just_claimed[key] = Attempt(*key, spec.handler, dict(spec.parameters))
-                    self.attempts.append(self._just_claimed[key])
-            elif attempt is not None and event.detail.startswith(describe_referenced("")):
-                # The database has held the file under the claim, so the handler was not called.
-                self.attempts = [each for each in self.attempts if each is not attempt]
+                    self.attempts.append(Attempt(event.namespace, event.resource, spec.handler, dict(spec.parameters)))
         return applied
 
     @override

@@ -324,6 +324,10 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.required_unchanged_ms(resource)
 
     @override
+    def grace_ends_ms(self, resource: Resource) -> int:
+        return self._machine.grace_ends_ms(resource)
+
+    @override
     def orphaned_for_ms(self, resource: Resource) -> int:
         return self._machine.orphaned_for_ms(resource)
 

@@ -118,6 +118,9 @@ class Ledger(Protocol):
         whether the target is in use. See `machine/witnesses.py`.
         """
 
+    def grace_ends_ms(self, resource: Resource) -> int:
+        """Return when the grace of a resource without leases ends, or has ended."""
+
     def orphaned_for_ms(self, resource: Resource) -> int:
         """Return the time since the resource's last lease ended, so that the handler can check for writes since then.
 

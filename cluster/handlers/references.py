@@ -41,10 +41,9 @@ class Decision:
     holding: Holding
     """What was found, which explains the answer."""
     problem: str = ""
-    """With BUSY: why a pending row cannot be deleted, such as a foreign key. Empty if a transaction is in the way.
-
-    With HELD: why the decision itself has written an entry, if it has.
-    """
+    """With BUSY: why a pending row cannot be deleted, such as a foreign key. Empty if a transaction is in the way."""
+    may_have_lost_row: bool = False
+    """True if no row, entry or tombstone names the file, but a partition may have taken its row without a trace."""
 
 
 class Drop(NamedTuple):
@@ -112,7 +111,7 @@ class RowDatabase(Protocol):
         ...
 
     async def decide(
-        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool], dropped: Collection[str] = ()
+        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool], recent: Collection[str] = ()
     ) -> Sequence[Decision]:
         """Decide for good whether files may be deleted. Call this only under their claims.
 
@@ -120,8 +119,7 @@ class RowDatabase(Protocol):
         means that their pending rows are deleted and their tombstones committed. Any other answer has changed nothing.
         Nothing is committed once `may_commit` returns False.
 
-        There is one exception. If a table is partitioned, a file that no row or tombstone names gets an entry and the
-        answer HELD, unless its values are in `dropped`, which have had their undo window.
+        A file that `may_have_lost_row` is BUSY if one of its values is in `recent`.
         """
         ...
 

@@ -36,6 +36,7 @@ from garbagetruck.cluster.machine import (
     overdue,
     protections,
     quarantine,
+    resources,
     scale_ins,
     sweep,
     target_keeps,
@@ -578,6 +579,10 @@ class Queries:
         0 means that only the target's lock is checked, and None that nothing is checked.
         """
         return witnesses.required_unchanged_ms(self._state, resource)
+
+    def grace_ends_ms(self, resource: Resource) -> int:
+        """Return when the grace of a resource without leases ends, or has ended."""
+        return resources.grace_ends_ms(self._state, resource, max(resource.orphaned_ms, resource.held_until_ms))
 
     def orphaned_for_ms(self, resource: Resource) -> int:
         """Return how long ago a temporary resource's last lease ended.

@@ -439,7 +439,7 @@ def mark_due(state: State, resource: Resource, *, is_unrelated: bool = False) ->
 def postpone(state: State, resource: Resource, due_ms: int, *, is_grace: bool = False) -> None:
     """Postpone a due cleanup until `due_ms`.
 
-    `is_grace` is True if the delay is a new grace after a hold has expired. The cleanup's lateness is then measured
+    `is_grace` is True if the delay is a new grace after a hold, or an undo window. Lateness is then measured
     from `due_ms`.
     """
     first_due_ms = due_ms if is_grace else 0

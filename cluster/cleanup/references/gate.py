@@ -194,7 +194,7 @@ class Gate:
     async def _ask(self, lane: _Lane, batch: Sequence[Resource]) -> set[ResourceKey]:
         """Clear, forget or postpone each resource. Return those for which that has failed."""
         with self._timing(lane, lambda: None):
-            rulings = await questions.ask(batch, self._watches)
+            rulings = await questions.ask(batch, self._watches, self._ledger)
         until_ns = self._monotonic_ns() + round(CLEARED_S * NS_PER_S)
         stopped = []
         for resource, ruling in zip(batch, rulings, strict=True):

@@ -8,6 +8,8 @@ Invariants:
   others wait for its undo window.
 - A resource gets the ruling CLEAN from `decide` only if the database has written the tombstone of the file that is
   deleted next.
+- A file whose row may have gone with a partition waits until one undo window after its grace, unless it has had an undo
+  window already, or an operator has ended its grace.
 - No folder or prefix in or around a place gets that ruling from `decide`.
 - Nothing is changed in a database for a file that may still stay: one that is kept, or that comes after a step whose
   handler may keep the resource.
@@ -24,7 +26,7 @@ from garbagetruck.cluster.cleanup.references.rulings import CLEAN, Claimed, Cour
 from garbagetruck.cluster.cleanup.references.watch import QUESTION_S_MAX, Watch, Watches, call_database
 from garbagetruck.cluster.handlers.references import Answer, Decision, RowsUnknownError
 from garbagetruck.cluster.machine.model import Cause, CleanupSpec, Resource
-from garbagetruck.cluster.machine.sentences import FOLDER_IN_PLACE
+from garbagetruck.cluster.machine.sentences import FOLDER_IN_PLACE, MAY_HAVE_LOST_ROW
 
 BUSY = "a transaction that is still open may refer to the file"
 ENTRY_HOLDS = "a row that was deleted or changed holds the file until its undo window ends"
@@ -48,14 +50,14 @@ def is_wait_for_place(because: str) -> bool:
     return because.startswith(_WAITS)
 
 
-async def ask(resources: Sequence[Resource], watches: Watches) -> list[Ruling]:
+async def ask(resources: Sequence[Resource], watches: Watches, ledger: Ledger) -> list[Ruling]:
     """Return a ruling for each resource before its claim, and change nothing."""
     rulings = [CLEAN] * len(resources)
     for place in watches.places.list_all():
         positions = _select(resources, rulings, place)
         if positions:
-            files = [_list_values(place, resources[at].cleanups_left) for at in positions]
-            for at, ruling in zip(positions, await _ask_place(place, files, watches), strict=True):
+            found = await _ask_place(place, [resources[at] for at in positions], watches, ledger)
+            for at, ruling in zip(positions, found, strict=True):
                 rulings[at] = _wait_if_forgetting_leaks(resources[at], place, ruling)
     return rulings
 
@@ -75,14 +77,20 @@ async def decide(
         if rulings[at] is CLEAN
         and (len(deleted[at]) < len(resource.cleanups_left) or len(find_places(resource, places)) > 1)
     ]
-    for at, ruling in zip(unasked, await ask([resources[at] for at in unasked], watches), strict=True):
-        rulings[at] = ruling
+    for at, ruling in zip(unasked, await ask([resources[at] for at in unasked], watches, ledger), strict=True):
+        # A report cannot say that a wait is intended, so that is left to the next question before a claim.
+        rulings[at] = Ruling(Course.WAIT, ruling.reason) if ruling.is_timed else ruling
     for place in places:
         files = {at: _list_values(place, deleted[at]) for at in _select(resources, rulings, place)}
         files = {at: values for at, values in files.items() if values}
         if files:
-            dropped = {value for at, values in files.items() if _was_handed_over(resources[at]) for value in values}
-            found = await _decide_in_place(watches.get(place), [*files.values()], dropped, remaining_s)
+            recent = {
+                value
+                for at, values in files.items()
+                if at not in unasked and _count_wait_for_lost_row_ms(resources[at], place, ledger)
+                for value in values
+            }
+            found = await _decide_in_place(watches.get(place), [*files.values()], recent, remaining_s)
             for at, answer in zip(files, found, strict=True):
                 ruling = _wait_if_forgetting_leaks(resources[at], place, answer)
                 rulings[at] = replace(ruling, has_changed_rows=True) if rulings[at].has_changed_rows else ruling
@@ -120,6 +128,13 @@ def _was_handed_over(resource: Resource) -> bool:
     return is_dropped or (resource.grace_ended and resource.ends is None)
 
 
+def _count_wait_for_lost_row_ms(resource: Resource, place: Place, ledger: Ledger) -> int:
+    """Return how much longer the resource waits if its row may have gone with a partition."""
+    if place.declaration is None or resource.grace_ended or _was_handed_over(resource):
+        return 0
+    return max(0, ledger.grace_ends_ms(resource) + place.declaration.undo_window_ms - ledger.clock_ms())
+
+
 def _list_values(place: Place, cleanups: Sequence[CleanupSpec]) -> list[str]:
     """Return the values with which rows would refer to the files that these cleanups delete in the place."""
     if place.declaration is None or not place.target:
@@ -152,7 +167,8 @@ def _check_places(claimed: Claimed, places: Sequence[Place]) -> Ruling:
     return CLEAN
 
 
-async def _ask_place(place: Place, files: Sequence[Sequence[str]], watches: Watches) -> list[Ruling]:
+async def _ask_place(place: Place, resources: Sequence[Resource], watches: Watches, ledger: Ledger) -> list[Ruling]:
+    files = [_list_values(place, each.cleanups_left) for each in resources]
     if place.problem:
         return [wait_for(place, place.problem)] * len(files)
     watch = watches.get(place)
@@ -167,12 +183,19 @@ async def _ask_place(place: Place, files: Sequence[Sequence[str]], watches: Watc
         return [wait_for(place, str(error))] * len(files)
     reason = watch.find_reason_not_to_delete()
     if_free = wait_for(place, reason) if reason else CLEAN
-    rulings = (_to_ruling(place, each, if_free) for each in decisions)
-    return [next(rulings) if each else CLEAN for each in files]
+    rulings = [CLEAN] * len(files)
+    positions = [at for at, each in enumerate(files) if each]
+    for at, decision in zip(positions, decisions, strict=True):
+        wait_ms = _count_wait_for_lost_row_ms(resources[at], place, ledger)
+        if decision.may_have_lost_row and wait_ms:
+            rulings[at] = Ruling(Course.WAIT, MAY_HAVE_LOST_ROW, again_in_s=wait_ms / 1_000, is_timed=True)
+        else:
+            rulings[at] = _to_ruling(place, decision, if_free)
+    return rulings
 
 
 async def _decide_in_place(
-    watch: Watch, files: Sequence[Sequence[str]], dropped: Collection[str], remaining_s: Callable[[], float]
+    watch: Watch, files: Sequence[Sequence[str]], recent: Collection[str], remaining_s: Callable[[], float]
 ) -> list[Ruling]:
     def may_commit() -> bool:
         return remaining_s() > 0 and watch.is_usable() and not watch.find_reason_not_to_delete()
@@ -186,7 +209,7 @@ async def _decide_in_place(
         reason = watch.find_reason_not_to_delete() or "the claim has run out, or the leader or its handlers changed"
         return [wait_for(place, reason)] * len(files)
     try:
-        deciding = watch.database.decide(files, tables, may_commit, dropped)
+        deciding = watch.database.decide(files, tables, may_commit, recent)
         decisions = await call_database(deciding, _limit_s(remaining_s))
     except RowsUnknownError as error:
         return [wait_for(place, str(error), has_changed_rows=error.may_have_committed)] * len(files)
@@ -209,11 +232,15 @@ def _to_ruling(place: Place, decision: Decision, if_free: Ruling) -> Ruling:
     if decision.answer is Answer.HELD:
         holding = decision.holding
         undo_left_ms = None if holding.columns or holding.is_excepted else holding.undo_left_ms
-        reason = decision.problem or _describe_holding(holding)
+        reason = _describe_holding(holding)
         return Ruling(
             Course.FORGET, reason, held_in=place.key, undo_left_ms=undo_left_ms, is_inexact=holding.is_inexact
         )
-    return if_free if decision.answer is Answer.FREE else wait_for(place, decision.problem or BUSY)
+    if decision.answer is Answer.FREE:
+        return if_free
+    if decision.may_have_lost_row:
+        return Ruling(Course.WAIT, MAY_HAVE_LOST_ROW)
+    return wait_for(place, decision.problem or BUSY)
 
 
 def _describe_holding(holding: Holding) -> str:

@@ -71,6 +71,10 @@ class MachineLedger(Ledger):
         return self.driver.machine.required_unchanged_ms(resource)
 
     @override
+    def grace_ends_ms(self, resource: Resource) -> int:
+        return self.driver.machine.grace_ends_ms(resource)
+
+    @override
     def orphaned_for_ms(self, resource: Resource) -> int:
         return self.driver.machine.orphaned_for_ms(resource)
 

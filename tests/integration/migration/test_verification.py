@@ -48,7 +48,6 @@ REPAIRED_BY_THE_MIGRATION = {
     "DROP FUNCTION garbagetruck.refer": "garbagetruck.refer is missing",
     "REVOKE DELETE ON photos FROM cleaner": "lacks DELETE on photos",
     "REVOKE SELECT ON avatars FROM cleaner": "avatars",
-    "REVOKE INSERT ON garbagetruck.dropped FROM cleaner": "lacks INSERT",
     "REVOKE INSERT ON garbagetruck.tombstones FROM cleaner": "lacks INSERT",
     "REVOKE USAGE ON SCHEMA garbagetruck FROM cleaner": "permission denied",
 }

@@ -1,4 +1,4 @@
-"""A partition can lose its rows without a trigger, and their files get an undo window all the same."""
+"""A partition can lose its rows without a trigger, so the database says which files may have had one."""
 
 import pytest
 
@@ -18,29 +18,34 @@ async def place(server):
         yield place
 
 
+async def decide_recent(place):
+    (decision,) = await place.rows.decide([[A]], place.tables, lambda: True, recent={A})
+    return decision.answer.value
+
+
 @pytest.mark.parametrize("loss", ["TRUNCATE p1", "DROP TABLE p1; CREATE TABLE p1 PARTITION OF photos DEFAULT"])
 async def test_rows_of_a_lost_partition_can_be_put_back(place, loss):
     await place.insert(A)
     await place.database.owner.execute(loss)
-    assert await place.answers(A) == ["held"]
-    assert await place.entries() == [A]
-    await place.insert(A)
-    await place.rows.age(place.rows.declaration.undo_window_ms)
-    assert await place.take() == []
-
-
-async def test_file_goes_after_one_undo_window(place):
-    assert await place.answers(A) == ["held"]
-    assert await place.take() == []
-    await place.rows.age(place.rows.declaration.undo_window_ms)
-    await place.rows.remove(await place.take())
-    (decision,) = await place.rows.decide([[A]], place.tables, lambda: True, dropped={A})
-    assert decision.answer.value == "free"
+    (asked,) = await place.rows.ask([[A]], place.tables)
+    assert asked.may_have_lost_row
+    assert await decide_recent(place) == "busy"
     assert await place.entries() == []
+    await place.insert(A)
+    assert await decide_recent(place) == "held"
+
+
+async def test_file_that_has_waited_goes(place):
+    assert await place.answers(A) == ["free"]
+
+
+async def test_nothing_waits_without_a_partitioned_table(server):
+    async with open_place(server) as place:
+        assert await decide_recent(place) == "free"
 
 
 async def test_draft_goes_at_once_even_if_its_deletion_is_tried_again(place):
     await place.insert(A, state="pending")
-    assert await place.answers(A) == ["free"]
-    assert await place.answers(A) == ["free"]
+    assert await decide_recent(place) == "free"
+    assert await decide_recent(place) == "free"
     assert await place.entries() == []

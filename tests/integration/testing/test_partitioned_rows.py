@@ -21,7 +21,7 @@ def test_file_in_its_grace_outlasts_its_partition_by_the_undo_window(cluster, mo
             database.run("INSERT INTO photos VALUES ($1, 'saved')", photo.key)
         database.run("TRUNCATE p1", role=OWNER)
         cluster.advance("2d")
-        cluster.advance("4d")
+        cluster.advance("143h")
         assert cluster.cleanups == []
-        cluster.advance("4d")
+        cluster.advance("1h")
         assert [each.parameters for each in cluster.cleanups] == [{"bucket": "media", "key": photo.key}]

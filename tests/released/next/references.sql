@@ -909,7 +909,7 @@ ALTER TABLE "public"."avatars" ENABLE ALWAYS TRIGGER garbagetruck_photos_avatars
 IF EXISTS (SELECT FROM pg_roles WHERE rolname = 'cleaner'::name) THEN
     GRANT USAGE ON SCHEMA garbagetruck TO "cleaner";
     GRANT USAGE ON SEQUENCE garbagetruck.counter TO "cleaner";
-    GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.dropped TO "cleaner";
+    GRANT SELECT, UPDATE, DELETE ON garbagetruck.dropped TO "cleaner";
     GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.tombstones TO "cleaner";
     GRANT SELECT, INSERT, UPDATE, DELETE ON garbagetruck.excesses TO "cleaner";
     GRANT SELECT, DELETE ON garbagetruck.held TO "cleaner";

@@ -172,6 +172,10 @@ class FakeLedger(Ledger):
         return None
 
     @override
+    def grace_ends_ms(self, resource: Resource) -> int:
+        return resource.orphaned_ms + resource.grace_ms
+
+    @override
     def orphaned_for_ms(self, resource: Resource) -> int:
         return 0
 

@@ -118,11 +118,6 @@ class Batch:
         sql = f"SELECT FROM pg_catalog.pg_partitioned_table WHERE partrelid IN ({names})"
         return count_changed(await self._connection.execute(sql)) > 0
 
-    async def write_entries(self, values: Collection[str]) -> None:
-        await self._run(
-            f"INSERT INTO {DROPPED} (place, value) SELECT {self._place}, gt_value FROM {self._select(values)}"
-        )
-
     async def write_tombstones(self, values: Collection[str]) -> None:
         await self._run(
             f"""INSERT INTO {TOMBSTONES} (place, value)

@@ -77,13 +77,13 @@ class SqlRowDatabase:
         return answers
 
     async def decide(
-        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool], dropped: Collection[str] = ()
+        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool], recent: Collection[str] = ()
     ) -> Sequence[Decision]:
         committed: list[Decision] = []
         try:
             for part in decisions.split(files):
                 async with self._deciding, self._transactions.begin(tables) as transaction:
-                    decided = await Question(transaction, self._declaration, part).decide(dropped)
+                    decided = await Question(transaction, self._declaration, part).decide(recent)
                     _check_may_commit(may_commit)
                 committed += decided
         except RowsUnknownError as error:

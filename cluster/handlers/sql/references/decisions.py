@@ -7,12 +7,13 @@
 4. It writes the tombstones, which the writers that waited will find, and removes the marks.
 
 A partition can be truncated or dropped without any trigger, and nothing shows afterwards which rows it had. So if a
-table is partitioned, a file of which step 2 finds no trace first gets an entry, as if a row had just dropped it.
+table is partitioned, a file of which step 2 finds no trace may have lost its row, and the caller may let it wait.
 """
 
 import asyncio
 import random
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from garbagetruck.base.references import Declaration, Holding
@@ -28,8 +29,8 @@ GROUP_DELETION_MS_MAX = 500
 DELETING_S_MAX = 1.0
 """The time after which no further deletion of pending rows is begun. The files that are left are BUSY."""
 ROW_REMAINS = "a trigger or a rule keeps the row, or writes its value again"
-MAY_BE_LOST = "its row may have gone with a partition, so the file stays for the undo window"
 _NO_TRACE = Decision(Answer.FREE, Holding())
+_MAY_BE_LOST = Decision(Answer.FREE, Holding(), may_have_lost_row=True)
 _LOCK_NOT_AVAILABLE = "55P03"
 
 
@@ -80,11 +81,16 @@ class Question:
         await self._batch.bind()
         busy = await self._batch.try_locks()
         found = await self._batch.look(self._batch.values)
-        return [_answer(file.combine(found), is_busy=not busy.isdisjoint(file.spellings)) for file in self._files]
+        answers = [_answer(file.combine(found), is_busy=not busy.isdisjoint(file.spellings)) for file in self._files]
+        if _NO_TRACE in answers and await self._batch.has_partitions():
+            return [_MAY_BE_LOST if each == _NO_TRACE else each for each in answers]
+        return answers
 
-    async def decide(self, dropped: Collection[str]) -> list[Decision]:
+    async def decide(self, recent: Collection[str]) -> list[Decision]:
         decisions = dict(zip(self._files, await self.ask(), strict=True))
-        decisions |= await self._begin_undo_windows(decisions, dropped)
+        for file, decision in decisions.items():
+            if decision.may_have_lost_row and any(value in recent for value in file.values):
+                decisions[file] = replace(decision, answer=Answer.BUSY)
         free = [file for file, decision in decisions.items() if decision.answer is Answer.FREE]
         cleared = [file for file in free if not decisions[file].holding.pending_columns]
         pending = [file for file in free if decisions[file].holding.pending_columns]
@@ -98,21 +104,6 @@ class Question:
             await self._batch.remove_marks(values)
             await self._batch.finish_taken_entries(values)
         return [decisions[file] for file in self._files]
-
-    async def _begin_undo_windows(
-        self, decisions: Mapping[_File, Decision], dropped: Collection[str]
-    ) -> dict[_File, Decision]:
-        """Write entries for the files whose rows may have gone with a partition, and return their new decisions."""
-        unknown = [
-            file
-            for file, decision in decisions.items()
-            if decision == _NO_TRACE and not all(value in dropped for value in file.values)
-        ]
-        if not unknown or not await self._batch.has_partitions():
-            return {}
-        await self._batch.write_entries(_list_values(unknown))
-        found = await self._batch.look(_list_spellings(unknown))
-        return {file: Decision(Answer.HELD, file.combine(found), MAY_BE_LOST) for file in unknown}
 
     async def _delete_pending_rows(self, files: Sequence[_File], cleared: Sequence[_File]) -> dict[_File, str]:
         """Delete the pending rows of `files`, and return those for which that failed or was not tried, with the reason.

@@ -26,7 +26,7 @@ _NEW_ID = f"""pg_catalog.nextval('{COUNTER}')
 """An id is the time and a count. Logical replication copies no sequence, so a count alone would repeat a copied id."""
 
 CLEANER_RIGHTS = {
-    DROPPED: ("SELECT", "INSERT", "UPDATE", "DELETE"),
+    DROPPED: ("SELECT", "UPDATE", "DELETE"),
     TOMBSTONES: ("SELECT", "INSERT", "UPDATE", "DELETE"),
     EXCESSES: ("SELECT", "INSERT", "UPDATE", "DELETE"),
     HELD: ("SELECT", "DELETE"),

@@ -46,6 +46,7 @@ class MemoryRows:
         """The values of the entries whose undo window is over."""
         self.awaiting_approval = []
         self.tables = "first"
+        self.is_partitioned = False
         self.before = {}
         self.calls = []
 
@@ -63,7 +64,11 @@ class MemoryRows:
             return Decision(Answer.HELD, Holding(columns=("photos.key",)))
         if self.rows.intersection(each.replace(" ", "+") for each in values):
             return Decision(Answer.HELD, Holding(columns=("photos.key",), is_inexact=True))
-        return Decision(Answer.BUSY if self.locked.intersection(values) else Answer.FREE, Holding())
+        if self.locked.intersection(values):
+            return Decision(Answer.BUSY, Holding())
+        if self.is_partitioned and not self.tombstones.intersection(values):
+            return Decision(Answer.FREE, Holding(), may_have_lost_row=True)
+        return Decision(Answer.FREE, Holding())
 
     async def identify_tables(self):
         await self._begin("identify_tables")
@@ -84,9 +89,12 @@ class MemoryRows:
         await self._begin("ask", files)
         return [self._answer(each, tables) for each in files]
 
-    async def decide(self, files, tables, may_commit, dropped):
+    async def decide(self, files, tables, may_commit, recent):
         await self._begin("decide", files)
         decisions = [self._answer(each, tables) for each in files]
+        for at, values in enumerate(files):
+            if decisions[at].may_have_lost_row and set(recent).intersection(values):
+                decisions[at] = Decision(Answer.BUSY, Holding(), may_have_lost_row=True)
         if not may_commit():
             raise RowsUnknownError("nothing was committed")
         for values, decision in zip(files, decisions, strict=True):
