@@ -472,11 +472,13 @@ def postpone(state: State, operation: PostponeCleanup, resource: Resource) -> Cl
     )
     if operation.is_timed:
         state.answers.put(resource.key, replace(state.answers[resource.key], is_timed=True))
+    if operation.is_undo_window:
+        state.answers.put(resource.key, replace(state.answers[resource.key], is_undo_window=True))
     if operation.is_locked:
         state.answers.put(resource.key, replace(state.answers[resource.key], is_locked=True))
         due_ms = max(due_ms, state.clock_ms + len(state.answers.locked) * PAUSE_MS_PER_LOCK)
     # Like a grace, an undo window makes no cleanup late.
-    transitions.postpone(state, resource, due_ms, is_grace=sentences.is_wait_for_lost_row(state.answers[resource.key]))
+    transitions.postpone(state, resource, due_ms, is_grace=operation.is_undo_window)
     if is_first_answer:  # record only the first response, because the handler may repeat it for years
         state.emit_and_store_resource_event(EventType.CLEANUP_POSTPONED, resource, sentences.from_operation(because))
     return CleanupReported(ResourceState.DUE, due_ms)

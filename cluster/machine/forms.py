@@ -146,6 +146,7 @@ FORMS = (
     Form(81, 7, op.PostponeCleanup, "again_in_ms"),
     Form(131, 11, op.PostponeCleanup, "is_locked"),
     Form(152, 12, op.PostponeCleanup, "is_timed"),
+    Form(168, 13, op.PostponeCleanup, "is_undo_window"),
     Form(85, 8, op.KeepCleanup, "because"),
     Form(162, 13, op.KeepCleanup, "is_referenced"),
     Form(150, 12, op.NoteAbsentHost, "is_absent"),

@@ -1127,6 +1127,8 @@ class HandlerAnswer(Record, frozen=True):
 
     Added in feature level 12 (a version of the cluster's data format).
     """
+    is_undo_window: bool = False
+    """True if the wait is an undo window: see `PostponeCleanup.is_undo_window`. Added in feature level 13."""
 
 
 BatchCounts = tuple[int, ...]

@@ -518,6 +518,8 @@ class PostponeCleanup(Entry, frozen=True):
     """The retry delay that the store requested, or 0 for none. It is capped at `AGAIN_MS_MAX`."""
     is_locked: bool = False
     is_timed: bool = False
+    is_undo_window: bool = False
+    """True if the cleanup waits for the undo window of a row that may be gone without a trace. Set with `is_timed`."""
 
 
 class KeepCleanup(Entry, frozen=True):

@@ -20,7 +20,6 @@ from garbagetruck.cluster.machine.model import (
     EndReason,
     Event,
     EventType,
-    HandlerAnswer,
 )
 
 Sentence = NewType("Sentence", str)
@@ -406,11 +405,6 @@ MADE_AGAIN = "it may have been made again since the backup that was restored"
 """The prefix of an attempt's error when a restored resource's target may have been recreated since the backup."""
 FOLDER_IN_PLACE = "no folder or prefix in or around"
 """The prefix of an attempt's error when rows may refer to files in the cleanup's target."""
-MAY_HAVE_LOST_ROW = (
-    "no row refers to the file, but its row may have gone with a partition, so it stays until one `undo_window` after"
-    " its grace; `cleanup now` ends this wait"
-)
-"""The reason of a postponement in a place with a partitioned table."""
 _WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
 
 
@@ -433,11 +427,6 @@ def is_recreated_error(error: str) -> bool:
 def is_folder_in_place_error(error: str) -> bool:
     """Return True if an attempt failed because its target is a folder in or around a place. No retry can succeed."""
     return error.startswith(FOLDER_IN_PLACE)
-
-
-def is_wait_for_lost_row(answer: HandlerAnswer | None) -> bool:
-    """Return True if a cleanup waits for an undo window, because its file's row may have gone with a partition."""
-    return answer is not None and answer.is_timed and answer.because == MAY_HAVE_LOST_ROW
 
 
 def format_event_detail(event: Event) -> str:

@@ -10,7 +10,7 @@ order. It does not count if another holder's lease has expired, because that oth
 from msgspec.structs import replace
 
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.machine import sentences, transitions
+from garbagetruck.cluster.machine import transitions
 from garbagetruck.cluster.machine.model import Cause, Lease, Resource
 from garbagetruck.cluster.machine.state import State
 
@@ -57,7 +57,7 @@ def _may_wait_for_rows(state: State, orphan: Resource) -> bool:
     """Return True if a postponed orphan is in a place, and its postponement did not come from a check for writes."""
     is_in_place = any(state.places.find_around(each.target) for each in orphan.cleanups)
     answer = state.answers[orphan.key]
-    return is_in_place and (not answer.is_timed or sentences.is_wait_for_lost_row(answer))
+    return is_in_place and (not answer.is_timed or answer.is_undo_window)
 
 
 def required_unchanged_ms(state: State, resource: Resource) -> int | None:

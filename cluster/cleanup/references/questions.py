@@ -26,10 +26,14 @@ from garbagetruck.cluster.cleanup.references.rulings import CLEAN, Claimed, Cour
 from garbagetruck.cluster.cleanup.references.watch import QUESTION_S_MAX, Watch, Watches, call_database
 from garbagetruck.cluster.handlers.references import Answer, Decision, RowsUnknownError
 from garbagetruck.cluster.machine.model import Cause, CleanupSpec, Resource
-from garbagetruck.cluster.machine.sentences import FOLDER_IN_PLACE, MAY_HAVE_LOST_ROW
+from garbagetruck.cluster.machine.sentences import FOLDER_IN_PLACE
 
 BUSY = "a transaction that is still open may refer to the file"
 ENTRY_HOLDS = "a row that was deleted or changed holds the file until its undo window ends"
+MAY_HAVE_LOST_ROW = (
+    "no row refers to the file, but its row may have gone with a partition, so it stays until one `undo_window` after"
+    " its grace; `cleanup now` ends this wait"
+)
 TAKING_S = 5.0
 """How long after its undo window an entry usually still holds its file, because the handover has not taken it yet."""
 _WAITS = "rows decide about"
@@ -79,7 +83,7 @@ async def decide(
     ]
     for at, ruling in zip(unasked, await ask([resources[at] for at in unasked], watches, ledger), strict=True):
         # A report cannot say that a wait is intended, so that is left to the next question before a claim.
-        rulings[at] = Ruling(Course.WAIT, ruling.reason) if ruling.is_timed else ruling
+        rulings[at] = Ruling(Course.WAIT, ruling.reason) if ruling.is_undo_window else ruling
     for place in places:
         files = {at: _list_values(place, deleted[at]) for at in _select(resources, rulings, place)}
         files = {at: values for at, values in files.items() if values}
@@ -188,7 +192,7 @@ async def _ask_place(place: Place, resources: Sequence[Resource], watches: Watch
     for at, decision in zip(positions, decisions, strict=True):
         wait_ms = _count_wait_for_lost_row_ms(resources[at], place, ledger)
         if decision.may_have_lost_row and wait_ms:
-            rulings[at] = Ruling(Course.WAIT, MAY_HAVE_LOST_ROW, again_in_s=wait_ms / 1_000, is_timed=True)
+            rulings[at] = Ruling(Course.WAIT, MAY_HAVE_LOST_ROW, again_in_s=wait_ms / 1_000, is_undo_window=True)
         else:
             rulings[at] = _to_ruling(place, decision, if_free)
     return rulings

@@ -50,8 +50,8 @@ class Ruling:
     """With FORGET, if only an entry holds the file: how much longer its undo window lasts."""
     is_inexact: bool = False
     """With FORGET: True if the file is held only under another spelling of its name."""
-    is_timed: bool = False
-    """With WAIT: True if the wait is intended and ends by itself, so that the cleanup is not stuck."""
+    is_undo_window: bool = False
+    """With WAIT: True if the wait is an undo window, which ends by itself, so that the cleanup is not stuck."""
 
     def to_operation(self, resource: Resource) -> KeepCleanup | PostponeCleanup:
         """Return what to propose instead of a claim."""
@@ -59,7 +59,7 @@ class Ruling:
             return replace(build_keep_operation(resource, Keep(self.reason)), is_referenced=True)
         assert self.course is Course.WAIT, self
         postponement = build_postponement(resource, NotYet(self.reason, again_in_s=self.again_in_s))
-        return replace(postponement, is_timed=self.is_timed)
+        return replace(postponement, is_timed=self.is_undo_window, is_undo_window=self.is_undo_window)
 
     def to_report(self, resource: Resource, token: int) -> ReportCleanup:
         """Return the report that ends the claim `token` without a call of the handler."""

@@ -24,7 +24,6 @@ from garbagetruck.cluster.machine.outcomes import (
     TargetKept,
 )
 from garbagetruck.cluster.machine.protections import BRAKE_CHECK_MS
-from garbagetruck.cluster.machine.sentences import MAY_HAVE_LOST_ROW
 from garbagetruck.cluster.machine.standings import Standing
 from tests.support import integrity
 from tests.support.machine_driver import INCARNATION, accepted, file, refused
@@ -418,11 +417,12 @@ def test_i14_a_reader_learns_that_the_restore_lost_its_keep(log):
     assert log.machine.was_keep_lost_in_restore(reader.fencing_token, "no longer on record", ("default", PHOTO))
 
 
-@pytest.mark.parametrize(("because", "is_timed"), [("the database does not answer", False), (MAY_HAVE_LOST_ROW, True)])
-def test_reader_does_not_take_a_wait_for_rows_as_a_wait_for_a_writer(log, because, is_timed):
+@pytest.mark.parametrize("is_undo_window", [False, True])
+def test_reader_does_not_take_a_wait_for_rows_as_a_wait_for_a_writer(log, is_undo_window):
     path = f"photos/{DRAWN}"
     accepted(log.one(log.dropping(path)), DroppedOrphaned)
     log.advance(GRACE_MS + 1)
-    accepted(log.one(replace(log.postponing(path, because), is_timed=is_timed)), CleanupReported)
+    postponement = replace(log.postponing(path), is_timed=is_undo_window, is_undo_window=is_undo_window)
+    accepted(log.one(postponement), CleanupReported)
     log.read(path)
     assert not log.resource(path).quiet_ms

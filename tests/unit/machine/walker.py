@@ -443,9 +443,8 @@ class Walker:
         assert isinstance(asked, ClaimCleanup)
         again_in_ms = self.rng.choice((0, 0, 300, 5_000, 2 * 86_400_000))
         seen = (asked.namespace, asked.resource, asked.generation, asked.revision)
-        return self.or_newer(
-            self.or_newer(PostponeCleanup(*seen, "unpaid", again_in_ms), is_locked=True), is_timed=True
-        )
+        postponement = self.or_newer(PostponeCleanup(*seen, "unpaid", again_in_ms), is_locked=True)
+        return self.or_newer(postponement, is_timed=True, is_undo_window=again_in_ms == 0)
 
     def keep_cleanup(self) -> Operation:
         asked = self.claim()
