@@ -1,8 +1,12 @@
 """The test node's places whose files are held by rows. Their entries and tombstones follow the simulated time.
 
-Tests often share a database, so a cluster forgets the entries of earlier tests, and lifts its tombstones at its end.
+Tests often share a database, so a cluster forgets the entries and marks of earlier tests, and lifts its tombstones at
+its end.
 
-Invariant: a database is changed only by a test that calls `advance`, and only in the places that the test declares.
+Invariants:
+
+- A database is changed only in the places that the test declares.
+- Until a test calls `advance`, only marks are deleted, and only of values that no row has.
 """
 
 import contextlib
@@ -68,6 +72,7 @@ class Rows:
         for each in self._list_declared():
             if (each.handler, each.name) not in self._leftovers:
                 self._leftovers[each.handler, each.name] = await self._find_leftovers(each)
+                await self._forget_earlier_marks(each)
 
     async def forget_earlier_tests(self) -> None:
         for key, entries in self._leftovers.items():
@@ -82,6 +87,12 @@ class Rows:
             with contextlib.suppress(RowsUnavailable, RowsUnknownError):  # the test may have dropped its database
                 database, _ = self._references.get_database_and_files(each.handler, each.name)
                 await call_database(database.lift_tombstones())
+
+    async def _forget_earlier_marks(self, place: PlaceFacts) -> None:
+        """This cannot wait for `advance`: a value that has a mark gets no second one when this test saves it."""
+        with contextlib.suppress(RowsUnavailable, RowsUnknownError):  # the migration may be still to come
+            database, _ = self._references.get_database_and_files(place.handler, place.name)
+            await call_database(database.forget_marks(self._leftovers[place.handler, place.name]))
 
     async def _find_leftovers(self, place: PlaceFacts) -> Sequence[Entry]:
         """Return the present entries, except those with which this test's setup has dropped files of its own."""

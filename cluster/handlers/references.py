@@ -166,6 +166,10 @@ class RowDatabase(Protocol):
         """Delete these entries, and hand over none of their files."""
         ...
 
+    async def forget_marks(self, earlier: Sequence[Entry]) -> None:
+        """Delete the marks of the values that have no row, and no entries but these."""
+        ...
+
     async def lift_tombstones(self) -> None:
         """Delete all tombstones."""
         ...

@@ -9,6 +9,7 @@ from garbagetruck.testing import Cluster
 from tests.support.references import OWNER, PHOTOS, create_database, postgres_server
 
 INSERT = "INSERT INTO photos (key) VALUES ($1)"
+INSERT_DRAFT = "INSERT INTO photos (key, state) VALUES ($1, 'pending')"
 IN_BUCKET = PHOTOS["place"]
 
 
@@ -48,6 +49,15 @@ def create_file(cluster, name):
     file.parent.mkdir(parents=True, exist_ok=True)
     file.touch()
     return file
+
+
+def end_a_lease(cluster, file):
+    with (
+        garbagetruck.connect_sync(cluster.endpoints) as truck,
+        truck.session(ttl="1m") as session,
+        session.lease(str(file), cleanup=f"file:path={file}"),
+    ):
+        pass
 
 
 def test_name_that_one_test_has_deleted_is_free_after_it(cluster, database):
@@ -96,7 +106,43 @@ def test_row_that_the_setup_has_deleted_holds_its_leased_object(cluster, databas
         assert len(cluster.cleanups) == 1
 
 
-def test_database_is_not_changed_without_an_advance(cluster, database):
+def save_in_an_earlier_test(cluster, database):
+    with cluster:
+        declare(cluster, "photos/")
+        database.run(INSERT, "photos/a")
+    database.run("DELETE FROM photos")
+
+
+def test_draft_goes_although_an_earlier_test_has_saved_its_name(cluster, database):
+    save_in_an_earlier_test(cluster, database)
+    with cluster:
+        declare(cluster, "photos/")
+        file = create_file(cluster, "a")
+        database.run(INSERT_DRAFT, "photos/a")
+        end_a_lease(cluster, file)
+        cluster.advance("30d")
+        assert not file.exists()
+
+
+@pytest.mark.parametrize("declares_first", [True, False])
+@pytest.mark.parametrize("is_inserted_again", [True, False])
+def test_file_that_this_test_has_saved_stays_as_a_draft(cluster, database, declares_first, is_inserted_again):
+    save_in_an_earlier_test(cluster, database)
+    with cluster:
+        if declares_first:
+            declare(cluster, "photos/")
+        file = create_file(cluster, "a")
+        database.run(INSERT, "photos/a")
+        database.run("DELETE FROM photos" if is_inserted_again else "UPDATE photos SET state = 'pending'")
+        declare(cluster, "photos/")
+        if is_inserted_again:
+            database.run(INSERT_DRAFT, "photos/a")
+        end_a_lease(cluster, file)
+        cluster.advance("30d")
+        assert file.exists()
+
+
+def test_entries_and_tombstones_are_not_changed_without_an_advance(cluster, database):
     drop(database, "photos/a")
     database.run("INSERT INTO garbagetruck.tombstones (place, value) VALUES ('photos', 'photos/b')", role=OWNER)
     with cluster:

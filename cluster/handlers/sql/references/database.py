@@ -148,6 +148,10 @@ class SqlRowDatabase:
         async with self._transactions.begin() as transaction:
             await leftovers.forget_entries(transaction.connection, self._declaration, entries)
 
+    async def forget_marks(self, earlier: Sequence[Entry]) -> None:
+        async with self._transactions.begin() as transaction:
+            await leftovers.forget_marks(transaction.connection, self._declaration, earlier)
+
     async def lift_tombstones(self) -> None:
         async with self._transactions.begin() as transaction:
             await leftovers.lift_tombstones(transaction.connection, self._declaration)
