@@ -39,7 +39,7 @@ from garbagetruck.base.waits import (
     Wait,
     format_keep_all_pipeline,
 )
-from garbagetruck.cluster.machine import reused_roots, sentences
+from garbagetruck.cluster.machine import reused_roots, sentences, stopgaps
 from garbagetruck.cluster.machine.brake_scopes import FLEET
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
@@ -411,7 +411,10 @@ def _build_pause_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
     yield from _build_restore_wait_notices(machine, clock_ms)
     for each in machine.namespaces():
         if each.paused:
-            text = f"cleanups are paused in namespace {each.name}: {each.pause_reason or 'no reason given'}"
+            reason = each.pause_reason or "no reason given"
+            if stopgaps.is_pause_for_place(reason):  # its stored advice may be out of date
+                reason = "a node paused them to protect a declared place during an upgrade"
+            text = f"cleanups are paused in namespace {each.name}: {reason}"
             yield Notice(
                 Wait.PAUSED, text, _command(LIST, "-n", each.name), _command(RESUME, "-n", each.name), each.name
             )

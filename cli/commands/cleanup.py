@@ -22,7 +22,7 @@ from garbagetruck.base.moments import Moment
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.references import PlacePreview
-from garbagetruck.base.waits import END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
+from garbagetruck.base.waits import DO_NOT_RESUME, END_WAIT_RISK, IN_USE_RISK, ROUTINE, Wait
 from garbagetruck.cli.arguments.cleanups import (
     cleanups_blocked_by_keep,
     get_record_cleanups,
@@ -438,10 +438,13 @@ def resume(
     """End a pause, or release a brake.
 
     With -A it lifts every cluster-wide pause, including one that a restore or a fault caused, so read `status` first.
-    With --end-wait it lifts no pause. It asks for confirmation with -A, --release-brake or --end-wait.
+    With --end-wait it lifts no pause. It asks for confirmation with -A, --release-brake or --end-wait, and for a
+    pause that protects a place during an upgrade.
     """
     if end_wait and release_brake:
         raise typer.BadParameter("cannot be combined with --release-brake", param_hint="--end-wait")
+    if not (end_wait or all_namespaces):
+        _confirm_ending_pause_for_place(invocation)
     if end_wait:
         _confirm_ending_restore_wait(invocation, everywhere=all_namespaces)
     elif release_brake:
@@ -473,6 +476,19 @@ def resume(
     print_result(invocation.output, fields, "namespace", sentence)
     for each in left:
         print_note(f"- {printable(each.description)}")
+
+
+def _confirm_ending_pause_for_place(invocation: Invocation) -> None:
+    """Warn and ask for confirmation if the namespace's pause protects a place that is not recorded yet."""
+
+    async def is_pause_needed(truck: Truck) -> bool:
+        with suppress(Refused):  # the command itself reports a missing permission
+            notices = (await truck.status()).cleanup.held_back
+            return any(each.namespace == invocation.namespace and DO_NOT_RESUME in each.description for each in notices)
+        return False
+
+    if run_with_client(invocation, is_pause_needed):
+        invocation.confirm_or_warn(f"The pause of {invocation.namespace} protects a declared place; {DO_NOT_RESUME}.")
 
 
 def _confirm_ending_restore_wait(invocation: Invocation, *, everywhere: bool) -> None:

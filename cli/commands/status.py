@@ -16,7 +16,7 @@ from garbagetruck.base.printing import format_bytes, printable
 from garbagetruck.base.quorum import compute_quorum
 from garbagetruck.base.space import Space, merge_space_reports
 from garbagetruck.base.units import MIB, MINUTE_MS
-from garbagetruck.base.waits import Wait, format_keep_all_pipeline
+from garbagetruck.base.waits import DO_NOT_RESUME, Wait, format_keep_all_pipeline
 from garbagetruck.cli.arguments.flags import Invocation, Output, command, filter_option
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.exits import Exit
@@ -129,6 +129,8 @@ def _complete_notice_commands(notice: shapes.Fields, invocation: Invocation) -> 
     """Add the current endpoints, credentials and namespace to the commands of a notice, in place."""
     there = replace(invocation, namespace=notice["namespace"] or invocation.namespace)
     notice["description"] = notice["description"] or ""
+    if DO_NOT_RESUME in notice["description"]:
+        notice["go_on"] = None  # a node of version 0.7 advises resuming every pause
     for key in ("look", "go_on"):
         if notice[key]:
             notice[key] = format_words(complete_words(there, decode_words(notice[key])))

@@ -15,7 +15,7 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.expiry_warnings import expiry_warnings
 from garbagetruck.cluster.api.place_report import PlaceReport
 from garbagetruck.cluster.api.restarts import restart_warnings
-from garbagetruck.cluster.api.stopgaps import list_leftovers
+from garbagetruck.cluster.api.stopgaps import list_leftovers, withhold_resumes
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.gateway import ReadView
@@ -82,11 +82,10 @@ def cluster_status(
     add_counts_and_limits(status, view.machine, view.clock_ms)
     for_places = [*(each.to_notice() for each in of_places if each.holds_back), *leftovers]
     add_notices(status.cleanup, view, statuses.get(header.leader_id), report, for_places, call.rights.effective_grant)
+    withhold_resumes(status.cleanup.held_back, view.machine, statuses)
     status.cleanup.unknown_handlers.extend(unknown_handlers(statuses.values()))
-    add_removed_bytes(
-        status.cleanup,
-        (each for each in view.machine.removed_bytes_by_handler() if call.rights.may_see(each.namespace)),
-    )
+    removed = (each for each in view.machine.removed_bytes_by_handler() if call.rights.may_see(each.namespace))
+    add_removed_bytes(status.cleanup, removed)
     # The warnings from here on do not make the cluster unhealthy.
     warnings.extend(expiry_warnings(statuses.values(), call.node.access.wall_ms()))
     restarts = list(restart_warnings(statuses, call.node.access.wall_ms()))

@@ -4,17 +4,18 @@ Only a node that declares the place ends them. No node removes them for a declar
 a mistake, and rows may still refer to the files.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from garbagetruck.base.commands import PROGRAM, encode_words, format_inline
 from garbagetruck.base.durations import format_duration
-from garbagetruck.base.waits import Wait
+from garbagetruck.base.waits import DO_NOT_RESUME, Wait
 from garbagetruck.cluster.machine import stopgaps
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import MemberRecord, Namespace, ResourceState
 from garbagetruck.cluster.machine.queries import SCANNED_ROWS_MAX
 from garbagetruck.cluster.notices import Notice
 from garbagetruck.cluster.status import NodeStatus
+from garbagetruck.v1 import cluster_pb2
 
 PAGES_MAX = 5
 """How many pages of the oldest orphans are searched for holds. A hold that never ends becomes one of the oldest."""
@@ -35,6 +36,31 @@ def describe_risks(machine: Machine, declaring: Sequence[str]) -> str:
     return text
 
 
+def withhold_resumes(
+    notices: Iterable[cluster_pb2.CleanupNotice], machine: Machine, statuses: Mapping[str, NodeStatus]
+) -> None:
+    """Replace the advice to end a pause that a place still needs. Releasing a namespace's brake ends its pause, too."""
+    needed = _find_needed_pauses(machine, statuses)
+    for each in notices:
+        if each.namespace in needed and each.kind in (Wait.PAUSED, Wait.BRAKE) and each.go_on:
+            each.description += f"; {DO_NOT_RESUME}"
+            each.go_on = ""
+
+
+def _find_needed_pauses(machine: Machine, statuses: Mapping[str, NodeStatus]) -> set[str]:
+    """Return the namespaces whose pause protects a place that is not recorded, whoever has paused them."""
+    paused = [each for each in machine.namespaces() if each.paused]
+    for_place = {each.name for each in paused if stopgaps.is_pause_for_place(each.pause_reason)}
+    short = {each.name for each in paused if stopgaps.has_short_grace(each)}
+    is_waiting = any(
+        each.is_declared and not each.is_recorded for status in statuses.values() for each in status.places
+    )
+    if machine.features.references:
+        return for_place & short if is_waiting else set()
+    # If no node that answered declares the place, nobody places holds, and no grace is long enough.
+    return short if is_waiting else for_place
+
+
 def list_leftovers(
     machine: Machine, members: Sequence[MemberRecord], statuses: Mapping[str, NodeStatus]
 ) -> list[Notice]:
@@ -42,7 +68,9 @@ def list_leftovers(
     targets = {place.target for status in statuses.values() for place in status.places if place.is_declared}
     everybody_answered = all(each.id in statuses for each in members)
     paused = (each for each in machine.namespaces() if stopgaps.is_pause_for_place(each.pause_reason))
-    found = [_build_pause_notice(each) for each in paused if not (targets and stopgaps.has_own_pause(each))]
+    lasting = (each for each in paused if not (targets and stopgaps.has_own_pause(each)))
+    needed = _find_needed_pauses(machine, statuses)
+    found = [_build_pause_notice(each, is_needed=each.name in needed) for each in lasting]
     if machine.summary().held and "" not in targets:  # a place whose target is unknown may be the place of any hold
         served = set(map(stopgaps.name_hold, targets))
         left = sorted({each for each in _find_holds(machine) if each[1] not in served})
@@ -63,16 +91,19 @@ def _find_holds(machine: Machine) -> Iterator[tuple[str, str]]:
             return
 
 
-def _build_pause_notice(namespace: Namespace) -> Notice:
+def _build_pause_notice(namespace: Namespace, *, is_needed: bool) -> Notice:
     resume = ("cleanup", "resume", "-n", namespace.name)
     why = "no node that answered declares a place"
     if not stopgaps.has_own_pause(namespace):
         why = "the namespace has changed since, so an operator may want the pause, too"
     text = (
         f"namespace {namespace.name} was paused for a place during an upgrade, and that does not end by itself, because"
-        f" {why}; once the place is recorded or no longer needed, run {format_inline(*resume)}"
+        f" {why}; "
     )
     look = encode_words((PROGRAM, "handler", "list"))
+    if is_needed:
+        return Notice(Wait.PAUSED, text + DO_NOT_RESUME, look, namespace=namespace.name)
+    text += f"if it is no longer needed, run {format_inline(*resume)}"
     return Notice(Wait.PAUSED, text, look, encode_words((PROGRAM, *resume)), namespace.name)
 
 

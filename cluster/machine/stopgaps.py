@@ -13,6 +13,7 @@ import hashlib
 
 from msgspec.structs import replace
 
+from garbagetruck.base.waits import DO_NOT_RESUME
 from garbagetruck.cluster.machine import sentences
 from garbagetruck.cluster.machine.model import EventType, Hold, Namespace
 from garbagetruck.cluster.machine.state import State
@@ -24,10 +25,7 @@ HOLD_REASON = (
     "rows of a database may refer to this file, and the cluster can ask for them only when every member is upgraded;"
     " a node that declares the place then ends this hold, and if none does any more, `status` says what to do"
 )
-_PAUSE_REASON = (
-    "rows can hold the files of a declared place only when every member is upgraded, and until then a grace below 2s"
-    " could let such a file be deleted; the pause ends when the place is recorded, if the namespace still has revision "
-)
+_PAUSE_REASON = f"{DO_NOT_RESUME}; the pause ends when the place is recorded, if the namespace still has revision "
 _RESUME_REASON = "the place is recorded"
 
 

@@ -117,6 +117,15 @@ END_WAIT_RISK = (
     "ending the wait deletes whatever has no lease, even if the restore lost its keep, ticket or timer, and a running"
     " program still needs it"
 )
+DO_NOT_RESUME = (
+    "do not resume before the place is recorded, or files that rows refer to can be deleted: finish the upgrade, or"
+    " first raise the namespace's grace and scratch grace to 2s and have a node running that declares the place"
+)
+"""What is said of a pause that protects a place during an upgrade.
+
+FORMAT: it begins the stored reason of such a pause. The command line looks for it in notices, because a node of version
+0.7 passes that reason on, but advises resuming.
+"""
 
 
 def format_keep_all_pipeline(namespace: str, flags: Words = ()) -> str:

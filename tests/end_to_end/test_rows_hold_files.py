@@ -10,7 +10,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
-from tests.cluster_fixtures.command_line import GARBAGETRUCK
+from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line
 from tests.cluster_fixtures.local import STEADY, LocalCluster, lay_out_one_node
 from tests.cluster_fixtures.ports import free_base_port
 from tests.cluster_fixtures.releases import ROOT, code_of
@@ -103,6 +103,15 @@ def test_up_refuses_a_place_outside_its_roots(tmp_path, handlers):
     assert "is in no root" in " ".join(ran.stderr.split())
 
 
+def check_that_resuming_is_discouraged(run):
+    status, _ = run("status", exits=None)
+    assert "do not resume" in status
+    assert "cleanup resume" not in status
+    for line in ("cleanup resume", "cleanup resume --release-brake"):
+        _, said = run(line, exits=2)
+        assert "finish the upgrade" in " ".join(said.split())
+
+
 @pytest.mark.long
 async def test_i19_leader_of_the_last_release_deletes_no_file_of_a_row(tmp_path, database, handlers, photos):
     (tmp_path / "release").mkdir()
@@ -133,6 +142,8 @@ async def test_i19_leader_of_the_last_release_deletes_no_file_of_a_row(tmp_path,
 
             await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))  # now a hold would race the claim
             await eventually(lambda: has_logged(cluster, "n1", "paused_for_place"))
+            for node_id in ("n1", "n3"):
+                await asyncio.to_thread(check_that_resuming_is_discouraged, Line(cluster, only=node_id))
             hasty = [f"hasty-{number:02}" for number in range(40)]
             for name in hasty:
                 await database.application.execute(INSERT, f"photos/{name}", "saved")

@@ -9,8 +9,8 @@ from garbagetruck.cluster.machine.model import CleanupSpec
 from garbagetruck.cluster.machine.operations import AcquireLease, PauseCleanups, PlaceHold, SetNamespace
 from garbagetruck.cluster.machine.outcomes import Refused
 from garbagetruck.v1 import cluster_pb2
-from tests.unit.api.declared import PHOTOS, TARGET, seeing
-from tests.unit.api.stand import stand
+from tests.unit.api.declared import PHOTOS, TARGET, declare, seeing
+from tests.unit.api.stand import stand, upgrade
 
 UNRECORDED = replace(PHOTOS, is_recorded=False)
 HOLD = stopgaps.name_hold(TARGET)
@@ -28,9 +28,9 @@ def apply(api, operation, *arguments, **fields):
     assert not isinstance(outcome, Refused), outcome
 
 
-def shorten_grace(api):
+def shorten_grace(api, to_ms=0):
     now = api.gateway.machine.namespace("default")
-    apply(api, SetNamespace, "operator", now.limits, now.cleanup, now.brake, scratch_grace_ms=0)
+    apply(api, SetNamespace, "operator", now.limits, now.cleanup, now.brake, scratch_grace_ms=to_ms)
 
 
 def pause(api):
@@ -44,6 +44,52 @@ async def status_of(api):
 
 async def warnings_of(api):
     return "\n".join((await status_of(api)).warnings)
+
+
+async def list_pauses(api):
+    return [each for each in (await status_of(api)).cleanup.held_back if each.kind == "paused"]
+
+
+def test_reason_begins_with_what_to_do():
+    assert stopgaps.describe_pause(2).startswith("do not resume")
+    assert "finish the upgrade" in stopgaps.describe_pause(2)
+
+
+@pytest.mark.parametrize("case", ["own", "changed", "operator's", "declaring node is down"])
+async def test_resuming_is_not_advised_while_the_place_is_unrecorded(mixed, case):
+    if case != "declaring node is down":
+        seeing(mixed, *[UNRECORDED] * 3)
+    shorten_grace(mixed)
+    pause(mixed)
+    if case == "changed":
+        shorten_grace(mixed, to_ms=1)
+    if case == "operator's":
+        apply(mixed, PauseCleanups, "operator", "mine")
+    pauses = await list_pauses(mixed)
+    assert {each.go_on for each in pauses} == {""}
+    assert all("finish the upgrade" in each.description for each in pauses)
+    assert "cleanup resume" not in await warnings_of(mixed)
+
+
+@pytest.mark.parametrize("remedy", ["grace", "upgrade"])
+async def test_resuming_is_advised_once_it_is_safe(mixed, remedy):
+    seeing(mixed, *[UNRECORDED] * 3)
+    pause(mixed)
+    shorten_grace(mixed)
+    if remedy == "grace":
+        shorten_grace(mixed, to_ms=stopgaps.SAFE_GRACE_MS)
+    else:
+        upgrade(mixed)
+        declare(mixed)
+    pauses = await list_pauses(mixed)
+    assert {each.go_on for each in pauses} == {"garbagetruck cleanup resume -n default"}
+    assert not any("do not resume" in each.description for each in pauses)
+
+
+async def test_pause_in_an_old_cluster_without_places_can_be_resumed(mixed):
+    shorten_grace(mixed)
+    apply(mixed, PauseCleanups, "operator", "mine")
+    assert [each.go_on for each in await list_pauses(mixed)] == ["garbagetruck cleanup resume -n default"]
 
 
 async def test_status_says_what_the_holds_do_not_protect(mixed):
