@@ -300,5 +300,6 @@ async def test_config_check_verifies_each_declaration(database):
         "videos": {"place": "/srv/videos", "columns": ["photos.status"]},
     }
     pending, videos = await check()
-    assert pending.startswith('references.photos.pending: column "state" does not exist')
+    assert pending.startswith("references.photos.pending: ")
+    assert 'column "state" does not exist' in pending
     assert videos.startswith("references.videos: the database has not been migrated")

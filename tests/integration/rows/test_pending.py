@@ -166,6 +166,52 @@ async def test_values_that_were_dropped_before_there_was_a_condition_were_held(s
             assert await changed.take() == []
 
 
+@pytest.mark.parametrize(
+    ("earlier", "answer"), [({}, "held"), ({"photos": "state = 'draft'"}, "free")], ids=["added", "changed"]
+)
+async def test_rows_that_a_new_condition_makes_pending_go_on_holding_their_files(server, earlier, answer):
+    async with open_place(server, pending=earlier) as place:
+        await place.insert(A)
+        await place.run(SET_BACK)
+        await place.insert(B, state="draft")
+        place.database.references = {"photos": PHOTOS | {"pending": {"photos": "state <> 'saved'"}}}
+        await place.database.owner.execute(place.database.migration)
+        await place.insert(C, state="pending")
+        await place.database.owner.execute(place.database.migration)
+
+        async with start_handler(place.database) as changed:
+            assert await changed.answers(A, B, C) == ["held", answer, "free"]
+
+
+async def test_a_new_condition_is_refused_while_a_policy_hides_rows_from_the_migration(server):
+    async with open_place(server, pending={}) as place:
+        await place.database.owner.execute("ALTER TABLE photos ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY")
+        place.database.references = {"photos": PHOTOS}
+
+        with pytest.raises(asyncpg.RaiseError, match="row security"):
+            await place.database.owner.execute(place.database.migration)
+
+
+@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize(
+    ("history", "answer"),
+    [
+        ([ADD_SAVED], "held"),
+        ([ADD_SAVED, SET_BACK], "held"),
+        (["INSERT INTO photos (key) VALUES (NULL)"], "held"),
+        ([ADD_DRAFT], "free"),
+    ],
+    ids=["saved", "set back", "saved without a file", "draft"],
+)
+async def test_an_abandoned_edit_deletes_no_row_that_was_saved(place, history, answer, level):
+    for statement in history:
+        await place.run(statement)
+
+    await place.run(f"BEGIN ISOLATION LEVEL {level}; {SET_BACK}, key = '{B}'; COMMIT")
+
+    assert await place.answers(B) == [answer]
+
+
 # -- Changing the condition's columns ----------------------------------------------------------------------------------
 
 
@@ -242,6 +288,61 @@ async def test_the_migration_refuses_a_condition_on_anything_but_its_row(server)
         assert await database.owner.fetchval("SELECT to_regnamespace('garbagetruck')") is None
 
 
+ADD_VIRTUAL = "ALTER TABLE photos ADD is_saved boolean GENERATED ALWAYS AS (state = 'saved')"
+IS_DRAFT = """CREATE OR REPLACE FUNCTION is_draft(text) RETURNS boolean IMMUTABLE STRICT
+    LANGUAGE plpgsql AS $$BEGIN RETURN {helper}($1) = 'pending'; END$$;"""
+WITH_HELPERS = f"""{TABLES} {IS_DRAFT.format(helper="public.low")}
+CREATE FUNCTION low(text) RETURNS text IMMUTABLE LANGUAGE sql AS 'SELECT lower($1)';
+CREATE SCHEMA types;
+CREATE TYPE types.phase AS ENUM ('draft', 'done');
+ALTER TABLE photos ADD phase types.phase DEFAULT 'draft';
+"""
+GRANT_TYPES = "GRANT USAGE ON SCHEMA types TO cleaner;"
+
+
+async def test_a_condition_cannot_read_a_virtual_column(server):
+    tables = f"""{TABLES} {ADD_VIRTUAL} STORED;
+        CREATE FUNCTION is_draft(photos) RETURNS boolean IMMUTABLE LANGUAGE sql AS 'SELECT $1.is_saved IS NOT TRUE'"""
+    async with open_place(server, tables, pending={"photos": "is_saved IS NOT TRUE"}) as place:
+        database = place.database
+        if database.owner.get_server_version().major < 18:
+            pytest.skip("this server has no virtual columns")
+        await database.owner.execute(f"ALTER TABLE photos DROP is_saved; {ADD_VIRTUAL} VIRTUAL")
+
+        with pytest.raises(RowsUnknownError, match=r"is_saved is a virtual.*STORED"):
+            await place.answers(A)
+        with pytest.raises(asyncpg.PostgresError, match="is_saved is a virtual"):
+            await database.owner.execute(database.migration)
+        database.references = {"photos": PHOTOS | {"pending": {"photos": "is_draft(photos)"}}}
+        with pytest.raises(asyncpg.PostgresError, match="`pending` condition of photos"):
+            await database.owner.execute(database.migration)
+
+
+@pytest.mark.parametrize(
+    ("condition", "change", "error", "remedy"),
+    [
+        ("phase = 'draft'", "REVOKE USAGE ON SCHEMA types FROM cleaner", "denied for schema types", GRANT_TYPES),
+        ("phase = 'draft'", "ALTER TYPE types.phase RENAME TO stage", 'types.phase" does not exist', None),
+        ("is_draft(state)", IS_DRAFT.format(helper="low"), "low.text. does not", IS_DRAFT.format(helper="public.low")),
+    ],
+    ids=["a closed schema", "a renamed type", "a helper without its schema"],
+)
+async def test_a_function_that_fails_for_every_row_is_a_problem_of_the_place(server, condition, change, error, remedy):
+    async with open_place(server, WITH_HELPERS + GRANT_TYPES, pending={"photos": condition}) as place:
+        owner = place.database.owner
+        await place.run(ADD_DRAFT)
+        await owner.execute(change)
+
+        with pytest.raises(RowsUnknownError, match=f"`pending` condition of .*{error}.*run the migration"):
+            await place.rows.identify_tables()
+        if remedy:
+            with pytest.raises(asyncpg.PostgresError, match="`pending` condition of"):
+                await owner.execute(place.database.migration)
+
+        await owner.execute(remedy or place.database.migration)
+        assert await place.answers(A) == ["free"]
+
+
 async def test_another_condition_than_the_migrated_one_is_a_doubt(server):
     async with application_database(server) as database:
 
@@ -283,11 +384,10 @@ async def test_no_policy_makes_a_row_look_pending_even_if_the_handler_allows_row
         await handler.start()
         try:
             rows = handler.row_databases["photos"]
-            (decision,) = await rows.decide([[A]], await rows.identify_tables(), lambda: True)
+            with pytest.raises(RowsUnknownError, match="row-level security"):
+                await rows.identify_tables()
         finally:
             await handler.stop()
-
-        assert decision.answer.value == "busy"
 
 
 async def test_a_row_for_which_the_condition_raises_stops_only_its_own_file(server):

@@ -4,9 +4,10 @@
 -- again after rebuilding a table, and print it again after changing a declaration.
 --
 -- It locks each table while it checks the rows and builds an index. For a large table, first run the following
--- statements, each in a transaction of its own. They hold no long lock, and the script then reads no rows.
+-- statements, each in a transaction of its own. They hold no long lock, and the script then scans no table.
 -- Leave out CREATE INDEX if an index begins with the column. If the table is partitioned, create an index on
--- each partition instead. After a change of the declaration, first drop the earlier CHECK.
+-- each partition instead. After a change of the declaration, first drop the earlier CHECK. A change of
+-- `pending`, or a shorter `prefix`, makes the script read the rows all the same.
 --
 --     CREATE INDEX CONCURRENTLY garbagetruck_notes_notes_path_ec3c7885_index ON "notes" ("Path");
 --     ALTER TABLE "notes" ADD CONSTRAINT garbagetruck_notes_notes_path_ec3c7885 CHECK (CASE
@@ -90,7 +91,7 @@ IF to_regclass('garbagetruck.places') IS NULL THEN
         columns text[] NOT NULL,
         guards text[] NOT NULL,
         pending text NOT NULL,
-        pending_bodies jsonb NOT NULL DEFAULT '{}',
+        pending_functions jsonb NOT NULL DEFAULT '{}',
         created_in xid8 NOT NULL DEFAULT pg_current_xact_id(),
         blind_truncations bigint NOT NULL DEFAULT 0
     );
@@ -226,7 +227,7 @@ BEGIN
             USING HINT = 'Give the declaration another name. If you have renamed the handler, first run: '
                 || format('UPDATE garbagetruck.places SET handler = %L WHERE name = %L', in_handler, in_place);
     END IF;
-    FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
+    FOR guard IN SELECT jsonb_object_keys(recorded.pending_functions) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I(anyelement)', guard);
     END LOOP;
     FOR guard IN SELECT unnest(recorded.guards || unrecorded) EXCEPT SELECT unnest(kept) LOOP
@@ -352,13 +353,15 @@ BEGIN
 END
 $step$;
 
--- Creates the function that says whether a row is pending, and returns its body.
+-- Creates the function that says whether a row is pending. Returns its body, its condition, and what that needs.
 CREATE FUNCTION garbagetruck.prepare_pending(relation regclass, function_name text, condition text)
-RETURNS text LANGUAGE plpgsql AS $step$
+RETURNS jsonb LANGUAGE plpgsql AS $step$
 DECLARE
     trial pg_constraint;
     resolved text;
     fields text;
+    column_names text[];
+    schema_names text[];
     body text;
 BEGIN
     -- A CHECK resolves the condition's names, and a partial index accepts only an immutable condition.
@@ -367,8 +370,11 @@ BEGIN
         SELECT * INTO trial FROM pg_constraint WHERE conrelid = relation AND conname = 'garbagetruck_trial';
         PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
         resolved := pg_get_expr(trial.conbin, relation);
-        SELECT string_agg(format('gt_row.%1$I AS %1$I', attname), ', ') INTO fields
+        SELECT string_agg(format('gt_row.%1$I AS %1$I', attname), ', '), array_agg(attname) INTO fields, column_names
         FROM pg_attribute WHERE attrelid = relation AND attnum = ANY (trial.conkey);
+        SELECT array_agg(DISTINCT needed.schema) INTO schema_names
+        FROM pg_depend, pg_identify_object(refclassid, refobjid, 0) needed
+        WHERE classid = 'pg_constraint'::regclass AND objid = trial.oid AND needed.schema IS NOT NULL;
         EXECUTE format('CREATE TABLE garbagetruck.trial AS SELECT %s FROM %s gt_row WITH NO DATA', fields, relation);
         EXECUTE format('CREATE INDEX ON garbagetruck.trial ((1)) WHERE %s', resolved);
         RAISE SQLSTATE 'GT000';
@@ -402,7 +408,8 @@ BEGIN
         || 'SET search_path = pg_catalog, pg_temp AS %L', function_name, body);
     -- It runs with its caller's rights, on a row that the caller has read already.
     EXECUTE format('GRANT EXECUTE ON FUNCTION garbagetruck.%I TO PUBLIC', function_name);
-    RETURN body;
+    RETURN jsonb_build_object('body', body, 'condition', resolved,
+        'columns', coalesce(column_names, '{}'), 'schemas', coalesce(schema_names, '{}'));
 END
 $step$;
 
@@ -443,30 +450,34 @@ BEGIN
                 || format('ALTER TABLE %s DROP CONSTRAINT %I', copied.relation, copied.conname);
     END IF;
 END;
-PERFORM garbagetruck.drop_guards('app', 'notes',
-    ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[]);
 -- Follow a change of the declaration.
 DECLARE
     earlier record;
 BEGIN
-    SELECT * INTO earlier FROM garbagetruck.places WHERE name = 'notes';
+    SELECT * INTO earlier FROM garbagetruck.places WHERE name = 'notes' AND handler = 'app';
     IF earlier.prefix <> '' OR earlier.pending <> '{}' THEN
         LOCK TABLE "notes";
+        IF row_security_active('"notes"'::regclass) THEN
+            RAISE 'row security may hide rows of %, which this change must read', '"notes"'::regclass
+                USING HINT = 'Run this SQL as a role with BYPASSRLS, or in one transaction with ALTER TABLE, between '
+                    || 'NO FORCE ROW LEVEL SECURITY and FORCE ROW LEVEL SECURITY.';
+        END IF;
+        IF length(earlier.prefix) > 0
+            AND current_setting('garbagetruck.garbagetruck_notes_notes_path_ec3c7885', true) IS DISTINCT FROM 'rewritten'
+            AND EXISTS (
+                SELECT FROM "notes" gt_row WHERE starts_with(gt_row."Path", earlier.prefix))
+        THEN
+            RAISE '% still has values with the earlier prefix %', 'notes.Path', earlier.prefix
+                USING HINT = 'To rewrite them, follow "Rows with absolute paths" in `garbagetruck docs moving-a-root`. '
+                    || 'Only if these values name the right files with the new `place` and `prefix`, run this first '
+                    || 'in the same transaction: SET LOCAL garbagetruck.garbagetruck_notes_notes_path_ec3c7885 = rewritten';
+        END IF;
     END IF;
     IF earlier.pending <> '{}' THEN
         -- The rows that dropped these values may have held their files.
         INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT place, value FROM garbagetruck.dropped WHERE place = 'notes';
     END IF;
     IF earlier.prefix <> '' AND earlier.location = '/srv/notes/' THEN
-        IF length(earlier.prefix) > 0
-            AND EXISTS (SELECT FROM pg_constraint WHERE conname = 'garbagetruck_notes_notes_path_ec3c7885')
-            AND EXISTS (
-                SELECT FROM "notes" gt_row WHERE starts_with(gt_row."Path", earlier.prefix))
-        THEN
-            RAISE '% still has values with the earlier prefix %', 'notes.Path', earlier.prefix
-                USING HINT = 'In one transaction, drop the CHECK garbagetruck_notes_notes_path_ec3c7885, '
-                    || 'rewrite the values, and run this SQL.';
-        END IF;
         -- The same files have other values now.
         UPDATE garbagetruck.dropped SET value = '' || substr(value, length(earlier.prefix) + 1)
         WHERE place = 'notes' AND starts_with(value, earlier.prefix);
@@ -481,15 +492,24 @@ BEGIN
         -- The place has changed, too. Only the entries stay whose values name the same files as before.
         DELETE FROM garbagetruck.dropped WHERE place = 'notes'
             AND NOT (starts_with(value, '') AND earlier.location = '/srv/notes/' || earlier.prefix);
+        -- A mark too many is safe, so each file gets one for either spelling.
+        INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT place, '' || substr(value, length(earlier.prefix) + 1)
+        FROM garbagetruck.held WHERE place = 'notes' AND starts_with(value, earlier.prefix);
+    END IF;
+    IF earlier.pending <> '{}' THEN
+        -- Rows that have held their files until now go on holding them.
+
     END IF;
 END;
+PERFORM garbagetruck.drop_guards('app', 'notes',
+    ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[]);
 INSERT INTO garbagetruck.places (name, format, handler, location, prefix, exceptions, pending, columns, guards)
 VALUES ('notes', 1, 'app', '/srv/notes/', '', ARRAY[]::text[],
     '{}',
     ARRAY['notes.Path']::text[],
     ARRAY['garbagetruck_notes_notes_path_ec3c7885']::text[])
 ON CONFLICT (name) DO UPDATE SET format = excluded.format, location = excluded.location, prefix = excluded.prefix,
-    pending = excluded.pending, pending_bodies = excluded.pending_bodies,
+    pending = excluded.pending, pending_functions = excluded.pending_functions,
     exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;
 
 DECLARE
@@ -507,39 +527,49 @@ BEGIN
                 || format('ALTER TABLE %s DROP CONSTRAINT %I', copied.relation, copied.conname);
     END IF;
 END;
-PERFORM garbagetruck.drop_guards('app', 'photos',
-    ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[]);
 -- Follow a change of the declaration.
 DECLARE
     earlier record;
 BEGIN
-    SELECT * INTO earlier FROM garbagetruck.places WHERE name = 'photos';
+    SELECT * INTO earlier FROM garbagetruck.places WHERE name = 'photos' AND handler = 'app';
     IF earlier.prefix <> 'photos/' OR earlier.pending <> '{"photos": "state = ''pending''"}' THEN
         LOCK TABLE "photos", "public"."avatars";
+        IF row_security_active('"photos"'::regclass) THEN
+            RAISE 'row security may hide rows of %, which this change must read', '"photos"'::regclass
+                USING HINT = 'Run this SQL as a role with BYPASSRLS, or in one transaction with ALTER TABLE, between '
+                    || 'NO FORCE ROW LEVEL SECURITY and FORCE ROW LEVEL SECURITY.';
+        END IF;
+        IF row_security_active('"public"."avatars"'::regclass) THEN
+            RAISE 'row security may hide rows of %, which this change must read', '"public"."avatars"'::regclass
+                USING HINT = 'Run this SQL as a role with BYPASSRLS, or in one transaction with ALTER TABLE, between '
+                    || 'NO FORCE ROW LEVEL SECURITY and FORCE ROW LEVEL SECURITY.';
+        END IF;
+        IF length(earlier.prefix) > 7
+            AND current_setting('garbagetruck.garbagetruck_photos_photos_key_b2ea50d4', true) IS DISTINCT FROM 'rewritten'
+            AND EXISTS (
+                SELECT FROM "photos" gt_row WHERE starts_with(gt_row."key", earlier.prefix))
+        THEN
+            RAISE '% still has values with the earlier prefix %', 'photos.key', earlier.prefix
+                USING HINT = 'To rewrite them, follow "Rows with absolute paths" in `garbagetruck docs moving-a-root`. '
+                    || 'Only if these values name the right files with the new `place` and `prefix`, run this first '
+                    || 'in the same transaction: SET LOCAL garbagetruck.garbagetruck_photos_photos_key_b2ea50d4 = rewritten';
+        END IF;
+        IF length(earlier.prefix) > 7
+            AND current_setting('garbagetruck.garbagetruck_photos_avatars_key_43c37b31', true) IS DISTINCT FROM 'rewritten'
+            AND EXISTS (
+                SELECT FROM "public"."avatars" gt_row WHERE starts_with(gt_row."key", earlier.prefix))
+        THEN
+            RAISE '% still has values with the earlier prefix %', 'public.avatars.key', earlier.prefix
+                USING HINT = 'To rewrite them, follow "Rows with absolute paths" in `garbagetruck docs moving-a-root`. '
+                    || 'Only if these values name the right files with the new `place` and `prefix`, run this first '
+                    || 'in the same transaction: SET LOCAL garbagetruck.garbagetruck_photos_avatars_key_43c37b31 = rewritten';
+        END IF;
     END IF;
     IF earlier.pending <> '{"photos": "state = ''pending''"}' THEN
         -- The rows that dropped these values may have held their files.
         INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT place, value FROM garbagetruck.dropped WHERE place = 'photos';
     END IF;
     IF earlier.prefix <> 'photos/' AND earlier.location = 's3://media/photos/' THEN
-        IF length(earlier.prefix) > 7
-            AND EXISTS (SELECT FROM pg_constraint WHERE conname = 'garbagetruck_photos_photos_key_b2ea50d4')
-            AND EXISTS (
-                SELECT FROM "photos" gt_row WHERE starts_with(gt_row."key", earlier.prefix))
-        THEN
-            RAISE '% still has values with the earlier prefix %', 'photos.key', earlier.prefix
-                USING HINT = 'In one transaction, drop the CHECK garbagetruck_photos_photos_key_b2ea50d4, '
-                    || 'rewrite the values, and run this SQL.';
-        END IF;
-        IF length(earlier.prefix) > 7
-            AND EXISTS (SELECT FROM pg_constraint WHERE conname = 'garbagetruck_photos_avatars_key_43c37b31')
-            AND EXISTS (
-                SELECT FROM "public"."avatars" gt_row WHERE starts_with(gt_row."key", earlier.prefix))
-        THEN
-            RAISE '% still has values with the earlier prefix %', 'public.avatars.key', earlier.prefix
-                USING HINT = 'In one transaction, drop the CHECK garbagetruck_photos_avatars_key_43c37b31, '
-                    || 'rewrite the values, and run this SQL.';
-        END IF;
         -- The same files have other values now.
         UPDATE garbagetruck.dropped SET value = 'photos/' || substr(value, length(earlier.prefix) + 1)
         WHERE place = 'photos' AND starts_with(value, earlier.prefix);
@@ -554,15 +584,36 @@ BEGIN
         -- The place has changed, too. Only the entries stay whose values name the same files as before.
         DELETE FROM garbagetruck.dropped WHERE place = 'photos'
             AND NOT (starts_with(value, 'photos/') AND earlier.location = 's3://media/' || earlier.prefix);
+        -- A mark too many is safe, so each file gets one for either spelling.
+        INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT place, 'photos/' || substr(value, length(earlier.prefix) + 1)
+        FROM garbagetruck.held WHERE place = 'photos' AND starts_with(value, earlier.prefix);
+    END IF;
+    IF earlier.pending <> '{"photos": "state = ''pending''"}' THEN
+        -- Rows that have held their files until now go on holding them.
+        PERFORM garbagetruck.prepare_pending('"photos"', 'new_pending',
+$pending$
+state = 'pending'
+$pending$);
+        IF to_regprocedure('garbagetruck.garbagetruck_photos_photos_key_b2ea50d4_pending(anyelement)') IS NULL THEN
+            INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT 'photos', gt_row."key"
+            FROM "photos" gt_row WHERE gt_row."key" <> '' AND garbagetruck.new_pending(gt_row.*) IS NOT FALSE;
+        ELSE
+            INSERT INTO garbagetruck.held (place, value) SELECT DISTINCT 'photos', gt_row."key"
+            FROM "photos" gt_row WHERE gt_row."key" <> '' AND garbagetruck.new_pending(gt_row.*) IS NOT FALSE
+                AND garbagetruck.garbagetruck_photos_photos_key_b2ea50d4_pending(gt_row.*) IS NOT TRUE;
+        END IF;
+        DROP FUNCTION garbagetruck.new_pending;
     END IF;
 END;
+PERFORM garbagetruck.drop_guards('app', 'photos',
+    ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[]);
 INSERT INTO garbagetruck.places (name, format, handler, location, prefix, exceptions, pending, columns, guards)
 VALUES ('photos', 1, 'app', 's3://media/photos/', 'photos/', ARRAY['defaults/']::text[],
     '{"photos": "state = ''pending''"}',
     ARRAY['photos.key', 'public.avatars.key']::text[],
     ARRAY['garbagetruck_photos_photos_key_b2ea50d4', 'garbagetruck_photos_avatars_key_43c37b31']::text[])
 ON CONFLICT (name) DO UPDATE SET format = excluded.format, location = excluded.location, prefix = excluded.prefix,
-    pending = excluded.pending, pending_bodies = excluded.pending_bodies,
+    pending = excluded.pending, pending_functions = excluded.pending_functions,
     exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;
 
 -- The column notes.Path -------------------------------------------------------------------------------------------
@@ -755,6 +806,19 @@ BEGIN
                 ELSE NOT EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((old_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = old_value AND gt_mark.place = 'photos' OFFSET 0) END;
         END IF;
     END IF;
+
+    -- An abandoned edit must not delete a row that was saved.
+    IF TG_OP = 'UPDATE' AND old_value IS DISTINCT FROM new_value AND starts_with(new_value, 'photos/') AND NOT starts_with(new_value, 'defaults/') THEN
+        IF garbagetruck.garbagetruck_photos_photos_key_b2ea50d4_pending(NEW) IS NOT FALSE THEN
+            IF garbagetruck.garbagetruck_photos_photos_key_b2ea50d4_pending(OLD) IS NOT TRUE
+                OR EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((old_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = old_value AND gt_mark.place = 'photos' OFFSET 0) THEN
+                -- Under SERIALIZABLE, looking for a mark could make writers of different rows fail.
+                INSERT INTO garbagetruck.held (place, value) SELECT 'photos', new_value
+                WHERE CASE current_setting('transaction_isolation') WHEN 'serializable' THEN true
+                    ELSE NOT EXISTS (SELECT FROM garbagetruck.held gt_mark WHERE pg_catalog.hashtextextended(gt_mark.value, 0) = pg_catalog.hashtextextended((new_value) COLLATE pg_catalog."C", 0) AND gt_mark.value = new_value AND gt_mark.place = 'photos' OFFSET 0) END;
+            END IF;
+        END IF;
+    END IF;
     RETURN NULL;
 END
 $function$;
@@ -773,12 +837,47 @@ CASE
 END
 $check$);
 
-UPDATE garbagetruck.places SET pending_bodies = pending_bodies || jsonb_build_object('garbagetruck_photos_photos_key_b2ea50d4_pending',
+UPDATE garbagetruck.places SET pending_functions = pending_functions || jsonb_build_object('garbagetruck_photos_photos_key_b2ea50d4_pending',
     garbagetruck.prepare_pending('"photos"', 'garbagetruck_photos_photos_key_b2ea50d4_pending',
 $pending$
 state = 'pending'
 $pending$))
 WHERE name = 'photos';
+
+DECLARE
+    relation regclass := '"photos"';
+    recorded jsonb := (SELECT pending_functions -> 'garbagetruck_photos_photos_key_b2ea50d4_pending'
+        FROM garbagetruck.places WHERE name = 'photos');
+    virtual_column name;
+    source text;
+BEGIN
+    PERFORM set_config('search_path', 'pg_catalog, pg_temp', true), set_config('enable_seqscan', 'off', true);
+    SELECT attname INTO virtual_column FROM pg_attribute WHERE attrelid = relation AND attgenerated = 'v'
+        AND attname IN (SELECT jsonb_array_elements_text(recorded -> 'columns'));
+    IF FOUND THEN
+        RAISE '% is a virtual generated column, which a trigger cannot read, unlike a STORED one', virtual_column;
+    END IF;
+    EXECUTE format('SELECT (%s) FROM %s gt_fields LIMIT 0', recorded ->> 'condition', relation);
+    -- The names in a function's body are looked up only when it runs.
+    FOREACH source IN ARRAY ARRAY[
+        format('SELECT (NULL::%s).*', relation),
+        format('SELECT * FROM %s WHERE %s IS NOT NULL LIMIT 1', relation, '"key"')
+    ] LOOP
+        BEGIN
+            EXECUTE format('SELECT (%s) FROM (%s) gt_fields', recorded ->> 'condition', source);
+        EXCEPTION
+            WHEN syntax_error_or_access_rule_violation OR invalid_schema_name OR lock_not_available THEN RAISE;
+            WHEN OTHERS THEN NULL;  -- Only the file of this row waits.
+        END;
+    END LOOP;
+    RAISE SQLSTATE 'GT000';
+EXCEPTION
+    WHEN SQLSTATE 'GT000' THEN NULL;  -- This has taken back the settings.
+    WHEN syntax_error_or_access_rule_violation OR invalid_schema_name OR data_exception OR raise_exception THEN
+        RAISE invalid_object_definition USING MESSAGE = format('the `pending` condition of %s cannot be used: %s; %s',
+            'photos', SQLERRM,
+            'correct it, name schemas in its functions, or grant the right; then run the migration that `garbagetruck handler sql app --config FILE` prints');
+END;
 
 DROP TRIGGER IF EXISTS garbagetruck_photos_photos_key_b2ea50d4 ON "photos";
 CREATE TRIGGER garbagetruck_photos_photos_key_b2ea50d4 AFTER INSERT OR UPDATE OR DELETE ON "photos"
@@ -918,6 +1017,19 @@ IF EXISTS (SELECT FROM pg_roles WHERE rolname = 'cleaner'::name) THEN
     PERFORM garbagetruck.grant_right('SELECT', '"photos"', 'cleaner');
     PERFORM garbagetruck.grant_right('DELETE', '"photos"', 'cleaner');
     PERFORM garbagetruck.grant_right('SELECT', '"public"."avatars"', 'cleaner');
+    DECLARE
+    recorded jsonb := (SELECT pending_functions -> 'garbagetruck_photos_photos_key_b2ea50d4_pending'
+        FROM garbagetruck.places WHERE name = 'photos');
+    closed text;
+BEGIN
+    SELECT name INTO closed FROM jsonb_array_elements_text(recorded -> 'schemas') name
+    WHERE NOT has_schema_privilege('cleaner', name::regnamespace, 'USAGE');
+    IF FOUND THEN
+        RAISE 'the `pending` condition of % needs the schema %, which the role % may not use',
+            'photos', closed, 'cleaner'
+            USING HINT = format('First run: GRANT USAGE ON SCHEMA %s TO %I', closed, 'cleaner');
+    END IF;
+END;
 ELSE
     RAISE WARNING 'there is no role %, so GarbageTruck was granted no rights', 'cleaner'
         USING HINT = 'If nodes use this database, create the role, and run this SQL again.';

@@ -46,7 +46,7 @@ BEGIN
             USING HINT = 'Give the declaration another name. If you have renamed the handler, first run: '
                 || format('UPDATE garbagetruck.places SET handler = %L WHERE name = %L', in_handler, in_place);
     END IF;
-    FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
+    FOR guard IN SELECT jsonb_object_keys(recorded.pending_functions) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS garbagetruck.%I(anyelement)', guard);
     END LOOP;
     FOR guard IN SELECT unnest(recorded.guards || unrecorded) EXCEPT SELECT unnest(kept) LOOP

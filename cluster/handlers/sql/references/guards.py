@@ -214,20 +214,37 @@ END"""
         return f"""
 
     IF {self._names_a_file("old_value")} THEN
-        IF {stops_holding} THEN{self._format_mark(indent=12)}
+        IF {stops_holding} THEN{self._format_mark("old_value", indent=12)}
+        END IF;
+    END IF;{self._format_marking_of_edit()}"""
+
+    def _format_marking_of_edit(self) -> str:
+        """Return the part of the body that marks the new value of a pending row that was no draft before."""
+        if not self.pending_function:
+            return ""
+        is_pending = f"{tables.SCHEMA}.{self.pending_function}"
+        was_marked = marks.has_mark(quote_text(self.declaration.name), "old_value")
+        return f"""
+
+    -- An abandoned edit must not delete a row that was saved.
+    IF TG_OP = 'UPDATE' AND old_value IS DISTINCT FROM new_value AND {self._names_a_file("new_value")} THEN
+        IF {is_pending}(NEW) IS NOT FALSE THEN
+            IF {is_pending}(OLD) IS NOT TRUE
+                OR {was_marked} THEN{self._format_mark("new_value", indent=16)}
+            END IF;
         END IF;
     END IF;"""
 
-    def _format_mark(self, *, indent: int) -> str:
-        """Return the lines that mark `old_value`, each after a line break. A place without `pending` has no marks."""
+    def _format_mark(self, value: str, *, indent: int) -> str:
+        """Return the lines that mark a value, each after a line break. A place without `pending` has no marks."""
         if not self.declaration.pending:
             return ""
         place = quote_text(self.declaration.name)
         lines = [
             "-- Under SERIALIZABLE, looking for a mark could make writers of different rows fail.",
-            f"INSERT INTO {tables.HELD} (place, value) SELECT {place}, old_value",
+            f"INSERT INTO {tables.HELD} (place, value) SELECT {place}, {value}",
             "WHERE CASE current_setting('transaction_isolation') WHEN 'serializable' THEN true",
-            f"    ELSE NOT {marks.has_mark(place, 'old_value')} END;",
+            f"    ELSE NOT {marks.has_mark(place, value)} END;",
         ]
         return "".join(f"\n{' ' * indent}{line}" for line in lines)
 
@@ -241,7 +258,7 @@ END"""
         BEGIN
             FOR old_value IN EXECUTE format('SELECT %I::text FROM %s', column_name, TG_RELID::regclass) LOOP
                 IF {self._is_entry("old_value", indent=20)} THEN
-                    INSERT INTO {tables.DROPPED} (place, value) VALUES ({place}, old_value);{self._format_mark(indent=20)}
+                    INSERT INTO {tables.DROPPED} (place, value) VALUES ({place}, old_value);{self._format_mark("old_value", indent=20)}
                 END IF;
             END LOOP;
         EXCEPTION

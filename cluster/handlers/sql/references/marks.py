@@ -3,6 +3,7 @@
 A pending row holds nothing only as long as none of its files has a mark. In a place that has a `pending` condition, a
 trigger marks a value whenever a row stops holding it: the row becomes pending, takes another value, or is deleted. An
 entry cannot serve for this, since it is purged while its file may still exist. A mark lasts until its file is deleted.
+The value that a row takes as it becomes pending is marked too, so that an abandoned edit does not delete the row.
 
 FORMAT: users store this SQL in their migrations.
 
@@ -25,13 +26,15 @@ FUNCTION_SUFFIX = "_pending"
 FUNCTION_SETTINGS = ["search_path=pg_catalog, pg_temp"]
 
 PREPARE_PENDING = f"""\
--- Creates the function that says whether a row is pending, and returns its body.
+-- Creates the function that says whether a row is pending. Returns its body, its condition, and what that needs.
 CREATE FUNCTION {SCHEMA}.prepare_pending(relation regclass, function_name text, condition text)
-RETURNS text LANGUAGE plpgsql AS $step$
+RETURNS jsonb LANGUAGE plpgsql AS $step$
 DECLARE
     trial pg_constraint;
     resolved text;
     fields text;
+    column_names text[];
+    schema_names text[];
     body text;
 BEGIN
     -- A CHECK resolves the condition's names, and a partial index accepts only an immutable condition.
@@ -40,8 +43,11 @@ BEGIN
         SELECT * INTO trial FROM pg_constraint WHERE conrelid = relation AND conname = 'garbagetruck_trial';
         PERFORM set_config('search_path', 'pg_catalog, pg_temp', true);
         resolved := pg_get_expr(trial.conbin, relation);
-        SELECT string_agg(format('gt_row.%1$I AS %1$I', attname), ', ') INTO fields
+        SELECT string_agg(format('gt_row.%1$I AS %1$I', attname), ', '), array_agg(attname) INTO fields, column_names
         FROM pg_attribute WHERE attrelid = relation AND attnum = ANY (trial.conkey);
+        SELECT array_agg(DISTINCT needed.schema) INTO schema_names
+        FROM pg_depend, pg_identify_object(refclassid, refobjid, 0) needed
+        WHERE classid = 'pg_constraint'::regclass AND objid = trial.oid AND needed.schema IS NOT NULL;
         EXECUTE format('CREATE TABLE {SCHEMA}.trial AS SELECT %s FROM %s gt_row WITH NO DATA', fields, relation);
         EXECUTE format('CREATE INDEX ON {SCHEMA}.trial ((1)) WHERE %s', resolved);
         RAISE SQLSTATE 'GT000';
@@ -75,7 +81,8 @@ BEGIN
         || 'SET search_path = pg_catalog, pg_temp AS %L', function_name, body);
     -- It runs with its caller's rights, on a row that the caller has read already.
     EXECUTE format('GRANT EXECUTE ON FUNCTION {SCHEMA}.%I TO PUBLIC', function_name);
-    RETURN body;
+    RETURN jsonb_build_object('body', body, 'condition', resolved,
+        'columns', coalesce(column_names, '{{}}'), 'schemas', coalesce(schema_names, '{{}}'));
 END
 $step$;"""
 

@@ -15,7 +15,7 @@ import textwrap
 from collections.abc import Iterable, Iterator, Sequence
 
 from garbagetruck.base.references import Declaration
-from garbagetruck.cluster.handlers.sql.references import changes, guards, marks, tables
+from garbagetruck.cluster.handlers.sql.references import changes, guards, marks, tables, trials
 from garbagetruck.cluster.handlers.sql.references.guards import FORMAT, NAME_PATTERN, PLACES, Guard, list_guards
 from garbagetruck.cluster.handlers.sql.references.quoting import quote_body, quote_name, quote_table, quote_text
 from garbagetruck.cluster.handlers.sql.references.tables import SCHEMA
@@ -40,7 +40,7 @@ IF to_regclass('{PLACES}') IS NULL THEN
         columns text[] NOT NULL,
         guards text[] NOT NULL,
         pending text NOT NULL,
-        pending_bodies jsonb NOT NULL DEFAULT '{{}}',
+        pending_functions jsonb NOT NULL DEFAULT '{{}}',
         created_in xid8 NOT NULL DEFAULT pg_current_xact_id(),
         blind_truncations bigint NOT NULL DEFAULT 0
     );
@@ -101,7 +101,7 @@ BEGIN
             USING HINT = 'Give the declaration another name. If you have renamed the handler, first run: '
                 || format('UPDATE {PLACES} SET handler = %L WHERE name = %L', in_handler, in_place);
     END IF;
-    FOR guard IN SELECT jsonb_object_keys(recorded.pending_bodies) LOOP
+    FOR guard IN SELECT jsonb_object_keys(recorded.pending_functions) LOOP
         EXECUTE format('DROP FUNCTION IF EXISTS {SCHEMA}.%I(anyelement)', guard);
     END LOOP;
     FOR guard IN SELECT unnest(recorded.guards || unrecorded) EXCEPT SELECT unnest(kept) LOOP
@@ -360,9 +360,10 @@ def _format_introduction(declarations: Sequence[Declaration]) -> list[str]:
         "again after rebuilding a table, and print it again after changing a declaration.",
         "",
         "It locks each table while it checks the rows and builds an index. For a large table, first run the following",
-        "statements, each in a transaction of its own. They hold no long lock, and the script then reads no rows.",
+        "statements, each in a transaction of its own. They hold no long lock, and the script then scans no table.",
         "Leave out CREATE INDEX if an index begins with the column. If the table is partitioned, create an index on",
-        "each partition instead. After a change of the declaration, first drop the earlier CHECK.",
+        "each partition instead. After a change of the declaration, first drop the earlier CHECK. A change of",
+        "`pending`, or a shorter `prefix`, makes the script read the rows all the same.",
     ]
     for guard in _list_all_guards(declarations):
         table = quote_table(guard.column)
@@ -391,16 +392,16 @@ def _format_record(declaration: Declaration) -> str:
     names = _format_array(each.name for each in list_guards(declaration))
     return f"""\
 {changes.format_check_of_copies(declaration)}
+{changes.format_changes(declaration)}
 PERFORM {SCHEMA}.drop_guards({handler}, {name},
     {names});
-{changes.format_changes(declaration)}
 INSERT INTO {PLACES} (name, format, handler, location, prefix, exceptions, pending, columns, guards)
 VALUES ({name}, {FORMAT}, {handler}, {quote_text(declaration.place)}, {prefix}, {_format_array(declaration.exceptions)},
     {quote_text(marks.describe_pending(declaration))},
     {_format_array(each.label for each in declaration.columns)},
     {names})
 ON CONFLICT (name) DO UPDATE SET format = excluded.format, location = excluded.location, prefix = excluded.prefix,
-    pending = excluded.pending, pending_bodies = excluded.pending_bodies,
+    pending = excluded.pending, pending_functions = excluded.pending_functions,
     exceptions = excluded.exceptions, columns = excluded.columns, guards = excluded.guards;"""
 
 
@@ -421,11 +422,12 @@ def _format_guard(guard: Guard) -> Iterator[str]:
     if guard.pending_function:
         condition = guard.declaration.pending[guard.column.qualified_table]
         yield _join_lines(
-            f"UPDATE {PLACES} SET pending_bodies = pending_bodies || jsonb_build_object('{guard.pending_function}',",
+            f"UPDATE {PLACES} SET pending_functions = pending_functions || jsonb_build_object('{guard.pending_function}',",
             f"    {SCHEMA}.prepare_pending({quote_text(table)}, '{guard.pending_function}',",
             f"{quote_body(condition, 'pending')}))",
             f"WHERE name = {quote_text(guard.declaration.name)};",
         )
+        yield trials.format_trial(guard)
     yield _join_lines(
         f"DROP TRIGGER IF EXISTS {guard.name} ON {table};",
         f"CREATE TRIGGER {guard.name} AFTER INSERT OR UPDATE OR DELETE ON {table}",
@@ -450,6 +452,11 @@ def _format_grants(declarations: Sequence[Declaration], cleaner: str) -> str:
             f"PERFORM {SCHEMA}.grant_right('{right}', {quote_text(quote_table(guard.column))}, {role_text});"
             for guard in _list_all_guards(declarations)
             for right in guard.cleaner_rights
+        ),
+        *(
+            trials.format_check_of_schemas(guard, cleaner)
+            for guard in _list_all_guards(declarations)
+            if guard.pending_function
         ),
     ]
     return _join_lines(

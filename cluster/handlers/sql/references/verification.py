@@ -18,9 +18,9 @@ import msgspec
 
 from garbagetruck.base.references import Declaration
 from garbagetruck.cluster.handlers.references import RowsUnknownError
-from garbagetruck.cluster.handlers.sql.references import guards, marks, tables
+from garbagetruck.cluster.handlers.sql.references import guards, marks, tables, trials
 from garbagetruck.cluster.handlers.sql.references.guards import FORMAT, PLACES, Guard, list_guards
-from garbagetruck.cluster.handlers.sql.references.quoting import quote_table
+from garbagetruck.cluster.handlers.sql.references.quoting import quote_body, quote_table
 
 _CACHED_TEXTS_MAX = 1_024
 _ROW_TRIGGER = 0b11101
@@ -90,13 +90,17 @@ SELECT json_build_object(
 )::text"""
 
 
+class _PendingFunction(msgspec.Struct):
+    body: str
+
+
 class _Place(msgspec.Struct):
     prefix: str
     exceptions: list[str]
     guards: list[str]
     pending: str
-    pending_bodies: dict[str, str]
-    """The bodies that the migration gave the functions of the `pending` conditions, by their names."""
+    pending_functions: dict[str, _PendingFunction]
+    """What the migration recorded of the functions of the `pending` conditions, by their names."""
     created_in: str
     """The transaction that first migrated the place. Removing and migrating it again loses its entries."""
     blind_truncations: int
@@ -204,17 +208,17 @@ async def verify_tables(connection: Any, declaration: Declaration) -> str:
 
 
 async def check_pending(connection: Any, declaration: Declaration) -> None:
-    """Have the database plan each `pending` condition. The driver's error for an invalid one passes through."""
+    """Have the database try each `pending` condition. The driver's error for an invalid one passes through."""
     for statement in format_pending_checks(declaration):
         await connection.execute(statement)
 
 
 def format_pending_checks(declaration: Declaration) -> list[str]:
-    """Return statements that read no row, and fail if a `pending` condition no longer fits its table."""
+    """Return statements that fail if the function of a `pending` condition no longer works for this role."""
     return [
-        f"SELECT FROM {quote_table(column)} WHERE ({condition}) LIMIT 0"
-        for column in declaration.columns
-        if (condition := declaration.pending.get(column.qualified_table))
+        f"DO {quote_body(trials.format_trial(guard), 'trial')}"
+        for guard in list_guards(declaration)
+        if guard.pending_function
     ]
 
 
@@ -390,7 +394,8 @@ class _Inspection:
         place = self._catalog.place
         assert place is not None, "a database without a record of the place is in doubt"
         found = [(each.body, each.is_definer, each.settings) for each in self._catalog.functions if each.name == name]
-        if found != [(place.pending_bodies.get(name), False, marks.FUNCTION_SETTINGS)]:
+        recorded = place.pending_functions.get(name)
+        if recorded is None or found != [(recorded.body, False, marks.FUNCTION_SETTINGS)]:
             yield f"the function {tables.SCHEMA}.{name} is missing or was changed; {self._remedy}"
 
     def _doubt_strays(self, guard: Guard, family: list[int]) -> Iterator[str]:
