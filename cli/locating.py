@@ -43,6 +43,8 @@ async def warn_if_name_is_target(truck: Truck, name: str, protection: str, *, ti
         return
     with suppress(GarbageTruckError):  # only a warning depends on this read
         story = await truck.resources.explain(location, timeout=timeout)
+        if _is_protected_by_path(story, protection):
+            return
         if story.owner and not story.is_by_target:
             owner = story.owner
         elif story.resource is not None and not is_cleaned_or_untracked(story):
@@ -54,6 +56,13 @@ async def warn_if_name_is_target(truck: Truck, name: str, protection: str, *, ti
                 f"Warning: a {protection} protects a name, not a path. {name} belongs to the resource {owner},"
                 f" so {protection} that one to protect it."
             )
+
+
+def _is_protected_by_path(story: Story, protection: str) -> bool:
+    """Return True if the path has worked although another resource has it, as it does for a file that rows hold."""
+    if story.is_by_target:
+        return protection == "hold"  # It was placed although no resource has this name.
+    return story.resource is not None and story.resource.only_protects
 
 
 def _to_location(name: str) -> str:

@@ -2,7 +2,8 @@
 
 Such a file has no resource, or only one that ends with its readers. So the node takes a lease that only protects, puts
 the hold on that resource, and releases the lease. If the node dies in between, the lease expires, and deletes nothing.
-If a reader of another tenant owns the file, the hold's resource is a guest.
+If a resource of another tenant owns the file, the hold's resource is a guest. An upload that is still tracked counts as
+such a file once a row holds it.
 """
 
 from contextlib import suppress
@@ -11,7 +12,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.targets import is_location
 from garbagetruck.base.units import MINUTE_MS
-from garbagetruck.cluster.api import errors, owners, row_files
+from garbagetruck.cluster.api import errors, owners, readers, row_files
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.errors import OperatingError
@@ -26,7 +27,7 @@ LEASE_TTL_MS = MINUTE_MS
 
 async def place_hold(call: Call, operation: PlaceHold) -> ResourceChanged:
     """Place a hold on the resource of that name, or on the file at that path or URL if only rows hold it."""
-    file = await _find_file(call, operation.resource)
+    file = await _find_file_to_hold(call, operation.resource)
     if file is None:
         return await owners.submit_for_resource(call, operation)
     call.check(operation)
@@ -56,11 +57,11 @@ async def address_removal(call: Call, operation: RemoveHold) -> RemoveHold:
 
 
 def _list_resources(call: Call, file: RowFile) -> list[Resource]:
-    """Return the file's resources that the caller may hold. The one that is named after the file comes first."""
+    """Return the file's resources that the caller may hold. One with its name comes first, then its owner."""
     owner = call.node.machine.find_ownership(file.cleanup.target).owner
     found = row_files.list_guests(call, file.cleanup.target)
     if owner is not None and owner.namespace == call.namespace:
-        found.append(owner)
+        found.insert(0, owner)
     found.sort(key=lambda each: each.name != file.location)
     return [each for each in found if row_files.may_lease(call, file, each.name)]
 
@@ -70,8 +71,21 @@ def _choose_resource(call: Call, file: RowFile) -> Resource | None:
     return min(_list_resources(call, file), key=lambda each: not each.holds, default=None)
 
 
+async def _find_file_to_hold(call: Call, text: str) -> RowFile | None:
+    """Do what `_find_file` does, but leave out an upload that has the name `text`, or that no row holds."""
+    file = await _find_file(call, text)
+    if file is None:
+        return None
+    owner = call.node.machine.find_ownership(file.cleanup.target).owner
+    if owner is None or row_files.is_left_to_rows(owner) or row_files.is_guest_name(call, file, text):
+        return file
+    if owner.key == (call.namespace, text) or not await readers.is_held_by_rows(call, file):
+        return None
+    return await _find_file(call, text)  # The state may have changed while the database was asked.
+
+
 async def _find_file(call: Call, text: str) -> RowFile | None:
-    """Return the file at the path or URL `text`, if it is left to the rows of a recorded place, and may be held.
+    """Return the file at the path or URL `text`, if it is in a recorded place, and the caller may hold it.
 
     The result is current until the next `await`.
     """
@@ -86,7 +100,7 @@ async def _find_file(call: Call, text: str) -> RowFile | None:
     found = machine.find_ownership(file.cleanup.target)
     owner = found.owner
     is_own = named is owner or row_files.is_guest_name(call, file, text)
-    if (isinstance(named, Resource) and not is_own) or found.is_kept or not row_files.is_left_to_rows(owner):
+    if (isinstance(named, Resource) and not is_own) or found.is_kept or found.is_part:
         return None
     may_create = not found.is_going and row_files.may_lease(call, file, file.location)
     return file if may_create or _list_resources(call, file) else None

@@ -47,14 +47,14 @@ async def find_ownership(call: Call, file: RowFile, ticket: str) -> Ownership:
     """
     machine = call.node.machine
     target = file.cleanup.target
-    if machine.find_ownership(target).is_going and await _is_held_by_rows(call, file):
+    if machine.find_ownership(target).is_going and await is_held_by_rows(call, file):
         await _wait_for_decision(call, target)
         if machine.find_ownership(target).is_going:
             return Ownership()
     found = _find_ownership_now(call, file, ticket)
     if found.is_kept or found.is_going or not _is_closed(call, found.owner, ticket):
         return found
-    is_held = await _is_held_by_rows(call, file)
+    is_held = await is_held_by_rows(call, file)
     found = _find_ownership_now(call, file, ticket)
     return Ownership(is_kept=found.is_kept) if is_held and _is_closed(call, found.owner, ticket) else found
 
@@ -91,7 +91,7 @@ def _may_join(call: Call, file: RowFile, owner: Resource, ticket: str) -> bool:
     return row_files.may_lease(call, file, owner.name, ticket)
 
 
-async def _is_held_by_rows(call: Call, file: RowFile) -> bool:
+async def is_held_by_rows(call: Call, file: RowFile) -> bool:
     """Return True if the database will stop the file's cleanup. Raise `CallError` if that may be so, but is unknown."""
     target = file.cleanup.target
     try:

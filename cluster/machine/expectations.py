@@ -44,7 +44,7 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
         return Obstacle(open_ended.kind, open_ended.description, advice=open_ended.advice)
     due = Obstacle(Wait.DUE, "it waits for its turn", max(1, resource.due_ms))
     last = max(relevant, key=lambda each: each.until_ms, default=due)
-    if last.kind is Wait.HOLD:
+    if last.kind is Wait.HOLD and resource.holds:  # No grace follows the hold of a guest.
         return Obstacle(Wait.HOLD, _describe_with_grace(state, resource, "its hold ends"), last.until_ms)
     return last
 

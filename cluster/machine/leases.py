@@ -30,6 +30,7 @@ from garbagetruck.cluster.machine import (
     kinds,
     lockouts,
     overdue,
+    protections,
     resources,
     sentences,
     stores,
@@ -233,12 +234,14 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
     resource that stays has a different name than the requested one, the holder's lease cannot protect its target. That
     resource therefore gets a hold.
 
-    A lease that only protects may have been a guest's, so it proves nothing about the owner of its target.
+    A lease that only protects may have been a guest's, so it proves nothing about the owner of its target. And an
+    owner that only protects deletes nothing, so it stays, and becomes a guest.
     """
     generation = operation.lost_generation
     key = (operation.namespace, operation.resource)
     cleanups = (operation.cleanup, *operation.later) if operation.cleanup and not operation.only_protects else ()
-    owners = [owner.key for each in cleanups for owner in resources.find_overlapping_owners(state, each.target)]
+    targets = [each.target for each in cleanups if not protections.may_take_back(state, operation, each.target)]
+    owners = [owner.key for target in targets for owner in resources.find_overlapping_owners(state, target)]
     for each_key in dict.fromkeys((key, *owners)):
         if (other := state.resources.get(each_key)) is not None:
             was_leased_since = other.fencing_token >= generation

@@ -898,7 +898,7 @@ class Resource(Record, frozen=True):
     is_guest: bool = False
     """True if the resource protects its target without owning it, because another resource had it: see `protections`.
 
-    It never changes. Added in feature level 13 (a version of the cluster's data format).
+    Only a lease that a restore has lost changes it. Added in feature level 13 (a version of the cluster's data format).
     """
 
     @override

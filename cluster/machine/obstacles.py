@@ -33,6 +33,7 @@ from garbagetruck.cluster.machine import (
     keeps,
     kinds,
     overdue,
+    protections,
     quarantine,
     resources,
     reused_roots,
@@ -302,10 +303,22 @@ def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obsta
         yield _build_hold_obstacle(state, resource, hold)
     if resource.only_protects:
         return
+    if state.guests:
+        yield from _find_holds_of_guests(state, resource)
     yield from _find_namespace_wide_obstacles(state, resource)
     if resource.cleanup is not None and resource.cleanup.handler in state.breakers:
         why = f"the breaker of handler {resource.cleanup.handler!r} is open, because its attempts keep failing"
         yield Obstacle(Wait.BREAKER, why)
+
+
+def _find_holds_of_guests(state: State, resource: Resource) -> Iterator[Obstacle]:
+    """Yield an obstacle for each guest that holds a target of the resource. It names nothing of that other tenant."""
+    for cleanup in resource.cleanups_left:
+        for guest in protections.list_holding(state, cleanup.target):
+            if guest.key != resource.key:
+                ends = [dict(guest.hold_ends).get(hold.id, 0) for hold in guest.holds]
+                why = "another resource, which may be in another namespace, has a hold on its file"
+                yield Obstacle(Wait.HOLD, why, max(ends) if all(ends) else 0)
 
 
 def _build_hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstacle:

@@ -10,8 +10,10 @@ Invariants:
 - It is forgotten when its last lease and hold end, unless a holder may still be reading (I1). That is so if a renewed
   lease has expired, or somebody else has released a lease. It then stays for as long as an ordinary orphan would be
   left alone: for its grace, and while a brake applies. Its `due_ms` is the end of that wait, or 0 without one.
-- While a target has a guest, no resource takes it, and its owner's cleanups are not claimed.
-- A guest never gets a cleanup that runs. No guest comes once a cleanup may have deleted the target.
+- While a target has a guest, no cleanup that overlaps it is claimed, and no resource takes a target that overlaps it.
+- The one exception is a writer whose lease a restore has lost. It takes its own target back, and the resources that
+  only protect that target are its guests from then on.
+- A guest never has a cleanup that runs. No guest comes once a cleanup may have deleted the target.
 """
 
 from collections.abc import Collection
@@ -20,6 +22,7 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import sentences, transitions
 from garbagetruck.cluster.machine.model import ORPHANED, CleanupSpec, EventType, Lapse, LeaseEnds, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease
+from garbagetruck.cluster.machine.standings import find_ownership
 from garbagetruck.cluster.machine.state import State
 
 BRAKE_CHECK_MS = 60_000
@@ -35,17 +38,47 @@ def needs_guest(state: State, operation: AcquireLease) -> bool:
     target = operation.cleanup.target
     if target in state.guests:
         return True
+    owner = _find_owner(state, target)
+    return owner is not None and owner.is_intact
+
+
+def _find_owner(state: State, target: str) -> Resource | None:
     generation = state.targets.owner(target)
-    return generation is not None and state.resources.get_by_generation(generation).is_intact
+    return None if generation is None else state.resources.get_by_generation(generation)
 
 
 def has_guests(state: State, resource: Resource) -> bool:
-    """Return True if a guest protects a target of the resource's remaining cleanups."""
-    return any(each.target in state.guests for each in resource.cleanups_left)
+    """Return True if a guest protects something that the resource's remaining cleanups would delete."""
+    return any(state.overlaps_guest(each.target) for each in resource.cleanups_left)
 
 
 def list_guests(state: State, target: str) -> list[Resource]:
     return [state.resources[key] for key in sorted(state.guests.get(target, ()))]
+
+
+def list_holding(state: State, target: str) -> list[Resource]:
+    """Return the resources through which a target is held: its owner and its guests, if they have holds."""
+    owner = find_ownership(state, target).owner
+    return [each for each in (owner, *list_guests(state, target)) if each is not None and each.holds]
+
+
+def may_take_back(state: State, operation: AcquireLease, target: str) -> bool:
+    """Return True if the acquire replaces a writer's lost lease, and only readers or holds have its target."""
+    if not operation.lost_generation or operation.only_protects or state.places.find_around(target) is None:
+        return False
+    owner = _find_owner(state, target)
+    return target in state.guests if owner is None else owner.only_protects
+
+
+def clear_way_for_writer(state: State, operation: AcquireLease, requested: Cleanups) -> None:
+    """Make guests of the other resources whose targets the acquire takes back. Its own resource is then no guest."""
+    key = (operation.namespace, operation.resource)
+    for target in (each.target for each in requested if may_take_back(state, operation, each.target)):
+        owner = _find_owner(state, target)
+        if owner is not None and owner.key != key:
+            transitions.set_guest(state, owner, is_guest=True)
+        if key in state.guests.get(target, ()):
+            transitions.set_guest(state, state.resources[key], is_guest=False)
 
 
 def covers_same_target(operation: AcquireLease, resource: Resource, requested: Cleanups) -> bool:

@@ -826,6 +826,10 @@ class Queries:
         """Return the resources that protect this target without owning it."""
         return protections.list_guests(self._state, target)
 
+    def is_held(self, target: str) -> bool:
+        """Return True if a hold protects this target, whether it is on the target's owner or on a guest."""
+        return bool(protections.list_holding(self._state, target))
+
     def has_guests(self, resource: Resource) -> bool:
         """Return True if the resource's cleanups must wait, because other resources protect one of its targets."""
         return protections.has_guests(self._state, resource)

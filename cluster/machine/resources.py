@@ -91,7 +91,9 @@ def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Re
         if operation.existing and not keeps.is_name_kept(state, *key):
             return _build_missing_resource_refusal(state, operation)
         is_guest = operation.only_protects and protections.needs_guest(state, operation)
-        return check_new_resource(state, key, () if is_guest else _requested_cleanups(operation), is_back=is_back)
+        return check_new_resource(
+            state, key, () if is_guest else _contested_cleanups(state, operation), is_back=is_back
+        )
     if not resource.is_intact:
         return being_cleaned_refusal(state, resource)
     if len(resource.leases) >= state.bounds.leases_per_resource_max and not is_back:
@@ -110,15 +112,19 @@ def _check_requested_cleanups(state: State, operation: AcquireLease, resource: R
     The cleanups must conflict neither with the resource's current cleanups, nor with the targets of another resource.
     """
     requested = _requested_cleanups(operation)
+    contested = _contested_cleanups(state, operation)
     present = resource.cleanups
-    if resource.is_guest and not operation.only_protects:
+    becomes_owner = resource.only_protects and any(
+        each.target == present[0].target for each in requested if each not in contested
+    )
+    if resource.is_guest and not (operation.only_protects or becomes_owner):
         why = f"resource {resource.name!r} only protects a file that is being read; try again after its last lease"
         return Refused(Reason.CLEANUP_CONFLICT, why, "cleanup")
     if protections.covers_same_target(operation, resource, requested):
-        return _check_targets_not_owned(state, resource, requested)
+        return _check_targets_not_owned(state, resource, contested)
     if (kept := state.kept.get(resource.key)) is not None:
         if operation.unkeep or any(keeps.is_kept(state, each.target) for each in requested):
-            return _check_targets_not_owned(state, resource, requested)
+            return _check_targets_not_owned(state, resource, contested)
         return Refused(
             Reason.CLEANUP_CONFLICT,
             f"resource {resource.name!r} became permanent: {kept.holder!r} kept it, so nobody will clean it; "
@@ -133,7 +139,7 @@ def _check_requested_cleanups(state: State, operation: AcquireLease, resource: R
     ):
         return None
     if not present:
-        return _check_targets_available(state, requested)
+        return _check_targets_available(state, contested)
     # The same parameters lead to different targets if their root has moved. The resource then keeps its old targets.
     only_targets_differ = [replace(each, target="") for each in requested] == [
         replace(each, target="") for each in present
@@ -165,6 +171,14 @@ def _normalize_cleanup(cleanup: CleanupSpec) -> CleanupSpec:
 
 def _requested_cleanups(operation: AcquireLease) -> tuple[CleanupSpec, ...]:
     return () if operation.cleanup is None else (operation.cleanup, *operation.later)
+
+
+def _contested_cleanups(state: State, operation: AcquireLease) -> tuple[CleanupSpec, ...]:
+    """Return the requested cleanups whose targets must be available: all but those that a lost lease takes back."""
+    requested = _requested_cleanups(operation)
+    if not operation.lost_generation:
+        return requested
+    return tuple(each for each in requested if not protections.may_take_back(state, operation, each.target))
 
 
 def check_new_resource(
@@ -223,6 +237,9 @@ def check_target_available(state: State, target: str) -> Refused | None:
     overlap = state.targets.overlap(target)
     if overlap is not None:
         return _build_overlap_refusal(state, target, overlap)
+    if state.guests and state.overlaps_guest(target):
+        why = f"the cleanup's target {target!r} overlaps a file that is being read, or has a hold; try again afterwards"
+        return Refused(Reason.TARGET_OVERLAPS, why, "cleanup", metadata=(("target", target),))
     return _check_target_embargo(state, target) if state.embargoes.rows else None
 
 
@@ -280,6 +297,8 @@ def being_cleaned_refusal(state: State, resource: Resource) -> Refused:
 
 def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resource:
     """Add a new lease to its resource, and return the resource. The resource is created if it does not exist."""
+    if operation.lost_generation:
+        protections.clear_way_for_writer(state, operation, _requested_cleanups(operation))
     resource = state.resources.get((lease.namespace, lease.resource))
     if resource is None:
         grace_ms = operation.grace_ms

@@ -35,7 +35,7 @@ def classify_targets(state: State, cleanups: Iterable[CleanupSpec]) -> list[Stan
 
     def classify_target(cleanup: CleanupSpec) -> Standing:
         target = cleanup.target
-        if owned.owner(target) is not None or owned.overlap(target) is not None or target in state.guests:
+        if owned.owner(target) is not None or owned.overlap(target) is not None or state.overlaps_guest(target):
             return Standing.TRACKED
         if has_keeps and any(map(is_kept, parent_paths(target))):
             return Standing.KEPT
@@ -87,5 +87,5 @@ def find_ownership(state: State, target: str) -> Ownership:
     return Ownership(
         is_going=any(state.embargoes.targets.owner(each) is not None for each in target_and_parents),
         is_kept=any(keeps.is_kept(state, each) for each in target_and_parents if len(each) >= generated_name_end),
-        contains_owned=overlap is not None,
+        contains_owned=overlap is not None or target in state.guests_below,
     )

@@ -515,6 +515,8 @@ class State:
         self.targets = TargetIndex()
         self.guests: dict[str, set[ResourceKey]] = {}
         """The resources that protect a target without owning it, by that target. No set is empty."""
+        self.guests_below: Counter[str] = Counter()
+        """The number of guests under each parent path of their targets. No count is 0."""
         self.leases_by_holder: Multimap[HolderKey, str] = Multimap()
         self.leases_by_session: Multimap[str, str] = Multimap()
         self.holders: SortedSets[str, str] = SortedSets()
@@ -781,13 +783,25 @@ class State:
             self.targets.take(each.target, resource.generation)
 
     def index_guest(self, guest: Resource) -> None:
-        self.guests.setdefault(guest.cleanups[0].target, set()).add(guest.key)
+        target = guest.cleanups[0].target
+        self.guests.setdefault(target, set()).add(guest.key)
+        self.guests_below.update(parent_paths(target))
 
     def _unindex_guest(self, guest: Resource) -> None:
         target = guest.cleanups[0].target
         self.guests[target].remove(guest.key)
         if not self.guests[target]:
             del self.guests[target]
+        for folder in parent_paths(target):
+            self.guests_below[folder] -= 1
+            if not self.guests_below[folder]:
+                del self.guests_below[folder]
+
+    def overlaps_guest(self, target: str) -> bool:
+        """Return True if a guest protects this target, a target inside it, or one that contains it."""
+        if not self.guests:
+            return False
+        return target in self.guests_below or any(each in self.guests for each in (target, *parent_paths(target)))
 
     def index_resource(self, resource: Resource) -> None:
         """Add a stored resource to its namespace's resource count, the index by generation, and its timer or queue."""
@@ -818,7 +832,13 @@ class State:
         if resource.state is not old.state:
             self.generations.remove((old.namespace, old.state), old.generation)
             self.generations.add((resource.namespace, resource.state), resource.generation)
-        if resource.cleanup is not old.cleanup:
+        if resource.is_guest and not old.is_guest:
+            self.targets.free(old.cleanups[0].target)
+            self.index_guest(resource)
+        elif old.is_guest and not resource.is_guest:
+            self._unindex_guest(old)
+            self.targets.take(resource.cleanups[0].target, resource.generation)
+        elif resource.cleanup is not old.cleanup:
             for each in old.cleanups:
                 self.targets.free(each.target)
             for each in resource.cleanups:

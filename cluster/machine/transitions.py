@@ -52,6 +52,7 @@ Cause = Literal[
     "mark_renewed",
     "mark_moved",
     "set_only_protects",
+    "set_guest",
     "require_unchanged_period",
     "change_holds",
     "end_grace",
@@ -98,6 +99,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "require_unchanged_period": LIVE,
         "mark_in_doubt": LIVE,
         "set_only_protects": LIVE,
+        "set_guest": LIVE,
         "end_doubt": LIVE,
         "change_holds": LIVE,
         "forget": GONE,
@@ -110,6 +112,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "end_doubt": ORPHANED,
         "set_grace_end": ORPHANED,
         "prolong_protection": ORPHANED,
+        "set_guest": ORPHANED,
         "mark_due": DUE,
         "cancel_cleanups": ORPHANED,
         "forget": GONE,
@@ -384,6 +387,12 @@ def set_only_protects(state: State, resource: Resource, *, only_protects: bool) 
     """Set whether a live resource only protects its target. The resource's revision is unchanged."""
     changed = replace(resource, only_protects=only_protects)
     return _apply_transition(state, "set_only_protects", resource, changed, revisions=0)
+
+
+def set_guest(state: State, resource: Resource, *, is_guest: bool) -> Resource:
+    """Let a resource that only protects give up its target, or own it. The resource's revision is unchanged."""
+    assert resource.only_protects, "a resource whose cleanup may run must own its target"
+    return _apply_transition(state, "set_guest", resource, replace(resource, is_guest=is_guest), revisions=0)
 
 
 def change_holds(

@@ -203,6 +203,7 @@ def check_resource_indexes(state: State) -> None:
     guests = {(each.cleanup.target, each.key) for each in every if each.is_guest}
     assert {(target, key) for target, keys in state.guests.items() for key in keys} == guests
     assert all(state.guests.values())
+    assert dict(state.guests_below) == Counter(each for target, _ in guests for each in indexes.parent_paths(target))
     assert dict(state.targets._owners.items()) == {indexes._hash(target): owner for target, owner in owners.items()}
     below: Counter[str] = Counter()
     for target in owners:

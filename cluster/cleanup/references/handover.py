@@ -146,12 +146,13 @@ class Handover:
                 return found
             await asyncio.sleep(0)
 
-    @staticmethod
-    def _is_waiting(resource: object) -> bool:
+    def _is_waiting(self, resource: object) -> bool:
         """Return True for the orphan of a dropped row that will go without anybody's help."""
         if not isinstance(resource, Resource) or resource.why is None or resource.why.cause is not Cause.DROPPED:
             return False
-        return resource.state in _WAITING_STATES and not resource.holds
+        if resource.state not in _WAITING_STATES or self._machine.is_held(resource.cleanups[0].target):
+            return False
+        return not self._machine.has_guests(resource)  # A guest's ticket may last for days, too.
 
     async def _select_files(self, drops: Sequence[Drop]) -> tuple[dict[Drop, CleanupSpec], list[Drop]]:
         """Return the cleanups of the files that exist and are not leased, and the drops that name no file.

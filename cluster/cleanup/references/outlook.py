@@ -49,5 +49,4 @@ async def _select_unprotected(
 
 
 def _is_kept_or_held(machine: Machine, target: str) -> bool:
-    owner = machine.find_ownership(target).owner
-    return bool(machine.namespaces_keeping(target)) or (owner is not None and bool(owner.holds))
+    return bool(machine.namespaces_keeping(target)) or machine.is_held(target)

@@ -30,6 +30,7 @@ from tests.support.waiting import eventually
 from tests.unit.api.buckets import DRAWN, Bucket, backup_of, outcome, restore
 from tests.unit.api.callers import Caller, grant, token
 from tests.unit.api.stand import closed, stand
+from tests.unit.cli.running import output_of
 
 PLACE = "s3://media/ours/photos/"
 TARGET = "s3:/media/media/ours/photos"
@@ -517,6 +518,29 @@ async def test_i19_reader_of_another_namespace_does_not_stop_a_hold(api, is_read
         await api.admin.resources.unhold(URL, await api.admin.resources.hold(URL, reason="another"))
         await api.admin.resources.unhold(URL, hold_id)
     assert isinstance(drop(api), DroppedOrphaned)
+
+
+@pytest.mark.parametrize("namespace", ["default", "team"])
+async def test_upload_is_held_by_its_path_once_a_row_holds_it(api, namespace):
+    await upload(api)
+    resources = api.admin.in_namespace(namespace).resources
+    with pytest.raises(garbagetruck.ResourceNotFound, match="app/upload"):
+        await resources.hold(URL, reason="a lawsuit")
+    api.rows.holding = Holding(columns=("photos.key",))
+    hold_id = await resources.hold(URL, reason="a lawsuit")
+    assert api.gateway.machine.is_held(cleanup(api).target)
+    api.rows.holding = None
+    await resources.unhold(URL, hold_id)
+    assert not api.gateway.machine.is_held(cleanup(api).target)
+    assert api.gateway.machine.will_be_cleaned(owner(api))
+
+
+@pytest.mark.parametrize("has_guest", [False, True])
+async def test_hold_by_path_beside_a_reader_gives_no_warning(api, monkeypatch, has_guest):
+    monkeypatch.setenv("GARBAGETRUCK_TOKEN", token("admin"))
+    async with api.prefixed.use(URL), api.reader.use(URL) if has_guest else AsyncExitStack():
+        assert "Warning" not in await output_of(api, f"resource hold {URL} --reason lawsuit")
+    assert api.gateway.machine.is_held(cleanup(api).target)
 
 
 async def test_retried_hold_is_placed_once(api):

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, BrakeSettings, CleanupSpec
+from garbagetruck.cluster.machine.obstacles import first_lasting_obstacle
 from garbagetruck.cluster.machine.operations import (
     DeleteNamespace,
     KeepTarget,
@@ -197,6 +198,40 @@ def test_i1_no_claim_passes_a_guest(log, fields):
     log.release(guest.id)
     accepted(log.one(log.claiming(PHOTO)), CleanupClaimed)
     refused(log.one(replace(log.reading(PHOTO), resource="late")), Reason.TARGET_IN_USE)
+
+
+@pytest.mark.parametrize("path", ["photos/album", "photos", "photos/album/a.jpg/part"])
+def test_i1_a_guest_stands_against_every_target_that_overlaps_its_file(log, path):
+    name = "photos/album/a.jpg"
+    reader = log.read(name)
+    guest = accepted(log.one(replace(log.reading(name), resource="guest")), LeaseGranted).lease
+    log.release(reader.id)
+    orphan(log, "other")
+    log.one(log.postponing("other"))
+    pass_time(log, 1)
+    refused(log.one(log.acquiring("folder", cleanup=file(path))), Reason.TARGET_OVERLAPS)
+    refused(log.one(replace(log.acquiring("folder", cleanup=file(path)), lost_generation=LOST)), Reason.TARGET_OVERLAPS)
+    refused(log.one(log.retargeting(file(path).target, "other")), Reason.TARGET_OVERLAPS)
+    assert isinstance(log.one(log.dropping(path)), Refused)
+    assert log.machine.classify_targets([file(path)]) == [Standing.TRACKED]
+    assert log.machine.find_ownership(file("photos/album").target).contains_owned
+    acquire(log, "photos/album/a.jpg2")
+    log.release(guest.id)
+    assert log.machine.classify_targets([file(name)]) == [Standing.UNTRACKED]
+
+
+@pytest.mark.parametrize(("duration_ms", "expected"), [(0, [True, True]), (DAY_MS, [True, False])])
+def test_the_hold_of_a_guest_is_an_obstacle_of_the_owner(log, duration_ms, expected):
+    orphan(log)
+    guest = visit(log)
+    assert not log.machine.is_held(TARGET)
+    log.many(replace(log.holding("guest", reason="a secret"), duration_ms=duration_ms), log.releasing(guest.id))
+    assert log.machine.is_held(TARGET)
+    state = integrity.state_of(log.machine)
+    found = [first_lasting_obstacle(state, log.resource(PHOTO), log.at_ms + each) for each in (1, 2 * DAY_MS)]
+    assert [each is not None for each in found] == expected
+    assert found[0].kind is Wait.HOLD
+    assert "a secret" not in found[0].description
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
@@ -409,6 +444,35 @@ def test_i4_a_writer_that_the_restore_lost_gets_its_cleanup_back_in_doubt(log, r
     assert all(isinstance(each, LeaseGranted) for each in log.many(*returns))
     assert not only_protects(log)
     assert log.machine.count_in_doubt() == {"default": 1}
+
+
+@pytest.mark.parametrize("is_resumed", [False, True])
+@pytest.mark.parametrize("names", [["a"], ["a", "b"], ["a", PHOTO], [PHOTO, "a"]], ids=" ".join)
+@pytest.mark.parametrize("first_has_left", [False, True])
+def test_i1_a_writer_that_the_restore_lost_takes_its_target_from_readers(log, names, is_resumed, first_has_left):
+    restore(log, resume=False)
+    if is_resumed:
+        log.one(log.resuming("default", end_wait=True))
+    readers = [visit(log, each, lost_generation=LOST) for each in names]
+    if first_has_left:
+        log.release(readers.pop(0).id)
+    writer = acquire(log, lost_generation=LOST)
+    pass_time(log, 1)
+    owner = log.machine.find_ownership(TARGET).owner
+    assert (owner.name, log.machine.will_be_cleaned(owner)) == (PHOTO, True)
+    assert {each.name for each in log.machine.list_guests(TARGET)} == {each.resource for each in readers} - {PHOTO}
+    assert not log.machine.is_held(TARGET)
+    log.release(writer.id, *(each.id for each in readers))
+    assert not log.machine.has_guests(log.resource(PHOTO))
+
+
+def test_i1_a_hold_outlasts_the_loss_of_its_target_to_a_writer(log):
+    restore(log, resume=False)
+    holder = visit(log, "held")
+    log.many(log.holding("held"), log.releasing(holder.id))
+    acquire(log, lost_generation=LOST)
+    pass_time(log, 1)
+    assert [hold.id for each in log.machine.list_guests(TARGET) for hold in each.holds] == ["hold"]
 
 
 def test_i14_a_reader_learns_that_the_restore_lost_its_keep(log):

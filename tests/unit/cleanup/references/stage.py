@@ -6,8 +6,11 @@ from contextlib import asynccontextmanager
 from random import Random
 from typing import ClassVar
 
+from msgspec.structs import replace
+
 from garbagetruck.base.references import Column, Declaration, Holding
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.references.places import Places
 from garbagetruck.cluster.cleanup.references.service import NodeReferences
@@ -19,6 +22,7 @@ from garbagetruck.cluster.handlers.references import Answer, Decision, Drop, End
 from garbagetruck.cluster.handlers.s3.options import parse_location
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.model import CleanupSettings
+from garbagetruck.cluster.machine.operations import AcquireLease
 from tests.integration.cleanup.one_leader import Leader
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver
@@ -193,6 +197,14 @@ class Stage(Leader):
 
     async def submit(self, operations, *, timeout_s):
         return self.ledger.apply(*operations)
+
+    def visit(self, cleanup, *, has_hold=False):
+        """Protect a resource's file through a guest, with the lease "lease", or else with a hold."""
+        asked = AcquireLease(self.machine.clock_ms, "default", "", "lease", "guest", "reader", DAY_MS)
+        self.driver.one(replace(asked, cleanup=cleanup, only_protects=True))
+        if has_hold:
+            self.driver.one(self.driver.holding("guest"))
+            self.driver.release("lease")
 
     def orphan(self, file, *later, name=None):
         """Create a file, and lease and release it. `later` has further cleanups."""

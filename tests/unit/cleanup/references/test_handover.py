@@ -233,6 +233,17 @@ async def test_uploads_in_their_grace_leave_room_for_dropped_files(stage, rows, 
     assert rows.due == []
 
 
+@pytest.mark.parametrize("has_hold", [False, True])
+async def test_orphan_that_a_guest_protects_leaves_room(stage, rows, drop, monkeypatch, has_hold):
+    monkeypatch.setattr(handover, "ORPHANS_MAX", 1)
+    first = drop("a")
+    await stage.references.catch_up()
+    stage.visit(stage.find(str(first)).cleanup, has_hold=has_hold)
+    drop("b")
+    await stage.references.catch_up()
+    assert rows.due == []
+
+
 async def report_handover(stage):
     await stage.references.catch_up()
     return stage.references.list_places()[0].handover_problem

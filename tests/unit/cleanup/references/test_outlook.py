@@ -4,13 +4,15 @@ from garbagetruck.base.references import Outlook
 
 
 async def test_only_files_that_would_go_are_counted(stage, rows, photos):
-    names = ["free", "kept", "held", "my pic", "your pic"]
+    names = ["free", "kept", "held", "visited", "my pic", "your pic"]
     (photos / "folder").mkdir(parents=True)
     for name in names:
         (photos / name).touch()
     stage.use(("file", {"path": str(photos / "kept")}), resource="kept", keep=True)
     stage.orphan(photos / "held")
     stage.driver.one(stage.driver.holding("held"))
+    stage.orphan(photos / "visited")
+    stage.visit(stage.find("visited").cleanup, has_hold=True)
     rows.rows.add("photos/my+pic")
     rows.due = [f"photos/{each}" for each in [*names, "folder", "absent"]]
     rows.awaiting_approval = ["photos/free", "photos/kept", "photos/held"]
