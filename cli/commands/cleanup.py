@@ -443,8 +443,6 @@ def resume(
     """
     if end_wait and release_brake:
         raise typer.BadParameter("cannot be combined with --release-brake", param_hint="--end-wait")
-    if not (end_wait or all_namespaces):
-        _confirm_ending_pause_for_place(invocation)
     if end_wait:
         _confirm_ending_restore_wait(invocation, everywhere=all_namespaces)
     elif release_brake:
@@ -455,6 +453,8 @@ def resume(
         )
     elif all_namespaces:
         invocation.confirm("Everything that is due in any namespace will be deleted.")
+    if not (end_wait or all_namespaces):
+        _confirm_ending_pause_for_place(invocation)
 
     async def resume_and_list_notices(truck: Truck) -> list[Notice]:
         await truck.cleanups.resume(
