@@ -400,7 +400,7 @@ def moved_root(operator):
     until_gone(root.with_name("new") / "second")
 
 
-@follows("handler list", "handler approve", "handler accept")
+@follows("handler list", "handler approve", "namespace set default --resources-max 100", "handler accept")
 def deleted_rows(operator):
     site = operator.site
     (place := site.root / "photos").mkdir()
@@ -418,10 +418,14 @@ def deleted_rows(operator):
         said = operator.until_told("the files of 5 values are not deleted")
         assert "needs an approval" in operator.follow(said, "handler list")
         assert all(each.exists() for each in files)
+        lease = operator.app.acquire("leased", ttl="1h", cleanup=f"file:path={leased}")
+        operator.run("garbagetruck namespace set default --resources-max 1")
         assert "Approved 5 values" in operator.follow(said, "handler approve")
+        said = operator.until_told("as many resources as its quota allows")
+        assert all(each.exists() for each in files)
+        operator.follow(said, "--resources-max", NUMBER="100")
         until_gone(*deleted)
 
-        lease = operator.app.acquire("leased", ttl="1h", cleanup=f"file:path={leased}")
         (site.folder / "cluster.toml").write_text(without_rows)
         site.send()
         assert "and kept 1 resource" in operator.follow(operator.until_told("no node has that"), "handler accept")
