@@ -9,7 +9,7 @@ values by their positions, and return their rows through COPY.
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from garbagetruck.base.references import Declaration, Holding
+from garbagetruck.base.references import Column, Declaration, Holding
 from garbagetruck.cluster.handlers.sql.references import fragments, marks, tables
 from garbagetruck.cluster.handlers.sql.references.entries import count_changed
 from garbagetruck.cluster.handlers.sql.references.fragments import HANDED_OVER, HOLDING, NOW, TAKEN
@@ -55,20 +55,18 @@ class Batch:
     async def look(self, values: Collection[str], *, counts_taken: bool = False) -> dict[str, Holding]:
         """Return what holds each value. An entry that was taken for its handover is left out, unless `counts_taken`."""
         declaration = self._declaration
-        holding = [fragments.has_holding_row(declaration, column, _VALUE) for column in declaration.columns]
-        pending = [
-            fragments.has_row(column, _VALUE, fragments.is_pending(declaration, column))
-            for column in declaration.columns
+        aliases = [f"gt_rows_{number}" for number in range(len(declaration.columns))]
+        lookups = [
+            f"LATERAL ({self._select_rows(column)}) {alias}"
+            for column, alias in zip(declaration.columns, aliases, strict=True)
         ]
-        doubtful = [
-            fragments.has_row(column, _VALUE, fragments.is_doubtful(declaration, column))
-            for column in declaration.columns
-        ]
+        has_rows = [f"{alias}.{kind}" for kind in ("is_holding", "is_pending", "is_doubtful") for alias in aliases]
         rows = await self._fetch(
             f"""SELECT gt_position, gt_newest.left_ms, gt_newest.awaits_approval,
-                {fragments.has_tombstone(declaration, _VALUE)}, {", ".join(holding + pending + doubtful)}
+                {fragments.has_tombstone(declaration, _VALUE)}, {", ".join(has_rows)}
             FROM {self._select(values)}
-            LEFT JOIN LATERAL ({self._select_newest_entry(counts_taken=counts_taken)}) gt_newest ON true"""
+            LEFT JOIN LATERAL ({self._select_newest_entry(counts_taken=counts_taken)}) gt_newest ON true,
+            {", ".join(lookups)}"""
         )
         return {value: self._read_holding(value, fields) for value, fields in rows}
 
@@ -143,6 +141,19 @@ class Batch:
             FROM pg_catalog.unnest(pg_catalog.current_setting('{_VALUES_SETTING}')::text[])
                 WITH ORDINALITY AS gt_bound (gt_value, gt_position)
             WHERE gt_position = ANY ('{{{positions}}}'::bigint[]) OFFSET 0) gt_asked"""
+
+    def _select_rows(self, column: Column) -> str:
+        """Return a query that says whether a value has a holding, a pending and a doubtful row in this column."""
+        declaration = self._declaration
+        has_any = fragments.has_row(column, _VALUE, "true")
+        has_holding = fragments.has_holding_row(declaration, column, _VALUE)
+        has_pending = fragments.has_row(column, _VALUE, fragments.is_pending(declaration, column))
+        has_doubtful = fragments.has_row(column, _VALUE, fragments.is_doubtful(declaration, column))
+        # The condition is costly. Without a holding row, every row is pending, because a doubtful row holds.
+        return f"""SELECT gt_holds AS is_holding,
+                CASE WHEN gt_holds THEN {has_pending} ELSE {has_any} END AS is_pending,
+                CASE WHEN gt_holds THEN {has_doubtful} ELSE false END AS is_doubtful
+            FROM (SELECT {has_holding} AS gt_holds OFFSET 0) gt_first"""
 
     def _select_newest_entry(self, *, counts_taken: bool) -> str:
         stages = f"{HOLDING}, {TAKEN}" if counts_taken else HOLDING
