@@ -107,9 +107,10 @@ def check_that_resuming_is_discouraged(run):
     status, _ = run("status", exits=None)
     assert "do not resume" in status
     assert "cleanup resume" not in status
-    for line in ("cleanup resume", "cleanup resume --release-brake"):
-        _, said = run(line, exits=2)
-        assert "finish the upgrade" in " ".join(said.split())
+    _, said = run("cleanup resume", exits=2)
+    assert "finish the upgrade" in " ".join(said.split())
+    _, said = run("cleanup resume --release-brake", exits=2)
+    assert "Any pause there ends, too" in " ".join(said.split())
 
 
 @pytest.mark.long
