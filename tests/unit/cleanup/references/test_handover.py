@@ -269,7 +269,9 @@ async def test_orphans_that_make_no_room_are_reported_after_a_while(stage, drop,
     drop("a")
     drop("b")
     assert await report_handover(stage) == ""
+    await stage.executor.stop()  # or it would clean the first orphan, and make room
     stage.ledger.advance(30_000)
     assert "cleanup preview -n default" in await report_handover(stage)
+    stage.executor.started_leading(2)
     await stage.clean()
     assert await report_handover(stage) == ""
