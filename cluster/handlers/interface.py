@@ -369,7 +369,7 @@ class CleanupCall:
     The time counts from the end of the grace that clients requested, which follows the end of the last lease.
     """
     erase: bool = False
-    """True if an operator ran `cleanup now`. A handler that has a trash must then delete the target permanently."""
+    """True after `cleanup now` or `erase`. A handler that has a trash must then delete the target permanently."""
     within_kept: str = ""
     """The nearest enclosing target, such as a parent folder, that has been made permanent (kept), or "" if none has.
 
@@ -382,6 +382,11 @@ class CleanupCall:
 
     This matters for fencing, because a cluster that is founded again with the same id starts again with low fencing
     tokens.
+    """
+    is_final: bool = False
+    """True after `erase`. The handler may then report success only if it has no copy of the target left.
+
+    That includes earlier copies in its trash, and old versions, even if the target itself is `ABSENT`.
     """
 
     def may_proceed(self) -> bool:

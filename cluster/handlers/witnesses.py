@@ -22,13 +22,16 @@ class Doubted(dict[str, str]):
 
     The cleanup must wait if the target is locked, or has changed within the last `quiet_ms`. If the target is a folder,
     the cleanup must also wait while the folder is still being written after its last lease ended. That lease ended
-    `orphaned_for_ms` ago.
+    `orphaned_for_ms` ago. With `is_erasure`, the observation is for a call that `is_final`.
     """
 
-    def __init__(self, parameters: Mapping[str, str], quiet_ms: int, orphaned_for_ms: int = 0) -> None:
+    def __init__(
+        self, parameters: Mapping[str, str], quiet_ms: int, orphaned_for_ms: int = 0, *, is_erasure: bool = False
+    ) -> None:
         super().__init__(parameters)
         self.quiet_ms = quiet_ms
         self.orphaned_for_ms = orphaned_for_ms
+        self.is_erasure = is_erasure
 
 
 class CachedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots

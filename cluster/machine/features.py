@@ -391,6 +391,8 @@ class Features:
     """
     references = Since(13)
     """The rows of a database can hold files: see `places`, `dropped_rows` and `protections`."""
+    erasures = Since(13)
+    """A resource can be marked for a final erasure: see `erasures`. A cancelled `cleanup now` leaves an event."""
 
 
 @lru_cache(maxsize=16)

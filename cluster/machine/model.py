@@ -126,6 +126,8 @@ class EndReason(StrEnum):
     SESSION_EXPIRED = "session_expired"
     SESSION_CLOSED = "session_closed"
     RESOURCE_FORGOTTEN = "resource_forgotten"
+    ERASED = "erased"
+    """The lease was a ticket or a long timer, and an erasure has deleted its resource. Added in feature level 13."""
 
 
 EXPIRY = (EndReason.EXPIRED, EndReason.SESSION_EXPIRED)
@@ -142,7 +144,7 @@ class Cause(StrEnum):
     REVOKED = "revoked"
     """Somebody other than its holder ended the last lease."""
     ERASED = "erased"
-    """An operator ran `cleanup now`."""
+    """An operator ran `cleanup now` or `erase`."""
     KEPT = "kept"
     FINISHED = "finished"
     """An operator declared the cleanup done or abandoned."""
@@ -900,6 +902,8 @@ class Resource(Record, frozen=True):
 
     Only a lease that a restore has lost changes it. Added in feature level 13 (a version of the cluster's data format).
     """
+    erasure_id: int = 0
+    """The id of the erasure for which the resource is marked, or 0: see `erasures`. Added in feature level 13."""
 
     @override
     def fields_to_write(self) -> Sequence[object]:
@@ -1261,6 +1265,8 @@ class Tombstone(Record, frozen=True):
     outcomes: Outcomes = ()
     """The outcomes of all finished cleanups, if the resource had several."""
     trash: TrashTimes = ()
+    erasure_id: int = 0
+    """The id of the erasure that removed the resource, or 0. Added in feature level 13."""
 
 
 class BrakeSettings(Record, frozen=True):
@@ -1452,6 +1458,9 @@ class EventType(StrEnum):
     NAMESPACE_DELETED = "namespace_deleted"
     LIMITS_SET = "limits_set"
     HOLDER_REFUSED = "holder_refused"
+    ERASURE_REQUESTED = "erasure_requested"
+    ERASURE_CANCELLED = "erasure_cancelled"
+    GRACE_RESTORED = "grace_restored"
 
 
 class Event(Record, frozen=True):

@@ -126,6 +126,12 @@ class _EventTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_EventType.V
     """The cluster's limits were changed."""
     EVENT_TYPE_HOLDER_REFUSED: _EventType.ValueType  # 87
     """A renewal was denied. If the lease expires, its resource gets a hold in place of a cleanup."""
+    EVENT_TYPE_ERASURE_REQUESTED: _EventType.ValueType  # 88
+    """An operator (`holder`) marked the resource for erasure; `detail` has the reason."""
+    EVENT_TYPE_ERASURE_CANCELLED: _EventType.ValueType  # 89
+    """An operator (`holder`) cancelled an erasure; `detail` has the reason."""
+    EVENT_TYPE_GRACE_RESTORED: _EventType.ValueType  # 90
+    """A new lease of `holder` cancelled an operator's `cleanup now`, so the resource has its grace again."""
 
 class EventType(_EventType, metaclass=_EventTypeEnumTypeWrapper):
     """The type of an event. Later versions may add types; skip unknown ones."""
@@ -230,6 +236,12 @@ EVENT_TYPE_LIMITS_SET: EventType.ValueType  # 86
 """The cluster's limits were changed."""
 EVENT_TYPE_HOLDER_REFUSED: EventType.ValueType  # 87
 """A renewal was denied. If the lease expires, its resource gets a hold in place of a cleanup."""
+EVENT_TYPE_ERASURE_REQUESTED: EventType.ValueType  # 88
+"""An operator (`holder`) marked the resource for erasure; `detail` has the reason."""
+EVENT_TYPE_ERASURE_CANCELLED: EventType.ValueType  # 89
+"""An operator (`holder`) cancelled an erasure; `detail` has the reason."""
+EVENT_TYPE_GRACE_RESTORED: EventType.ValueType  # 90
+"""A new lease of `holder` cancelled an operator's `cleanup now`, so the resource has its grace again."""
 Global___EventType: _TypeAlias = EventType  # noqa: Y015
 
 class _CleanupOutcome:

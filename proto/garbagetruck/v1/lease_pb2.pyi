@@ -118,8 +118,8 @@ class Lease(_message.Message):
     state: Global___LeaseState.ValueType
     """Its state."""
     end_reason: _builtins.str
-    """Why it ended: "expired", "released", "kept" (released with `keep_resource`), "session_expired", "session_closed" or
-    "resource_forgotten". Empty while active. Later versions may add words.
+    """Why it ended: "expired", "released", "kept" (released with `keep_resource`), "session_expired", "session_closed",
+    "resource_forgotten" or "erased". Empty while active. Later versions may add words.
     """
     ended_ms: _builtins.int
     """When it ended, in cluster time. 0 while active."""
