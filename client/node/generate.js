@@ -8,6 +8,7 @@ const METHODS = {
   Access: ["WhoAmI"],
   Cleanup: ["Settle", "ListCleanups"],
   Cluster: ["ListMembers"],
+  Erasure: ["Erase", "GetErasure"],
   Event: ["Watch", "ListEvents"],
   Lease: ["Acquire", "Renew", "BatchRenew", "Release", "BatchRelease", "GetLease", "ListLeases", "ListHolders"],
   Namespace: ["List"],

@@ -24,7 +24,8 @@ export type EventType =
   | "cleanups_paused" | "cleanups_resumed" | "brake_engaged" | "brake_released" | "namespace_changed"
   | "leader_changed" | "member_changed" | "cluster_restored" | "digests_differ" | "entry_skipped" | "fleet_brake_set"
   | "fleet_brake_engaged" | "fleet_brake_released" | "breaker_opened" | "breaker_closed" | "stories_bounded"
-  | "grace_ended" | "cleanup_step_done" | "namespace_deleted" | "limits_set" | "holder_refused" | "unknown";
+  | "grace_ended" | "cleanup_step_done" | "namespace_deleted" | "limits_set" | "holder_refused"
+  | "erasure_requested" | "erasure_cancelled" | "grace_restored" | "unknown";
 
 export interface LeaseRecord {
   id: string;
