@@ -12,6 +12,7 @@ const MOMENT = /WallMs$|^(ended|renewed|orphaned|due|cleaned|since|until|embargo
 const RENAMED = { spec: "cleanup", cleanupOutcome: "outcome" };
 // A read would always deny these.
 const ONLY_IN_ACQUIRES = /^Lease\.(similarResource|kept|containsKept|generation|graceWarning)$/;
+const ONLY_IN_DRY_RUNS = /^ErasureTarget\.(isKept|exists|trashCopies|versions|isPartial)$/;
 
 const api = new protobuf.Root();
 for (const [name, types] of require("./api.json")) api.define(name, types);
@@ -40,7 +41,8 @@ function recordOf(type, value) {
   if (type.name === "CleanupSpec") return { ...value.parameters, handler: value.handler };
   const record = {};
   for (const { name, repeated, resolvedType } of type.fieldsArray) {
-    if (ONLY_IN_ACQUIRES.test(`${type.name}.${name}`)) continue;
+    const field = `${type.name}.${name}`;
+    if (ONLY_IN_ACQUIRES.test(field) || ONLY_IN_DRY_RUNS.test(field)) continue;
     const convert = (each = null) => (each === 0 && MOMENT.test(name) ? null : recordOf(resolvedType, each));
     record[RENAMED[name] ?? name] = repeated ? value[name].map(convert) : convert(value[name]);
   }

@@ -196,9 +196,9 @@ async function takeBack(request, failures = 0) {
 const withinMs = (timeoutMs) => timeoutMs ?? timeoutMsDefault;
 
 /** Returns the response as a record. */
-async function read(name, filter, timeoutMs) {
+async function read(name, filter, timeoutMs, how) {
   const { resolvedRequestType, resolvedResponseType } = methodOf(name);
-  const { message } = await call(name, requestOf(resolvedRequestType, filter), timeoutMs);
+  const { message } = await call(name, requestOf(resolvedRequestType, filter), timeoutMs, how);
   return recordOf(resolvedResponseType, message);
 }
 

@@ -2,6 +2,7 @@
 /// <reference types="node" />
 import { EventEmitter } from "node:events";
 import type { Cleanup, CleanupOutcome, CleanupRecord, EventRecord, EventType, HolderRecord, Labels } from "./records";
+import type { Erasure } from "./records";
 import type { LeaseRecord, NamespaceRecord, ResourceRecord, ResourceState, SessionRecord, Story } from "./records";
 
 export * from "./records";
@@ -12,7 +13,7 @@ export * from "./records";
  */
 export function connect(endpoints?: string | readonly string[], options?: ConnectOptions): Promise<Truck>;
 
-// The next four functions share one client. It is created at first use, as by `connect()`, and needs no closing.
+// The next five functions share one client. It is created at first use, as by `connect()`, and needs no closing.
 
 /** Create a temporary folder and run `body` with it. It is deleted afterwards, even if this process is killed. */
 export const tempDir: TemporaryCalls["tempDir"];
@@ -22,6 +23,8 @@ export const tempFile: TemporaryCalls["tempFile"];
 export const use: TemporaryCalls["use"];
 /** Protect a ticket's file while `body` runs, and end the ticket if the body completes. */
 export const takeOver: TemporaryCalls["takeOver"];
+/** Delete a file, folder, object or resource for good, with its copies in the trash and its versions. */
+export const erase: Truck["erase"];
 
 /** The id that a worker has stored in its `root`, for the `host` of a cleanup. Throws if the folder has none. */
 export function hostId(root: string): string;
@@ -104,6 +107,13 @@ export interface ReleaseByIdOptions extends ReleaseOptions {
 export interface RenewOptions extends CallOptions {
   /** A new TTL from now on, which may be shorter. It has no effect on the lease of a session. */
   ttlMs?: number;
+}
+
+export interface EraseOptions {
+  /** Why, for the history. Like the thing's name, it stays there, so leave personal data out. */
+  reason: string;
+  /** For the whole call, with its wait. Default 30000. */
+  timeoutMs?: number;
 }
 
 export interface ReadOptions extends CallOptions {
@@ -335,6 +345,16 @@ export interface Truck extends TemporaryCalls, AsyncDisposable {
   /** End the grace of an orphan. Holds, pauses, brakes and circuit breakers still count. */
   cleanupNow(resource: string, options: CallOptions & { reason: string; actor?: string }): Promise<void>;
   /**
+   * Delete a thing for good, whether it is leased, kept, untracked or in the trash. Pass its path, its URL or its
+   * resource's name. New leases, tickets and keeps are refused from now on, and open blocks finish first. It resolves
+   * only when no copy is left in the store or its trash. Repeating it is harmless.
+   *
+   * After `timeoutMs` it rejects with NOT_ERASED. The erasure then stands, and the error's `erasure.obstacles` say what
+   * it waits for. It also rejects with NOT_ERASED if an operator cancels the erasure, and with RESOURCE_NOT_FOUND if
+   * there is no trace of the thing.
+   */
+  erase(thing: Location | Temporary, options: EraseOptions): Promise<Erasure>;
+  /**
    * Run the cleanups of a handler of the kind `worker`, until `signal` is aborted or the client is closed. It then
    * waits for running functions, until their deadline at most. It outlasts outages, and keeps the process alive. It
    * rejects if the cluster refuses its first contact, its host id stays in use elsewhere, or `root` loses that id.
@@ -497,7 +517,10 @@ export interface Session extends Held, AsyncDisposable, EventEmitter<SessionEven
 /** The error with which a call to the cluster rejects. Check its `kind` and `reason`. */
 export class GarbageTruckError extends Error {
   protected constructor();
-  /** "refused" and "unavailable" changed nothing. After "outcome-unknown" the call may have been applied. */
+  /**
+   * "refused" and "unavailable" changed nothing, except that an erasure may stand after NOT_ERASED. After
+   * "outcome-unknown" the call may have been applied.
+   */
   readonly kind: "refused" | "unavailable" | "outcome-unknown" | "lost" | "server-fault";
   /** The API's reason, such as "LEASE_ENDED". Empty if there is none. */
   readonly reason: string;
@@ -505,6 +528,8 @@ export class GarbageTruckError extends Error {
   readonly metadata: Readonly<Record<string, string>>;
   /** When another attempt makes sense, if the cluster said so. */
   readonly retryAfterMs?: number;
+  /** If `erase` has marked its thing: the erasure, as the cluster has last reported it. */
+  readonly erasure?: Erasure;
 }
 
 /** The next events are too old, or the cluster was restored. Start a new watch, then read the state anew. */

@@ -3,6 +3,7 @@
 
 const { CALL, DURATION, FLAG, FUNCTION, SIGNAL, TEXT, check, checkOptions, msOf } = require("./arguments");
 const { Thread } = require("./bridge");
+const erasing = require("./erase");
 const { EventsLost, GarbageTruckError } = require("./error");
 const { hostId } = require("./host");
 const { ACQUIRE, RELEASE, RENEW, Lease } = require("./leases");
@@ -25,10 +26,12 @@ const WORK = { ...OFFER, observe: FUNCTION, onReady: FUNCTION, root: TEXT, signa
 
 class Truck {
   #thread;
+  #leasing;
 
   constructor(thread) {
     const leasing = new Leasing(thread);
     this.#thread = thread;
+    this.#leasing = leasing;
     Object.assign(this, temporaryCalls((work) => work(leasing)));
   }
 
@@ -82,6 +85,10 @@ class Truck {
     const request = { resource: check("resource", resource, TEXT), verdict: "VERDICT_NOW", reason };
     request.actor = actor || (await this.#thread.run("defaultHolder"));
     await this.#thread.run("call", ["CleanupService.Settle", request, timeoutMs]);
+  }
+
+  async erase(thing, options) {
+    return erasing.erase(this.#leasing, thing, options);
   }
 
   async hold(resource, options) {
@@ -169,5 +176,6 @@ async function withOwnClient(work) {
 }
 
 const { tempDir, tempFile, use, takeOver } = temporaryCalls(withOwnClient);
+const erase = (thing, options) => withOwnClient((leasing) => erasing.erase(leasing, thing, options));
 
-module.exports = { connect, EventsLost, GarbageTruckError, hostId, takeOver, tempDir, tempFile, use };
+module.exports = { connect, erase, EventsLost, GarbageTruckError, hostId, takeOver, tempDir, tempFile, use };

@@ -40,7 +40,7 @@ export interface LeaseRecord {
   state: LeaseState;
   /** Empty from a node before version 0.5, and for some leases that ended under one. */
   kind: "heartbeat" | "timer" | "ticket" | "";
-  /** Such as "expired", "released", "kept", "session_expired" or "session_closed". */
+  /** Such as "expired", "released", "kept", "session_expired", "session_closed" or "erased". */
   endReason: string;
   labels: Labels;
   createdMs: ClusterTime;
@@ -137,6 +137,34 @@ export interface CleanupRecord extends CleanupProgress {
   locked: boolean;
 }
 
+export interface Obstacle {
+  /** Such as "lease", "grace" or "hold". */
+  kind: string;
+  description: string;
+  /** When it ends by itself. */
+  untilMs: ClusterTime | null;
+  /** The commands that remove it, such as "resource unhold". */
+  advice: string[];
+}
+
+export interface Erasure {
+  id: number;
+  namespace: string;
+  /** The resource that carries the mark. A thing without one gets one, usually named after its path or URL. */
+  resource: string;
+  /** `erase` resolves only with "erased". The others occur in the `erasure` of its errors. */
+  state: "waiting" | "erased" | "cancelled" | "not_found" | "unknown";
+  /** What it deletes, in its handler's canonical form, and as a path or URL if it has one. */
+  targets: { target: string; location: string }[];
+  /** Who asked for it first, and why. */
+  actor: string;
+  reason: string;
+  /** What it waits for. If it is waiting and this is empty, it only waits for its turn. */
+  obstacles: Obstacle[];
+  /** A part of the thing may be deleted already. */
+  hasBegun: boolean;
+}
+
 export interface Story {
   /** Null if the cluster no longer tracks it; `history` shows why. */
   resource: ResourceRecord | null;
@@ -146,8 +174,8 @@ export interface Story {
   owner: string;
   /** True if no resource has the requested name, so that this story is about the thing at that path or URL. */
   isByTarget: boolean;
-  /** What keeps it from being cleaned now. `kind` is such as "lease", "grace" or "hold". */
-  obstacles: { kind: string; description: string; untilMs: ClusterTime | null; advice: string[] }[];
+  /** What keeps it from being cleaned now. */
+  obstacles: Obstacle[];
   /** The oldest first. */
   history: EventRecord[];
   endedLeases: LeaseRecord[];

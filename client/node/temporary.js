@@ -319,12 +319,22 @@ class Block {
   }
 }
 
+/**
+ * Where `keepAs` has renamed a `Temporary` to. Undefined for any other value.
+ * @type {(given: unknown) => string | undefined}
+ */
+let renamedTo;
+
 /** What a body gets. */
 class Temporary {
   #block;
 
   constructor(block) {
     this.#block = block;
+  }
+
+  static {
+    renamedTo = (given) => (given instanceof Temporary ? given.#block.renamedTo : undefined);
   }
 
   get path() {
@@ -447,4 +457,4 @@ function temporaryCalls(borrow) {
   return { tempDir, tempFile, use, takeOver };
 }
 
-module.exports = { temporaryCalls };
+module.exports = { renamedTo, temporaryCalls, textOf };

@@ -1,0 +1,143 @@
+"""`erase` of the Node.js client: against nodes that answer by a script, and against a real one."""
+
+import asyncio
+import json
+import os
+
+import grpc
+import pytest
+
+from garbagetruck.v1 import erasure_pb2
+from tests.end_to_end.apps import Program
+from tests.programs import program
+from tests.unit.api.callers import token
+from tests.unit.client.fake_cluster import hang, nodes, refusal, unavailable, unavailable_for_long
+
+PRELUDE = """
+    import fs from "node:fs";
+    import { pathToFileURL } from "node:url";
+    import { connect, erase, tempFile, use } from "garbagetruck-cluster";
+    const given = JSON.parse(process.argv[1]);
+    const say = (each) => console.log(JSON.stringify(each));
+    const outcome = (call) => call.catch((error) => ({ ...error, message: error.message }));
+    const reason = "request 7";
+"""
+ERASE = "say(await outcome(erase(given.thing ?? 'upload', { reason, timeoutMs: given.timeoutMs })))"
+
+
+@pytest.fixture
+def run(node_project):
+    def run(body, api, grant="", **given):
+        script = ["--input-type=module", "-e", PRELUDE + body, json.dumps(given, default=str)]
+        own = {"GARBAGETRUCK_ENDPOINTS": api, "GARBAGETRUCK_TOKEN": grant and token(grant)}
+        with Program([program("node"), *script], cwd=node_project, env=os.environ | own) as running:
+            return running.rest()
+
+    return run
+
+
+# -- Scripted nodes ----------------------------------------------------------------------------------------------------
+
+
+def erasure(state, **fields):
+    return {"id": 9, "resource": "upload", "state": f"ERASURE_STATE_{state}", **fields}
+
+
+def marked(state="WAITING", **fields):
+    return erasure_pb2.EraseResponse(erasure=erasure(state, **fields))
+
+
+def polled(state, **fields):
+    return erasure_pb2.GetErasureResponse(erasure=erasure(state, **fields))
+
+
+@pytest.fixture
+async def scripted():
+    async with nodes(1) as (node,):
+        node.answer("Erase", marked())
+        yield node
+
+
+@pytest.fixture
+def ask(run, scripted):
+    async def ask(body=ERASE, **given):
+        return await asyncio.to_thread(run, body, scripted.address, **given)
+
+    return ask
+
+
+async def test_i20_wait_outlasts_an_outage_without_a_second_mark(ask, scripted):
+    outage = (unavailable("NO_LEADER"), unavailable_for_long("NO_LEADER"))
+    scripted.answer("Erase", unavailable("OUTCOME_UNKNOWN"), marked())
+    scripted.answer("GetErasure", polled("WAITING"), *outage, polled("ERASED", targets=[{"target": "file:/a"}]))
+    (said,) = await ask()
+    assert (said["state"], said["targets"]) == ("erased", [{"target": "file:/a", "location": ""}])
+    first, retry = scripted.requests("Erase")
+    assert first == retry
+    assert (first.thing, first.reason) == (erasure_pb2.Thing(text="upload"), "request 7")
+    assert [(each.resource, each.id) for each in scripted.requests("GetErasure")] == [("upload", 9)] * 4
+
+
+async def test_timeout_names_the_obstacles_and_says_that_the_erasure_stands(ask, scripted):
+    obstacles = [{"kind": "hold", "description": "held by law"}]
+    scripted.answer("Erase", marked(obstacles=obstacles))
+    scripted.answer("GetErasure", polled("WAITING", obstacles=obstacles))
+    (said,) = await ask(timeoutMs=500)
+    assert (said["reason"], said["erasure"]["obstacles"][0]["kind"]) == ("NOT_ERASED", "hold")
+    assert "held by law. The erasure stands" in said["message"]
+    assert len(scripted.requests("GetErasure")) <= 12, "a node that answers at once is not asked in a busy loop"
+
+
+async def test_only_erased_is_a_success(ask, scripted):
+    lost = refusal(grpc.StatusCode.NOT_FOUND, "RESOURCE_NOT_FOUND")
+    denied = refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED")
+    ends = [polled("CANCELLED", has_begun=True), polled("NOT_FOUND"), lost, polled("UNSPECIFIED"), denied]
+    scripted.answer("GetErasure", *ends)
+    said = await ask(f"{ERASE};" * len(ends))
+    assert [(each["kind"], each["reason"]) for each in said] == [
+        ("refused", "NOT_ERASED"),
+        ("refused", "RESOURCE_NOT_FOUND"),
+        ("outcome-unknown", "OUTCOME_UNKNOWN"),
+        ("outcome-unknown", "OUTCOME_UNKNOWN"),
+        ("refused", "NOT_ERASED"),
+    ]
+    assert said[0]["message"].endswith("was cancelled, after a part of it may have been deleted")
+
+
+async def test_bad_arguments_are_named_before_any_call(ask, scripted):
+    body = """
+        const calls = [["", { reason }], [7, { reason }], ["a"], ["a", { reason: " " }], ["a", { reason, timeout: 1 }]];
+        for (const each of calls) say((await outcome(erase(...each))).message.split(":")[0]);
+    """
+    assert await ask(body) == ["thing", "thing", "reason", "reason", "timeout"]
+    assert scripted.calls == []
+
+
+@pytest.mark.long
+async def test_silent_cluster_is_not_taken_for_an_answer(ask, scripted):
+    scripted.answer("GetErasure", hang)
+    (said,) = await ask(timeoutMs=2000)
+    assert (said["reason"], "is not known to be erased" in said["message"]) == ("NOT_ERASED", True)
+    scripted.answer("Erase", hang)
+    (said,) = await ask(timeoutMs=2000)
+    assert said["kind"] == "outcome-unknown"
+
+
+@pytest.mark.long
+async def test_closing_the_client_ends_the_wait(run, scripted, tmp_path):
+    body = """
+        const truck = await connect();
+        const erasing = outcome(truck.erase("upload", { reason, timeoutMs: 3600000 }));
+        while (!fs.existsSync(given.flag)) await new Promise((resolve) => setTimeout(resolve, 10));
+        await truck.close();
+        say(await erasing);
+    """
+
+    async def raise_flag(request, context):
+        flag.touch()
+        await hang(request, context)
+
+    flag = tmp_path / "polled"
+    scripted.answer("GetErasure", raise_flag)
+    (said,) = await asyncio.to_thread(run, body, scripted.address, flag=flag)
+    assert (said["reason"], "the client was closed" in said["message"]) == ("NOT_ERASED", True)
