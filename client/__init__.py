@@ -24,6 +24,7 @@ from garbagetruck.client.errors import (
     LeaseEnded,
     LeaseLost,
     LeaseNotFound,
+    NotErased,
     NotFound,
     OutcomeUnknown,
     PermissionDenied,
@@ -60,6 +61,7 @@ from garbagetruck.client.records import (
     SessionState,
     Verdict,
 )
+from garbagetruck.client.records.erasure import Erasure, ErasureState, ErasureTarget
 from garbagetruck.client.records.history import History, HistoryCause, HistoryGap, HistoryOutcome, HistoryRow
 from garbagetruck.client.records.overview import (
     AbsentHost,
@@ -96,7 +98,7 @@ from garbagetruck.client.records.overview import (
 )
 from garbagetruck.client.records.story import FileRows, Obstacle, Story
 from garbagetruck.client.session import Session
-from garbagetruck.client.shared import take_over, temp_dir, temp_file, use
+from garbagetruck.client.shared import erase, take_over, temp_dir, temp_file, use
 from garbagetruck.client.sync import SyncLease, SyncSession, SyncTruck, connect_sync
 from garbagetruck.client.temporary.blocks import AsyncTemporary, Temporary
 from garbagetruck.client.truck import Truck, connect
@@ -121,6 +123,9 @@ __all__ = [
     "ClusterStatus",
     "DeadlineExceeded",
     "EndedPlace",
+    "Erasure",
+    "ErasureState",
+    "ErasureTarget",
     "Event",
     "EventsLost",
     "ExpectedEnd",
@@ -161,6 +166,7 @@ __all__ = [
     "Namespace",
     "NodeRole",
     "NodeStatus",
+    "NotErased",
     "NotFound",
     "Notice",
     "Obstacle",
@@ -211,6 +217,7 @@ __all__ = [
     "World",
     "connect",
     "connect_sync",
+    "erase",
     "host_id",
     "real_world",
     "take_over",

@@ -1,6 +1,7 @@
 """The client's exceptions, and the tables that map the API's error reasons and gRPC's status codes to them.
 
 - `Refused`: the call changed nothing, and the client does not retry it. Some causes, such as a full disk, may pass.
+  Only `NotErased` is raised after a change.
 - `Unavailable`: the call changed nothing, and may succeed later.
 - `OutcomeUnknown`: the call may or may not have taken effect.
 - `DeadlineExceeded`: a read timed out.
@@ -14,9 +15,13 @@ the class of its gRPC status code, so it is never treated as less serious. This 
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Self
+from typing import TYPE_CHECKING, Any, Self
 
 from garbagetruck.base.printing import printable, without_tickets
+
+if TYPE_CHECKING:
+    from garbagetruck.client.records.erasure import Erasure
+    from garbagetruck.client.records.story import Obstacle
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,6 +292,22 @@ class NotInGrace(PreconditionFailed):
     """`cleanups.now` cannot end the resource's grace, for example because the resource has no cleanup or is
     permanent.
     """
+
+
+class NotErased(PreconditionFailed):
+    """`erase` has marked the thing, but it is not erased. The erasure stands, unless somebody has cancelled it.
+
+    Attributes:
+        erasure: The erasure as it was last seen. Its `state` is "waiting" or "cancelled".
+        obstacles: What it waits for.
+    """
+
+    def __init__(self, message: str, *, erasure: "Erasure | None" = None, **details: Any) -> None:
+        super().__init__(message, **details)
+        self.erasure = erasure
+        """The erasure as it was last seen."""
+        self.obstacles: tuple[Obstacle, ...] = erasure.obstacles if erasure else ()
+        """What the erasure waits for."""
 
 
 class StorageAbsent(PreconditionFailed):

@@ -22,6 +22,11 @@ class Observer:
     """A function that returns endpoints to replace the defaults of `connect`. They are used without a token or TLS."""
     outage: str = ""
     """The reason for a simulated outage, or "". While it is set, calls fail without waiting for their timeout."""
+    run_cleanups: Callable[[Any], None] | None = None
+    """For a cluster whose clock stands still, a blocking function that runs the cleanups that are due.
+
+    `erase` calls it instead of waiting. Its argument is the event loop that awaits `erase`, or None.
+    """
 
     def on_client_created(self, leases: Any, /) -> None:
         """Handle the creation of a client. `leases` is the new client's `HeldLeases`."""

@@ -1,4 +1,4 @@
-"""The process-wide client behind `garbagetruck.temp_dir`, `temp_file`, `use` and `take_over`.
+"""The process-wide client behind `garbagetruck.temp_dir`, `temp_file`, `use`, `take_over` and `erase`.
 
 The client is created at first use from the GARBAGETRUCK_* environment variables, and again whenever they change. If no
 `with` block is open and no keep is pending, it closes before a fork and at exit. It never closes while a block is open
@@ -17,8 +17,8 @@ import os
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
 from typing_extensions import override
@@ -35,8 +35,11 @@ from garbagetruck.client.connection.process import (
     is_forked,
     wait_for_grpc_threads,
 )
+from garbagetruck.client.connection.tracebacks import short_traceback
+from garbagetruck.client.erasing.things import Erasable
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import NOTHING, Duration
+from garbagetruck.client.records.erasure import Erasure
 from garbagetruck.client.sync import SyncTruck, connect_sync
 from garbagetruck.client.temporary import TTL_S_DEFAULT, TemporaryCalls
 from garbagetruck.client.temporary.blocks import FORKED_IN_BLOCK, Temporary
@@ -83,6 +86,8 @@ class SharedClient(TemporaryCalls):
         self._lock = threading.RLock()
         self._trucks: dict[tuple[object, ...], SyncTruck] = {}
         """The open clients, by their settings. A client with outdated settings stays open while it has open blocks."""
+        self._lent: list[SyncTruck] = []
+        """The client of each running call of `erase`."""
         self._keeps: tuple[object, OrderedDict[Key, Kept]] | None = None
         """The latest client's settings, and its record of what it has recently made permanent.
 
@@ -100,15 +105,33 @@ class SharedClient(TemporaryCalls):
 
     @override
     def _borrow(self, block: Temporary) -> Leasing:
-        key = _current_settings()
+        self._refuse_if_forked()
+        with self._lock:
+            leasing = self._get_or_open_client(_current_settings()).wrapped.leasing
+            leasing.blocks.add(block)
+        return leasing
+
+    @contextmanager
+    def lend_for_call(self) -> Iterator[SyncTruck]:
+        """Yield the client, and keep it open until the body ends, as an open block does."""
+        self._refuse_if_forked()
+        with self._lock:
+            truck = self._get_or_open_client(_current_settings())
+            self._lent.append(truck)
+        try:
+            yield truck
+        finally:
+            with self._lock:
+                self._lent.remove(truck)
+
+    def _refuse_if_forked(self) -> None:
         if is_forked():
             if self._trucks and PROCESS.refusal == FORKED:
                 raise RuntimeError(FORKED_IN_BLOCK)
             raise RuntimeError(PROCESS.refusal)
-        with self._lock:
-            leasing = self._get_or_open_client(key).wrapped.leasing
-            leasing.blocks.add(block)
-        return leasing
+
+    def _find_clients_without_calls(self) -> dict[tuple[object, ...], SyncTruck]:
+        return {key: truck for key, truck in self._trucks.copy().items() if truck not in self._lent}
 
     def _get_or_open_client(self, key: tuple[object, ...]) -> SyncTruck:
         """Return the open client for these settings, and create it if needed. The caller must hold the lock."""
@@ -143,7 +166,8 @@ class SharedClient(TemporaryCalls):
         self._wait_for_unsent_calls(gives_up=lambda: self._reopening is not timer)
 
     def _find_clients_with_unsent_calls(self) -> list[tuple[object, ...]]:
-        return [key for key, truck in self._trucks.copy().items() if truck.wrapped.leasing.has_only_unsent_calls]
+        trucks = self._find_clients_without_calls()
+        return [key for key, truck in trucks.items() if truck.wrapped.leasing.has_only_unsent_calls]
 
     def _wait_for_unsent_calls(self, gives_up: Callable[[], bool] = lambda: False) -> None:
         until_s = monotonic_s() + LAST_TRY_S
@@ -188,7 +212,8 @@ class SharedClient(TemporaryCalls):
             return
         PROCESS.wait_for_background_block_exits()
         with self._lock:
-            idle_keys = [key for key, truck in self._trucks.items() if not truck.wrapped.leasing.is_busy]
+            trucks = self._find_clients_without_calls()
+            idle_keys = [key for key, truck in trucks.items() if not truck.wrapped.leasing.is_busy]
             for key in idle_keys:
                 self._members = (key, self._trucks[key].wrapped.leasing.caller.connection.members.known)
                 self._trucks.pop(key).close()
@@ -249,6 +274,41 @@ def _current_settings() -> tuple[object, ...]:
 
 
 SHARED = SharedClient()
+
+
+def erase(thing: Erasable, *, reason: str, timeout: Duration | None = None) -> Erasure:
+    """Delete a thing for good, with its copies in the trash and its versions in a bucket, and wait for that.
+
+    From now on, new leases, tickets and keeps of the thing are refused. Open blocks, renewed leases and timers
+    of up to an hour finish first, so call this after your own block. Holds, pauses and rows that hold the thing
+    delay it, too. Repeating the call is harmless. It needs a grant with the verb `operate`.
+
+    This function blocks. In asynchronous code, await `Truck.erase` instead.
+
+    Args:
+        thing: A path, an `s3://` URL, the name of a resource, or the `Temporary` of a block.
+        reason: Why the thing is erased, for the history.
+        timeout: The limit for the whole call, in seconds or as a string such as "5m". The default is 30 seconds.
+
+    Returns:
+        The finished erasure.
+
+    Raises:
+        NotErased: `timeout` has passed, and the erasure stands; or somebody has cancelled it.
+        ResourceNotFound: There is no trace of the thing in the cluster, the store or the trash.
+        InvalidArgument: An argument is not valid, or the thing cannot be erased, such as an untracked folder.
+        PreconditionFailed: Another namespace or resource has the thing, or a part of it.
+        Unavailable: The cluster or the store did not answer, and the thing is not marked.
+        OutcomeUnknown: The thing may or may not be marked or erased. Call again.
+
+    Example:
+        with garbagetruck.temp_file() as report:
+            report.keep()
+        garbagetruck.erase(report.path, reason="request 4711")
+    """
+    with short_traceback, SHARED.lend_for_call() as truck:
+        return truck.erase(thing, reason=reason, timeout=timeout)
+
 
 # Editors that use Jedi show no help for an assignment, so the four functions are also declared here. The declarations
 # are copies from `TemporaryCalls`, and tests/unit/client/test_docstrings.py checks that they stay equal.

@@ -33,10 +33,12 @@ from garbagetruck.client.connection.portal import (
     may_wait_for_block_exit,
 )
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
+from garbagetruck.client.erasing.things import Erasable
 from garbagetruck.client.errors import GarbageTruckError
 from garbagetruck.client.foreground import make_blocking_until_signal
 from garbagetruck.client.lease import HeldLease, Lease, Lost
 from garbagetruck.client.records import NOTHING, CleanupArgument, Duration
+from garbagetruck.client.records.erasure import Erasure
 from garbagetruck.client.session import Session
 from garbagetruck.client.truck import TIMEOUT_S_DEFAULT, Truck, connect
 from garbagetruck.client.world import World
@@ -618,6 +620,36 @@ class SyncTruck(SyncWrapper[Truck]):
             name: The name of the other namespace.
         """
         return SyncTruck(self.portal, self.wrapped.in_namespace(name))
+
+    def erase(self, thing: Erasable, *, reason: str, timeout: Duration | None = None) -> Erasure:
+        """Delete a thing for good, with its copies in the trash and its versions in a bucket, and wait for that.
+
+        From now on, new leases, tickets and keeps of the thing are refused. Open blocks, renewed leases and timers
+        of up to an hour finish first, so call this after your own block. Holds, pauses and rows that hold the thing
+        delay it, too. Repeating the call is harmless. It needs a grant with the verb `operate`.
+
+        Args:
+            thing: A path, an `s3://` URL, the name of a resource, or the `Temporary` of a block.
+            reason: Why the thing is erased, for the history.
+            timeout: The limit for the whole call, in seconds or as a string such as "5m". The default is 30 seconds.
+
+        Returns:
+            The finished erasure.
+
+        Raises:
+            NotErased: `timeout` has passed, and the erasure stands; or somebody has cancelled it.
+            ResourceNotFound: There is no trace of the thing in the cluster, the store or the trash.
+            InvalidArgument: An argument is not valid, or the thing cannot be erased, such as an untracked folder.
+            PreconditionFailed: Another namespace or resource has the thing, or a part of it.
+            Unavailable: The cluster or the store did not answer, and the thing is not marked.
+            OutcomeUnknown: The thing may or may not be marked or erased. Call again.
+
+        Example:
+            with garbagetruck.connect_sync() as truck:
+                truck.acquire("drafts/7", ttl="7d", cleanup="file:path=7.txt")
+                truck.erase("drafts/7", reason="request 4711")
+        """
+        return self.wrapped.erasing.erase_blocking(thing, reason, timeout)
 
     # `renew` and `release` are written out, because a derived method would lose their overloaded signatures.
 

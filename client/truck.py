@@ -36,9 +36,12 @@ from garbagetruck.client.connection.caller import (
 from garbagetruck.client.connection.credentials import Credentials, Tls, Token
 from garbagetruck.client.connection.endpoints import parse_endpoints
 from garbagetruck.client.connection.outage import Outage, get_shared_outage_tracker, resolve_fail_fast_setting
+from garbagetruck.client.erasing.calls import Erasing
+from garbagetruck.client.erasing.things import Erasable
 from garbagetruck.client.errors import DeadlineExceeded, EventsLost, OutcomeUnknown, Unauthenticated, Unavailable
 from garbagetruck.client.observer import OBSERVERS
 from garbagetruck.client.records import Duration, OneCleanup
+from garbagetruck.client.records.erasure import Erasure
 from garbagetruck.client.records.overview import ClusterStatus, Event, Handler, Member
 from garbagetruck.client.records.translate import (
     cluster_status_from_response,
@@ -64,7 +67,7 @@ SILENCE_S_MAX = 30.0
 """How long `watch` waits for the next response before it reconnects. A healthy node sends one every 10 seconds."""
 
 
-@hide_attributes("attach", "keeps", "leasing", "note_release", "register_anew")
+@hide_attributes("attach", "erasing", "keeps", "leasing", "note_release", "register_anew")
 class Truck(Leases, TemporaryCalls, Openable):
     """An asyncio client for one namespace of a cluster. Get one from `connect`.
 
@@ -105,6 +108,7 @@ class Truck(Leases, TemporaryCalls, Openable):
         self.access = Access(caller)
         """Calls that show this client's permissions, and check a grants file."""
         self.leasing = Leasing(caller, self)
+        self.erasing = Erasing(caller)
 
     async def __aenter__(self) -> Self:
         await self._caller.connection.__aenter__()
@@ -173,6 +177,36 @@ class Truck(Leases, TemporaryCalls, Openable):
                     ...  # 42.jpg is protected until this block ends
         """
         return Session(self._caller, self, holder=holder, ttl=to_seconds(ttl, "ttl"), resume=resume)
+
+    async def erase(self, thing: Erasable, *, reason: str, timeout: Duration | None = None) -> Erasure:
+        """Delete a thing for good, with its copies in the trash and its versions in a bucket, and wait for that.
+
+        From now on, new leases, tickets and keeps of the thing are refused. Open blocks, renewed leases and timers
+        of up to an hour finish first, so call this after your own block. Holds, pauses and rows that hold the thing
+        delay it, too. Repeating the call is harmless. It needs a grant with the verb `operate`.
+
+        Args:
+            thing: A path, an `s3://` URL, the name of a resource, or the `Temporary` of a block.
+            reason: Why the thing is erased, for the history.
+            timeout: The limit for the whole call, in seconds or as a string such as "5m". The default is 30 seconds.
+
+        Returns:
+            The finished erasure.
+
+        Raises:
+            NotErased: `timeout` has passed, and the erasure stands; or somebody has cancelled it.
+            ResourceNotFound: There is no trace of the thing in the cluster, the store or the trash.
+            InvalidArgument: An argument is not valid, or the thing cannot be erased, such as an untracked folder.
+            PreconditionFailed: Another namespace or resource has the thing, or a part of it.
+            Unavailable: The cluster or the store did not answer, and the thing is not marked.
+            OutcomeUnknown: The thing may or may not be marked or erased. Call again.
+
+        Example:
+            async with garbagetruck.connect() as truck:
+                await truck.acquire("drafts/7", ttl="7d", cleanup="file:path=7.txt")
+                await truck.erase("drafts/7", reason="request 4711")
+        """
+        return await self.erasing.erase(thing, reason, timeout)
 
     async def work(
         self,

@@ -8,6 +8,8 @@ Start with these functions, which work in both `with` and `async with`:
 - `temp_file` and `temp_dir` create a temporary file or folder.
 - `use` and `take_over` protect a temporary file or folder that another program has created.
 
+`erase` deletes a file for good, also if it was kept or is in the trash.
+
 To lease anything else, such as a database row, or to manage the cluster, get a client from `connect` (for asyncio) or
 `connect_sync`. Every error that the cluster reports is a `GarbageTruckError`.
 
@@ -47,6 +49,7 @@ if TYPE_CHECKING:
         Cleanup,
         CleanupConflict,
         DeadlineExceeded,
+        Erasure,
         EventsLost,
         GarbageTruckError,
         Gone,
@@ -60,6 +63,7 @@ if TYPE_CHECKING:
         LeaseNotFound,
         LeaseRequest,
         Lost,
+        NotErased,
         NotFound,
         OutcomeUnknown,
         PermissionDenied,
@@ -85,6 +89,7 @@ if TYPE_CHECKING:
         Unavailable,
         connect,
         connect_sync,
+        erase,
         host_id,
         take_over,
         temp_dir,
@@ -97,6 +102,7 @@ __all__ = [
     "Cleanup",
     "CleanupConflict",
     "DeadlineExceeded",
+    "Erasure",
     "EventsLost",
     "GarbageTruckError",
     "Gone",
@@ -110,6 +116,7 @@ __all__ = [
     "LeaseNotFound",
     "LeaseRequest",
     "Lost",
+    "NotErased",
     "NotFound",
     "OutcomeUnknown",
     "PermissionDenied",
@@ -136,6 +143,7 @@ __all__ = [
     "__version__",
     "connect",
     "connect_sync",
+    "erase",
     "host_id",
     "take_over",
     "temp_dir",

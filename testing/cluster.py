@@ -36,8 +36,9 @@ class Cluster:
     """A cluster of one real node for tests, whose clock stands still until you call `advance`.
 
     Each `with` block starts with an empty cluster, and sets GARBAGETRUCK_ENDPOINTS so that your code finds it. Cleanups
-    run only during `advance`, and the grace is 2 seconds. With pytest, use the fixture `garbagetruck_cluster`. Except
-    for `start` and `close`, the methods raise `ClusterError` outside the `with` block.
+    run only during `advance` and `erase`, and the grace is 2 seconds. `erase` never waits for its timeout. With pytest,
+    use the fixture `garbagetruck_cluster`. Except for `start` and `close`, the methods raise `ClusterError` outside the
+    `with` block.
 
     Args:
         stays: Whether the node's process keeps running after the block, so that entering again is fast. You must then
@@ -72,7 +73,8 @@ class Cluster:
         self._request_lock = threading.RLock()
         self._is_advancing = False
         self._has_advanced = False
-        self._clients = Clients()
+        self._erasing_lock = threading.RLock()
+        self._clients = Clients(run_cleanups=self._run_cleanups_for_erase)
         self._functions: dict[str, Function] = {}
         self._cleaned: list[str] = []
         self._attempts: list[Attempt] = []
@@ -188,6 +190,14 @@ class Cluster:
         """
         await asyncio.sleep(0)  # this lets a worker whose task was just created register itself first
         await asyncio.to_thread(self._advance, duration, asyncio.get_running_loop())
+
+    def _run_cleanups_for_erase(self, loop: asyncio.AbstractEventLoop | None) -> None:
+        """Run the cleanups that are due now. Concurrent calls of `erase` take turns."""
+        with self._erasing_lock:
+            if loop is None:
+                self.advance(0)
+            else:
+                self._advance(0, loop)
 
     def _advance(self, duration: Duration, loop: asyncio.AbstractEventLoop | None) -> None:
         duration_ms = to_milliseconds(duration, "duration")

@@ -86,6 +86,7 @@ class Stubs:
             access_pb2_grpc,
             cleanup_pb2_grpc,
             cluster_pb2_grpc,
+            erasure_pb2_grpc,
             event_pb2_grpc,
             lease_pb2_grpc,
             namespace_pb2_grpc,
@@ -100,6 +101,7 @@ class Stubs:
         self.temporary = temporary_pb2_grpc.TemporaryServiceStub(channel)
         self.resource = resource_pb2_grpc.ResourceServiceStub(channel)
         self.cleanup = cleanup_pb2_grpc.CleanupServiceStub(channel)
+        self.erasure = erasure_pb2_grpc.ErasureServiceStub(channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
         self.namespace = namespace_pb2_grpc.NamespaceServiceStub(channel)
         self.event = event_pb2_grpc.EventServiceStub(channel)

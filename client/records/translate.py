@@ -23,6 +23,7 @@ from garbagetruck.client.connection.caller import build_message, to_seconds
 from garbagetruck.client.errors import FieldViolation, InvalidArgument, invalid
 from garbagetruck.client.records import overview
 from garbagetruck.client.records.cleanup_text import parse_cleanup_text
+from garbagetruck.client.records.erasure import ErasureTarget
 from garbagetruck.client.records.history import HistoryRow
 from garbagetruck.client.records.story import FileRows, Story
 from garbagetruck.v1 import (
@@ -166,6 +167,7 @@ _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (overview.ClusterStatus, "age_ms"): lambda _: 0,
     (records.ExpectedEnd, "in_ms"): _build_optional_field_reader("in_ms"),
     (HistoryRow, "removed_bytes"): _build_optional_field_reader("removed_bytes"),
+    (ErasureTarget, "exists"): _build_optional_field_reader("exists"),
     (Space, "trash_bytes"): _build_optional_field_reader("trash_bytes"),
     (FileRows, "undo_left_ms"): _build_optional_field_reader("undo_left_ms"),
     (Story, "clock_ms"): attrgetter("header.clock_ms"),

@@ -5,10 +5,13 @@ The `Temporary` derives its state from this list, such as whether the file is ke
 
 import asyncio
 import threading
+from collections.abc import Coroutine
 from dataclasses import dataclass
 from enum import Flag, auto
 from pathlib import Path
-from typing import Self
+from typing import Any, Self, TypeVar, cast
+
+T = TypeVar("T")
 
 POLL_S = 0.005
 
@@ -82,6 +85,14 @@ class Calls(list[Call]):
         """The path to which `keep_as` has renamed the file or folder, or None."""
         return next((each.renamed_to for each in self if each.renamed_to), None)
 
+    @property
+    def saved_as(self) -> str:
+        """The path under which `keep_as` has saved the file or folder, by renaming or copying it, or ""."""
+        for each in self:
+            if each.method == "keep_as" and (each.renamed_to or each.stage is Stage.DONE):
+                return each.destination
+        return ""
+
     def find_call_blocking_ticket_end(self) -> str:
         """Return the method name of a call, such as `keep_as`, that must finish before the block's ticket may end, or
         "".
@@ -102,6 +113,15 @@ def has_running_loop() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def run_without_loop(steps: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that never suspends, without an event loop, and return its result."""
+    try:
+        steps.send(None)
+    except StopIteration as end:
+        return cast("T", end.value)
+    raise AssertionError("a coroutine of a synchronous block must not suspend")
 
 
 def _current_task_or_thread() -> object:
