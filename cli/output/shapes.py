@@ -102,14 +102,14 @@ SHAPES: Mapping[type, Shape] = {
         renamed={"name": "resource"},
         computed={"steps": lambda record: record.steps and _steps_to_json(record)},
         null_if_empty="target orphaned_ms due_ms cleaned_ms last_error kept_by outcome_detail",
-        only_if_set="steps trash_until_at in_doubt only_protects",
+        only_if_set="steps trash_until_at in_doubt only_protects erasure",
         left_out="step_outcomes",
     ),
     client.PendingCleanup: Shape(
         computed={"steps": lambda record: record.steps and _steps_to_json(record)},
         inlined="cleanup",
         null_if_empty="due_ms blocked_by blocked_because last_error outcome_detail last_holder new_target",
-        only_if_set="steps in_doubt locked",
+        only_if_set="steps in_doubt locked erasure",
         left_out="step_outcomes fencing_token cleaned_ms cleaned_at trash_until_at",
     ),
     client.Hold: Shape(null_if_empty="until_ms"),
@@ -159,7 +159,7 @@ DONE = Shape(
     null_if_empty="last_holder fencing_token",
     only_if_set="trash_until_at",
     left_out="orphaned_ms orphaned_at due_ms due_at due_in_ms blocked_by blocked_because blocked_advice last_error"
-    " claim revision new_target steps step_outcomes expected_end labels in_doubt locked",
+    " claim revision new_target steps step_outcomes expected_end labels in_doubt locked erasure",
 )
 """The shape of a finished cleanup, as `cleanup list --state done` prints it."""
 

@@ -81,6 +81,8 @@ export interface CleanupProgress {
   dueWallMs: WallTime;
   cleanedWallMs: WallTime;
   labels: Labels;
+  /** Who has marked it for erasure and why, in a phrase for people. Empty if it is not being erased. */
+  erasure: string;
   /**
    * When its cleanup starts if nobody touches it again. `kind` is what ends last, such as "timer", "ticket", "hold" or
    * "grace"; with "lease" it is being renewed. If `inMs` is null, it is the obstacle that does not end by itself.

@@ -405,6 +405,8 @@ class Resource:
     """
     only_protects: bool = False
     """True if the resource only protects `target`, a file that rows hold. It then has no `cleanup`."""
+    erasure: str = ""
+    """Who has marked the resource for erasure and why, in a phrase for people. Empty if it is not being erased."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -494,6 +496,8 @@ class PendingCleanup:
 
     Always False before version 0.7.
     """
+    erasure: str = ""
+    """Who has marked the resource for erasure and why, in a phrase for people. Empty if it is not being erased."""
 
 
 class Verdict(StrEnum):

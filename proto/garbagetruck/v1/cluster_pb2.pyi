@@ -437,8 +437,8 @@ class CleanupNotice(_message.Message):
     KEEP_ALL_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """"paused", "restored", "fleet_brake", "brake", "breaker", "unknown_handler", "handler_disabled", "dead_letter",
-    "no_worker", "not_yet", "contains_kept", "silent", "place", "approval" or "finds_nothing". Later versions may add
-    words.
+    "no_worker", "not_yet", "contains_kept", "silent", "place", "approval", "erasure" or "finds_nothing". Later versions
+    may add words.
     """
     description: _builtins.str
     """The problem and its cause, for people."""
@@ -495,7 +495,9 @@ class OverdueCleanup(_message.Message):
     namespace: _builtins.str
     """The namespace. Empty: the row stands for all namespaces that are not listed."""
     reason: _builtins.str
-    """What holds it back: a word of `PendingCleanup.blocked_by`; "due" if it only waits for its turn."""
+    """What holds it back: a word of `PendingCleanup.blocked_by`; "due" if it only waits for its turn. "erasure": the row
+    is about the oldest erasure, whatever that waits for, and counts from its request.
+    """
     age_ms: _builtins.int
     """The time since it first fell due, in milliseconds of cluster time. A retry does not reset it."""
     severity: _builtins.str

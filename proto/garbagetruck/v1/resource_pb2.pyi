@@ -166,6 +166,7 @@ class Resource(_message.Message):
     EXPECTED_END_FIELD_NUMBER: _builtins.int
     IN_DOUBT_FIELD_NUMBER: _builtins.int
     ONLY_PROTECTS_FIELD_NUMBER: _builtins.int
+    ERASURE_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     name: _builtins.str
@@ -225,6 +226,8 @@ class Resource(_message.Message):
     """It only protects `target`, a file that rows hold. It has no `cleanup`, and is forgotten after its last lease and
     hold. Since version 0.8.
     """
+    erasure: _builtins.str
+    """It is marked for erasure: by whom and why, in a phrase for people. Empty: it is not, or no longer. Since version 0.8."""
     @_builtins.property
     def cleanup(self) -> _cleanup_spec_pb2.CleanupSpec:
         """Its cleanup. Absent: it has none, and is forgotten after its last lease."""
@@ -295,10 +298,11 @@ class Resource(_message.Message):
         expected_end: Global___ExpectedEnd | None = ...,
         in_doubt: _builtins.bool = ...,
         only_protects: _builtins.bool = ...,
+        erasure: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "cleanup", b"cleanup", "expected_end", b"expected_end"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "in_doubt", b"in_doubt", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "only_protects", b"only_protects", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "cleanup", b"cleanup", "cleanup_outcome", b"cleanup_outcome", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "erasure", b"erasure", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "grace_ms", b"grace_ms", "holds", b"holds", "in_doubt", b"in_doubt", "kept_by", b"kept_by", "labels", b"labels", "last_error", b"last_error", "lease_count", b"lease_count", "leases", b"leases", "name", b"name", "namespace", b"namespace", "only_protects", b"only_protects", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome_detail", b"outcome_detail", "revision", b"revision", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
