@@ -35,6 +35,7 @@ class Tracking(Enum):
     PROTECTED = auto()
     """A resource has the file, but will not clean it."""
     KEPT = auto()
+    TO_BE_ERASED = auto()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +68,9 @@ def find_subjects(references: References, machine: Machine, targets: Iterable[st
 def _build_subject(references: References, machine: Machine, target: str, place: PlaceFacts) -> Subject:
     ownership = machine.find_ownership(target)
     owner = ownership.owner
-    if ownership.is_kept:
+    if owner is not None and owner.erasure_id and not ownership.is_part:
+        tracking = Tracking.TO_BE_ERASED
+    elif ownership.is_kept:
         tracking = Tracking.KEPT
     elif owner is None:
         tracking = Tracking.PROTECTED if machine.list_guests(target) else Tracking.UNTRACKED
@@ -128,6 +131,8 @@ async def _explain_subject(call: Call, subject: Subject, now_wall_ms: int) -> re
         message.problem = str(error)
         message.description = f"rows decide whether it stays, but the database cannot be asked: {error}"
         return message
+    if subject.tracking is Tracking.TO_BE_ERASED:
+        holding = holding.without_entries()
     message.is_held = holding.is_held
     message.columns.extend(holding.columns)
     message.pending_columns.extend(holding.pending_columns)
@@ -156,6 +161,8 @@ def describe_file(subject: Subject, holding: Holding, presence: Presence, undo_u
         rows = f"a row refers to it in {columns}" if columns else "no row holds it"
         rows = holding.describe_other_spelling() if holding.is_inexact else rows
         return f"{rows}, but a kept file outlives its row"
+    if subject.tracking is Tracking.TO_BE_ERASED and not holding.is_held and not holding.has_tombstone:
+        return "no row holds it, and its erasure waits for no undo window" + describe_wait(subject.place)
     if holding.is_inexact:
         return f"{holding.describe_other_spelling()}, so it is not deleted for as long as that is so"
     if holding.is_excepted:
@@ -176,7 +183,8 @@ def _describe_tombstone(subject: Subject, presence: Presence) -> str:
         return f"the file exists, and nobody will delete it, but {tombstone}; {lifting}"
     if subject.was_cleaned:
         return tombstone
-    fate = "its deletion was decided" if subject.tracking is Tracking.TO_BE_CLEANED else "it was deleted"
+    is_decided = subject.tracking in (Tracking.TO_BE_CLEANED, Tracking.TO_BE_ERASED)
+    fate = "its deletion was decided" if is_decided else "it was deleted"
     return f"{fate}, and {tombstone}"
 
 

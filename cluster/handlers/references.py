@@ -106,12 +106,19 @@ class RowDatabase(Protocol):
 
     # -- Deciding about files ---------------------------------------------------------------------------------------
 
-    async def ask(self, files: Sequence[Sequence[str]], tables: str) -> Sequence[Decision]:
+    async def ask(
+        self, files: Sequence[Sequence[str]], tables: str, erased: Collection[str] = ()
+    ) -> Sequence[Decision]:
         """Return the answer that `decide` would give now, and change nothing."""
         ...
 
     async def decide(
-        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool], recent: Collection[str] = ()
+        self,
+        files: Sequence[Sequence[str]],
+        tables: str,
+        may_commit: Callable[[], bool],
+        recent: Collection[str] = (),
+        erased: Collection[str] = (),
     ) -> Sequence[Decision]:
         """Decide for good whether files may be deleted. Call this only under their claims.
 
@@ -120,6 +127,8 @@ class RowDatabase(Protocol):
         Nothing is committed once `may_commit` returns False.
 
         A file that `may_have_lost_row` is BUSY if one of its values is in `recent`.
+
+        No entry holds a file whose values are all in `erased` (I20). If that file is FREE, its entries are deleted.
         """
         ...
 

@@ -6,7 +6,7 @@ holds the file for the undo window. A *tombstone* records that a value's file is
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from garbagetruck.base.units import DAY_MS
@@ -90,6 +90,11 @@ class Holding:
     def is_held(self) -> bool:
         """True if a row, an entry or the option `except` decides what becomes of the file."""
         return bool(self.columns) or self.undo_left_ms is not None or self.is_excepted
+
+    def without_entries(self) -> "Holding":
+        """Return what holds a file that is marked for erasure, which waits for no undo window (I20)."""
+        is_inexact = self.is_inexact and (bool(self.columns) or self.is_excepted)
+        return replace(self, undo_left_ms=None, awaits_approval=False, is_inexact=is_inexact)
 
     def describe_other_spelling(self) -> str:
         """Return a clause that says what holds the file if `is_inexact`."""

@@ -6,6 +6,7 @@ Invariants:
   exist. A leader that dies in between leaves the entry to the next one.
 - A value that names a folder, or nothing, makes no orphan. A file that is written there later is not that row's file.
 - An entry whose file cannot be handed over, for example because it is leased, is put aside and blocks no other.
+- So is the entry of a file that is marked for erasure. The erasure removes it, and after a cancellation it goes on.
 - Only a bounded number of these orphans wait at a time. The other entries stay in the database, and if
   that lasts, the place reports it.
 - Making an orphan deletes nothing: its cleanup passes the gate like any other.
@@ -150,6 +151,8 @@ class Handover:
         """Return True for the orphan of a dropped row that will go without anybody's help."""
         if not isinstance(resource, Resource) or resource.why is None or resource.why.cause is not Cause.DROPPED:
             return False
+        if resource.erasure_id:  # It may wait for a row, for any length of time.
+            return False
         if resource.state not in _WAITING_STATES or self._machine.is_held(resource.cleanups[0].target):
             return False
         return not self._machine.has_guests(resource)  # A guest's ticket may last for days, too.
@@ -165,7 +168,7 @@ class Handover:
             cleanup = self._files.build_cleanup(drop.value)
             if cleanup is None:
                 without_file[drop] = Found.NOTHING
-            elif not self._is_leased(cleanup):  # the machine would refuse it, too, but this costs the log nothing
+            elif not self._is_leased_or_marked(cleanup):  # the machine would refuse it, too, but this spares the log
                 cleanups[drop] = cleanup
         found = await self._files.inspect([*cleanups.values()], dropped_files.INSPECTION_S_MAX)
         if {*found} == {Found.UNKNOWN}:
@@ -203,9 +206,11 @@ class Handover:
                 self.watch.count_handed_over_file()
         return [drop for drop, outcome in zip(cleanups, outcomes, strict=True) if not isinstance(outcome, Refused)]
 
-    def _is_leased(self, cleanup: CleanupSpec) -> bool:
+    def _is_leased_or_marked(self, cleanup: CleanupSpec) -> bool:
         owner = self._machine.find_ownership(cleanup.target).owner
-        return owner is not None and bool(owner.leases) and self._machine.may_lose_target(owner)
+        if owner is None:
+            return False
+        return bool(owner.erasure_id) or (bool(owner.leases) and self._machine.may_lose_target(owner))
 
     def _name_orphan(self, value: str) -> str:
         """Return the file's path or URL. One that is too long for a name keeps its start, and ends with a hash."""

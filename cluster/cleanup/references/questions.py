@@ -10,6 +10,8 @@ Invariants:
   deleted next.
 - A file whose row may have gone with a partition waits until one undo window after its grace, unless it has had an undo
   window already, or an operator has ended its grace.
+- A resource that is marked for erasure never gets the ruling FORGET (I20). It waits while a row or `except` holds one
+  of its files, and waits for no entry and no partition.
 - No folder or prefix in or around a place gets that ruling from `decide`.
 - Nothing is changed in a database for a file that may still stay: one that is kept, or that comes after a step whose
   handler may keep the resource.
@@ -36,6 +38,8 @@ MAY_HAVE_LOST_ROW = (
 )
 TAKING_S = 5.0
 """How long after its undo window an entry usually still holds its file, because the handover has not taken it yet."""
+ROW_BLOCKS_ERASURE = "the erasure goes on once you delete that row, or give it another value"
+EXCEPT_BLOCKS_ERASURE = "take the file out of `except`, or cancel the erasure"
 _WAITS = "rows decide about"
 
 
@@ -50,8 +54,8 @@ def wait_for(place: Place, reason: str, *, has_changed_rows: bool = False) -> Ru
 
 
 def is_wait_for_place(because: str) -> bool:
-    """Return True if this reason for a postponement was made by `wait_for`."""
-    return because.startswith(_WAITS)
+    """Return True if this reason for a postponement was made by `wait_for`, or for an erasure that rows delay."""
+    return because.startswith(_WAITS) or because.endswith((ROW_BLOCKS_ERASURE, EXCEPT_BLOCKS_ERASURE))
 
 
 async def ask(resources: Sequence[Resource], watches: Watches, ledger: Ledger) -> list[Ruling]:
@@ -94,7 +98,8 @@ async def decide(
                 if at not in unasked and _count_wait_for_lost_row_ms(resources[at], place, ledger)
                 for value in values
             }
-            found = await _decide_in_place(watches.get(place), [*files.values()], recent, remaining_s)
+            erased = {value for at, values in files.items() if resources[at].erasure_id for value in values}
+            found = await _decide_in_place(watches.get(place), [*files.values()], recent, erased, remaining_s)
             for at, answer in zip(files, found, strict=True):
                 ruling = _wait_if_forgetting_leaks(resources[at], place, answer)
                 rulings[at] = replace(ruling, has_changed_rows=True) if rulings[at].has_changed_rows else ruling
@@ -134,7 +139,7 @@ def _was_handed_over(resource: Resource) -> bool:
 
 def _count_wait_for_lost_row_ms(resource: Resource, place: Place, ledger: Ledger) -> int:
     """Return how much longer the resource waits if its row may have gone with a partition."""
-    if place.declaration is None or resource.grace_ended or _was_handed_over(resource):
+    if place.declaration is None or resource.erasure_id or resource.grace_ended or _was_handed_over(resource):
         return 0
     return max(0, ledger.grace_ends_ms(resource) + place.declaration.undo_window_ms - ledger.clock_ms())
 
@@ -163,9 +168,12 @@ def _check_places(claimed: Claimed, places: Sequence[Place]) -> Ruling:
             return wait_for(place, place.problem)
         is_around = not naming.is_within(cleanup.target, place.target)
         if place.touches(cleanup.target) and naming.deletes_folder(cleanup, claimed.identity, is_around=is_around):
+            remedy = "lease single files there, and end this cleanup with `cleanup discard`"
+            if claimed.resource.erasure_id:
+                remedy = "cancel this erasure with `erase --cancel`, and erase single files there"
             reason = (
                 f"{FOLDER_IN_PLACE} {place.location} is deleted, because rows may refer to files in it"
-                f" ({place.label}); lease single files there, and end this cleanup with `cleanup discard`"
+                f" ({place.label}); {remedy}"
             )
             return Ruling(Course.REFUSE, reason)
     return CLEAN
@@ -179,9 +187,10 @@ async def _ask_place(place: Place, resources: Sequence[Resource], watches: Watch
     named = [each for each in files if each]
     if not named:
         return [CLEAN] * len(files)
+    erased = {value for each, values in zip(resources, files, strict=True) if each.erasure_id for value in values}
     try:
         tables = await watch.get_tables()
-        decisions = await call_database(watch.database.ask(named, tables))
+        decisions = await call_database(watch.database.ask(named, tables, erased))
     except RowsUnknownError as error:
         watch.set_failure(str(error))
         return [wait_for(place, str(error))] * len(files)
@@ -194,12 +203,16 @@ async def _ask_place(place: Place, resources: Sequence[Resource], watches: Watch
         if decision.may_have_lost_row and wait_ms:
             rulings[at] = Ruling(Course.WAIT, MAY_HAVE_LOST_ROW, again_in_s=wait_ms / 1_000, is_undo_window=True)
         else:
-            rulings[at] = _to_ruling(place, decision, if_free)
+            rulings[at] = _to_ruling(place, decision, if_free, is_erased=bool(resources[at].erasure_id))
     return rulings
 
 
 async def _decide_in_place(
-    watch: Watch, files: Sequence[Sequence[str]], recent: Collection[str], remaining_s: Callable[[], float]
+    watch: Watch,
+    files: Sequence[Sequence[str]],
+    recent: Collection[str],
+    erased: Collection[str],
+    remaining_s: Callable[[], float],
 ) -> list[Ruling]:
     def may_commit() -> bool:
         return remaining_s() > 0 and watch.is_usable() and not watch.find_reason_not_to_delete()
@@ -213,12 +226,13 @@ async def _decide_in_place(
         reason = watch.find_reason_not_to_delete() or "the claim has run out, or the leader or its handlers changed"
         return [wait_for(place, reason)] * len(files)
     try:
-        deciding = watch.database.decide(files, tables, may_commit, recent)
+        deciding = watch.database.decide(files, tables, may_commit, recent, erased)
         decisions = await call_database(deciding, _limit_s(remaining_s))
     except RowsUnknownError as error:
         return [wait_for(place, str(error), has_changed_rows=error.may_have_committed)] * len(files)
     if_free = Ruling(Course.CLEAN, has_changed_rows=True)
-    return [_to_ruling(place, each, if_free) for each in decisions]
+    pairs = zip(files, decisions, strict=True)
+    return [_to_ruling(place, each, if_free, is_erased=values[0] in erased) for values, each in pairs]
 
 
 async def _prepare_decision(watch: Watch) -> str:
@@ -232,7 +246,10 @@ def _limit_s(remaining_s: Callable[[], float]) -> float:
     return min(QUESTION_S_MAX, remaining_s() / 2)
 
 
-def _to_ruling(place: Place, decision: Decision, if_free: Ruling) -> Ruling:
+def _to_ruling(place: Place, decision: Decision, if_free: Ruling, *, is_erased: bool) -> Ruling:
+    if decision.answer is Answer.HELD and is_erased:
+        remedy = ROW_BLOCKS_ERASURE if decision.holding.columns else EXCEPT_BLOCKS_ERASURE
+        return Ruling(Course.WAIT, f"{_describe_holding(decision.holding)}; {remedy}")
     if decision.answer is Answer.HELD:
         holding = decision.holding
         undo_left_ms = None if holding.columns or holding.is_excepted else holding.undo_left_ms

@@ -35,6 +35,11 @@ class Place:
     async def decide(self, *values):
         return await self.rows.decide([[value] for value in values], self.tables, lambda: True)
 
+    async def erase(self, *values):
+        """Return the answers of the decision for files that are marked for erasure."""
+        decisions = await self.rows.decide([[value] for value in values], self.tables, lambda: True, erased=values)
+        return [decision.answer.value for decision in decisions]
+
     async def answers(self, *values):
         return [decision.answer.value for decision in await self.decide(*values)]
 

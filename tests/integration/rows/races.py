@@ -5,6 +5,8 @@ file, and a file without a row must be deleted.
 
 In a *forced* race, the writer's statement and its commit each run at a chosen moment of the decision. The decision
 goes on once that step has ended, or waits for a lock. In *free* races, several writers run beside the leader.
+
+On a track that *erases*, each file is marked for erasure before its race, and no undo window passes for it.
 """
 
 import asyncio
@@ -17,7 +19,6 @@ from typing import NamedTuple
 import asyncpg
 import pytest
 
-from garbagetruck.cluster.handlers.references import Answer
 from garbagetruck.cluster.handlers.sql.references.batch import Batch
 from tests.integration.rows.place import LEVELS, after_step
 from tests.support.references import APPLICATION
@@ -52,6 +53,7 @@ KINDS = {
         "UPDATE photos SET state = 'saved' WHERE key = '{value}'",
         before="INSERT INTO photos (key, state) VALUES ('{value}', 'pending')",
     ),
+    "undo": Kind(PHOTO, before=f"{PHOTO}; {DELETE_PHOTO}"),
     "savepoint": Kind(f"SAVEPOINT first; {INSERT}; ROLLBACK TO first; {INSERT}"),
     "bulk": Kind(f"INSERT INTO avatars (key) SELECT '{{value}}-' || n FROM generate_series(1, 16) n; {INSERT}"),
     "two deletes": Kind(
@@ -131,7 +133,8 @@ class Writer:
 class Track:
     """Runs races in one place, and plays the cluster: it tracks files, and cleans each one that it tracks at once."""
 
-    def __init__(self, place, connections):
+    def __init__(self, place, connections, erases):
+        self._erases = erases
         self._place = place
         self._connections = connections
         self._numbers = count()
@@ -177,12 +180,17 @@ class Track:
     async def _begin(self, connection, kind, level):
         writer = Writer(connection, kind, f"photos/{next(self._numbers)}")
         await writer.begin(self._place, level)
-        if not KINDS[kind].meanwhile:  # otherwise only an entry leads the cluster to the file
+        if self._erases:
+            self._tracked.update(writer.files)
+        elif not KINDS[kind].meanwhile:  # otherwise only an entry leads the cluster to the file
             self._tracked.add(writer.value)
         return writer
 
     async def _hand_over(self):
         """Let the undo window pass, and return whether there was an entry."""
+        if self._erases:
+            await asyncio.sleep(0)  # the writers must run, even if no file is left to ask about
+            return False
         status = await self._place.database.owner.execute(
             "UPDATE garbagetruck.dropped SET dropped_at = dropped_at - interval '2 days' WHERE stage = 'holding'"
         )
@@ -195,34 +203,38 @@ class Track:
 
     async def _clean(self):
         values = sorted(self._tracked)
-        for value, decision in zip(values, await self._place.decide(*values), strict=True):
-            self.outcomes[decision.answer.value] += 1
-            if decision.answer is not Answer.BUSY:
+        decide = self._place.erase if self._erases else self._place.answers
+        for value, answer in zip(values, await decide(*values), strict=True):
+            self.outcomes[answer] += 1
+            if answer != "busy":
                 self._tracked.remove(value)
-            if decision.answer is Answer.FREE:
+            if answer == "free":
                 self._deleted.add(value)
 
     async def _finish(self, writers):
         for writer in writers:
             await writer.task
             self.outcomes[writer.outcome] += 1
+        files = {file for writer in writers for file in writer.files}
+        if self._erases:  # a marked file that a row has held is asked about again
+            self._tracked |= files - self._deleted
         while await self._hand_over() or self._tracked:
             await self._clean()
-        files = {file for writer in writers for file in writer.files}
         held = await self._place.column(
             "SELECT key FROM photos WHERE key = ANY ($1) UNION SELECT key FROM avatars WHERE key = ANY ($1)", files
         )
         dangling = [f"a row of {file} dangles" for file in self._deleted.intersection(held)]
         leaked = [f"{file} leaks" for file in files.difference(held, self._deleted)]
-        return dangling + leaked
+        left = self._deleted.intersection(await self._place.entries()) if self._erases else ()
+        return dangling + leaked + [f"an entry of {file} is left" for file in left]
 
 
 @asynccontextmanager
-async def open_track(place, port=None):
+async def open_track(place, port=None, *, erases=False):
     """`port` is that of a pooler for the writers."""
     async with AsyncExitStack() as stack:
         connections = []
         for _ in range(WRITERS):
             connections.append(await asyncpg.connect(place.database.dsn(APPLICATION, port), statement_cache_size=0))
             stack.push_async_callback(connections[-1].close)
-        yield Track(place, connections)
+        yield Track(place, connections, erases)

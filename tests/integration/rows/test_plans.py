@@ -70,6 +70,7 @@ async def test_no_call_reads_a_whole_table(server, monkeypatch, tables, statisti
         reads = count_reads(monkeypatch)
 
         assert await place.answers(*name_values(VALUES)) == ["free"] * VALUES
+        assert await place.erase(*name_values(VALUES, "d")) == ["free"] * VALUES
         await place.rows.look_up(name_values(VALUES, "p"))
         drops = await place.take(VALUES)
         await place.rows.defer(drops, 0)

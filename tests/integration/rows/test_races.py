@@ -52,9 +52,15 @@ async def test_no_race_ends_wrongly(server, seed):
         await run_races(track, races.list_short_races(seed), 20, seed)
 
 
+async def test_i20_no_race_with_an_erasure_ends_wrongly(server, seed):
+    async with open_place(server) as place, races.open_track(place, erases=True) as track:
+        await run_races(track, races.list_short_races(seed), 20, seed)
+
+
 @pytest.mark.long
-async def test_no_race_of_thousands_ends_wrongly(server, seed):
-    async with open_place(server, **races.OPTIONS) as place, races.open_track(place) as track:
+@pytest.mark.parametrize("erases", [False, True])
+async def test_no_race_of_thousands_ends_wrongly(server, seed, erases):
+    async with open_place(server, **races.OPTIONS) as place, races.open_track(place, erases=erases) as track:
         await run_races(track, races.list_every_race(), 3_000, seed)
 
 
@@ -135,6 +141,14 @@ async def test_without_a_safeguard_a_row_dangles(server, seed, monkeypatch, safe
     async with open_place(server, **races.OPTIONS) as place, races.open_track(place) as track:
         with pytest.raises(AssertionError, match="dangles"):
             await run_races(track, races.list_short_races(seed))
+
+
+@pytest.mark.parametrize("safeguard", ["the leader's try of the value", "the tombstone"])
+async def test_without_a_safeguard_the_row_of_an_undo_dangles(server, seed, monkeypatch, safeguard):
+    MUTANTS[safeguard](monkeypatch)
+    async with open_place(server) as place, races.open_track(place, erases=True) as track:
+        with pytest.raises(AssertionError, match="dangles"):
+            await run_races(track, [race for race in races.list_short_races(seed) if race.kind == "undo"])
 
 
 async def test_without_entries_a_file_leaks(server, seed, monkeypatch):

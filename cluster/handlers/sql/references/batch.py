@@ -110,6 +110,20 @@ class Batch:
         )
         await self._run(f"DELETE FROM {DROPPED} WHERE id = ANY ({self._lock_entries(values, is_own)})")
 
+    async def try_entry_locks(self, values: Collection[str]) -> set[str]:
+        """Try to lock all entries of these values, and return the values of which another transaction has one."""
+        is_entry = fragments.is_entry_of(self._declaration, "gt_entry", _VALUE)
+        entries = f"SELECT id FROM {DROPPED} gt_entry WHERE {is_entry}"
+        rows = await self._fetch(
+            f"""SELECT gt_position FROM {self._select(values)}
+            WHERE NOT ARRAY({entries} FOR UPDATE SKIP LOCKED) OPERATOR(pg_catalog.@>) ARRAY({entries})"""
+        )
+        return {value for value, _ in rows}
+
+    async def remove_entries(self, values: Collection[str]) -> None:
+        """Remove the entries of these values, whatever their stage. Call `try_entry_locks` first."""
+        await self._run(f"DELETE FROM {DROPPED} WHERE id = ANY ({self._lock_entries(values, 'true')})")
+
     async def has_partitions(self) -> bool:
         """Return True if a declared table is partitioned."""
         names = ", ".join(f"{quote_text(quote_table(each))}::regclass" for each in self._declaration.columns)

@@ -69,21 +69,28 @@ class SqlRowDatabase:
         async with self._transactions.begin() as transaction:
             return await sampling.sample(transaction.connection, self._declaration, count)
 
-    async def ask(self, files: Sequence[Sequence[str]], tables: str) -> Sequence[Decision]:
+    async def ask(
+        self, files: Sequence[Sequence[str]], tables: str, erased: Collection[str] = ()
+    ) -> Sequence[Decision]:
         answers: list[Decision] = []
         for part in decisions.split(files):
             async with self._deciding, self._transactions.begin(tables) as transaction:
-                answers += await Question(transaction, self._declaration, part).ask()
+                answers += await Question(transaction, self._declaration, part, erased).ask()
         return answers
 
     async def decide(
-        self, files: Sequence[Sequence[str]], tables: str, may_commit: Callable[[], bool], recent: Collection[str] = ()
+        self,
+        files: Sequence[Sequence[str]],
+        tables: str,
+        may_commit: Callable[[], bool],
+        recent: Collection[str] = (),
+        erased: Collection[str] = (),
     ) -> Sequence[Decision]:
         committed: list[Decision] = []
         try:
             for part in decisions.split(files):
                 async with self._deciding, self._transactions.begin(tables) as transaction:
-                    decided = await Question(transaction, self._declaration, part).decide(recent)
+                    decided = await Question(transaction, self._declaration, part, erased).decide(recent)
                     _check_may_commit(may_commit)
                 committed += decided
         except RowsUnknownError as error:

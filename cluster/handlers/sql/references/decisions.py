@@ -6,6 +6,9 @@
 3. It deletes the pending rows, and looks again: confirming a pending row changes no value, and so takes no such lock.
 4. It writes the tombstones, which the writers that waited will find, and removes the marks.
 
+An entry does not hold a file that is being erased (I20), so step 4 also removes the entries of such a file. An undo
+that puts its row back is a writer like any other: either step 2 finds that row, or the undo finds the tombstone.
+
 A partition can be truncated or dropped without any trigger, and nothing shows afterwards which rows it had. So if a
 table is partitioned, a file of which step 2 finds no trace may have lost its row, and the caller may let it wait.
 """
@@ -39,12 +42,15 @@ class _File(NamedTuple):
 
     values: tuple[str, ...]
     similar: tuple[str, ...]
+    is_erased: bool = False
 
     @property
     def spellings(self) -> tuple[str, ...]:
         return self.values + self.similar
 
     def combine(self, found: Mapping[str, Holding]) -> Holding:
+        if self.is_erased:
+            found = {each: found[each].without_entries() for each in self.spellings}
         return spellings.combine([found[each] for each in self.values], [found[each] for each in self.similar])
 
 
@@ -67,8 +73,14 @@ def split(files: Sequence[Sequence[str]]) -> Iterator[Sequence[Sequence[str]]]:
 class Question:
     """A question about some files. Call one of its methods, once."""
 
-    def __init__(self, transaction: Verified, declaration: Declaration, files: Sequence[Sequence[str]]) -> None:
-        self._files = [_spell(values) for values in files]
+    def __init__(
+        self,
+        transaction: Verified,
+        declaration: Declaration,
+        files: Sequence[Sequence[str]],
+        erased: Collection[str] = (),
+    ) -> None:
+        self._files = [_spell(values, erased) for values in files]
         self._batch = Batch(transaction.connection, declaration, _list_spellings(self._files))
         self._translate_error = transaction.translate_error
 
@@ -83,7 +95,8 @@ class Question:
         found = await self._batch.look(self._batch.values)
         answers = [_answer(file.combine(found), is_busy=not busy.isdisjoint(file.spellings)) for file in self._files]
         if _NO_TRACE in answers and await self._batch.has_partitions():
-            return [_MAY_BE_LOST if each == _NO_TRACE else each for each in answers]
+            pairs = zip(self._files, answers, strict=True)
+            return [_MAY_BE_LOST if each == _NO_TRACE and not file.is_erased else each for file, each in pairs]
         return answers
 
     async def decide(self, recent: Collection[str]) -> list[Decision]:
@@ -91,7 +104,9 @@ class Question:
         for file, decision in decisions.items():
             if decision.may_have_lost_row and any(value in recent for value in file.values):
                 decisions[file] = replace(decision, answer=Answer.BUSY)
-        free = [file for file, decision in decisions.items() if decision.answer is Answer.FREE]
+        for file in await self._find_locked_entries(_list_free(decisions)):
+            decisions[file] = replace(decisions[file], answer=Answer.BUSY)
+        free = _list_free(decisions)
         cleared = [file for file in free if not decisions[file].holding.pending_columns]
         pending = [file for file in free if decisions[file].holding.pending_columns]
         problems = await self._delete_pending_rows(pending, cleared)
@@ -99,11 +114,22 @@ class Question:
             found = await self._batch.look(_list_spellings(problems))
             for file, problem in problems.items():
                 decisions[file] = _answer(file.combine(found), is_busy=True, problem=problem)
-        if values := _list_values(file for file in free if file not in problems):
+        going = [file for file in free if file not in problems]
+        if values := _list_values(going):
             await self._batch.write_tombstones(values)
             await self._batch.remove_marks(values)
             await self._batch.finish_taken_entries(values)
+        if erased := _list_values(file for file in going if file.is_erased):
+            await self._batch.remove_entries(erased)
         return [decisions[file] for file in self._files]
+
+    async def _find_locked_entries(self, files: Sequence[_File]) -> list[_File]:
+        """Lock the entries of the erased ones among these files, and return the files for which that has failed."""
+        erased = [file for file in files if file.is_erased]
+        if not erased:
+            return []
+        locked = await self._batch.try_entry_locks(_list_values(erased))
+        return [file for file in erased if not locked.isdisjoint(file.values)]
 
     async def _delete_pending_rows(self, files: Sequence[_File], cleared: Sequence[_File]) -> dict[_File, str]:
         """Delete the pending rows of `files`, and return those for which that failed or was not tried, with the reason.
@@ -179,9 +205,13 @@ def _describe_doubt(holding: Holding) -> str:
     )
 
 
-def _spell(values: Sequence[str]) -> _File:
+def _spell(values: Sequence[str], erased: Collection[str] = ()) -> _File:
     similar = [each for value in values for each in spellings.list_spellings(value)[1:]]
-    return _File(tuple(values), tuple(similar))
+    return _File(tuple(values), tuple(similar), is_erased=all(each in erased for each in values))
+
+
+def _list_free(decisions: Mapping[_File, Decision]) -> list[_File]:
+    return [file for file, decision in decisions.items() if decision.answer is Answer.FREE]
 
 
 def _list_values(files: Iterable[_File]) -> list[str]:

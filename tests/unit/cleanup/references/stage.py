@@ -89,11 +89,11 @@ class MemoryRows:
         await self._begin("sample")
         return sorted(self.rows)[:count]
 
-    async def ask(self, files, tables):
+    async def ask(self, files, tables, erased=()):
         await self._begin("ask", files)
         return [self._answer(each, tables) for each in files]
 
-    async def decide(self, files, tables, may_commit, recent):
+    async def decide(self, files, tables, may_commit, recent, erased):
         await self._begin("decide", files)
         decisions = [self._answer(each, tables) for each in files]
         for at, values in enumerate(files):
