@@ -20,6 +20,7 @@ from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.errors import exit_code
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.client import Lease, LeaseRequest, Truck
+from garbagetruck.client.connection.failures import is_being_erased
 from garbagetruck.client.errors import GarbageTruckError, LeaseEnded, LeaseNotFound, Refused
 from garbagetruck.client.session import recovery
 
@@ -177,6 +178,8 @@ class Holding:
                 is_keep_refused = isinstance(error, Refused) and not is_reacquiring
                 if not self.resume or is_keep_refused or give_up():
                     print_note(f"Error: {self.lease.resource} could not be kept and may be cleaned: {error.message}")
+                    if is_being_erased(error):  # The erasure would wait for the rest of the TTL.
+                        await self.release()
                     return exit_code(error)
                 if not waiting:
                     print_note(

@@ -81,6 +81,11 @@ def is_retryable(failure: "grpc.aio.AioRpcError") -> bool:
     return effective_status_code(failure) in {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED}
 
 
+def is_being_erased(error: BaseException | None) -> bool:
+    """Return True if a call was refused because its thing is marked for erasure, whatever the error's class."""
+    return isinstance(error, errors.Refused) and "erasure" in error.metadata
+
+
 def is_outage(error: errors.GarbageTruckError) -> bool:
     """Return True if the error means that a node is unreachable, or that the cluster has no working leader."""
     is_out_of_service = error.reason in OUT_OF_SERVICE or error.reason == "DEADLINE_NOT_SEALED"

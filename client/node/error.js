@@ -45,6 +45,11 @@ function isGone(error) {
   return ["GONE", "RESOURCE_NOT_FOUND", "RESOURCE_BEING_CLEANED"].includes(error.reason);
 }
 
+/** Whether a call was refused because its thing is marked for erasure. The reason depends on the call. */
+function isBeingErased(error) {
+  return error.kind === "refused" && Boolean(error.metadata?.erasure);
+}
+
 function isDenied(error) {
   return ["PERMISSION_DENIED", "UNAUTHENTICATED"].includes(error.reason);
 }
@@ -68,6 +73,6 @@ function sessionIsOver() {
 }
 
 module.exports = {
-  EventsLost, GarbageTruckError, callSite, invalid, isDenied, isGone, isLasting, isOver, isTooOld, mayHaveApplied,
-  sessionIsOver,
+  EventsLost, GarbageTruckError, callSite, invalid, isBeingErased, isDenied, isGone, isLasting, isOver, isTooOld,
+  mayHaveApplied, sessionIsOver,
 };

@@ -73,6 +73,7 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   if (!isInReach) throw otherMount(source, destination);
   await checkDestination(destination, isFolder);
   const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
+  if (block.place.root && !isAlone) await block.leasing.refuseIfBeingErased(block, timeoutMs);
   if (isFolder && !isAlone) throw sharedFolder(source);
   const file = await block.leasing.thread.run("fileBeingWritten", [source]);
   if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);

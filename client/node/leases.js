@@ -7,7 +7,7 @@ const { setTimeout: sleep } = require("node:timers/promises");
 const { inspect } = require("node:util");
 const { CALL, DURATION, FLAG, SIGNAL, TEXT, TEXTS, check, checkBody, checkOptions } = require("./arguments");
 const { CLOCK_CHECK_MS_MAX, OVERDUE, now, remainingMs } = require("./deadline");
-const { GarbageTruckError, isOver, mayHaveApplied, sessionIsOver } = require("./error");
+const { GarbageTruckError, isBeingErased, isOver, mayHaveApplied, sessionIsOver } = require("./error");
 const { emitWarning } = require("./text");
 
 const SESSION_TTL_MS_DEFAULT = 10_000;
@@ -261,8 +261,17 @@ async function acquireIn(owner, resource, { signal, ...options }, isInBlock) {
 async function leave(lease, how) {
   const state = states.get(lease);
   state.isInBlock = false;
-  if (!state.keeping || how.keepResource) await endInSession(state, "leave", how);
-  else state.keeping.catch(() => leave(lease, how)).catch(() => {});
+  if (how.keepResource) await keepAndLeave(lease, how);
+  else if (state.keeping) state.keeping.catch(() => leave(lease, how)).catch(() => {});
+  else await endInSession(state, "leave", how);
+}
+
+/** End a block with a keep. If an erasure refuses that, the lease is released, because the erasure waits for it. */
+async function keepAndLeave(lease, how) {
+  const state = states.get(lease);
+  const ending = endInSession(state, "leave", how);
+  state.keeping.catch((error) => isBeingErased(error) && leave(lease, {})).catch(() => {});
+  await ending;
 }
 
 /** If keeping fails, the lease goes on protecting the resource. Otherwise the heartbeat repeats the release. */

@@ -8,7 +8,7 @@ const { randomInt } = require("node:crypto");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { BriefWait, NoAnswerInTime } = require("./brief_wait");
-const { GarbageTruckError, invalid, isGone, isOver, isTooOld } = require("./error");
+const { GarbageTruckError, invalid, isBeingErased, isGone, isOver, isTooOld } = require("./error");
 const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
 const scratch = require("./scratch");
@@ -92,6 +92,20 @@ class Leasing {
         if (!isOutage || timeoutMs !== undefined || this.thread.stopped) throw error;
       }
       await sleep(delayMs);
+    }
+  }
+
+  /** Throw if the block's thing is marked for erasure. No other refusal matters to a copy. */
+  async refuseIfBeingErased({ place, ticket }, timeoutMs) {
+    const ask = () => this.call("FindOwner", ticket ? { ticket } : { place }, timeoutMs);
+    try {
+      await this.patiently(ask, timeoutMs);
+    } catch (error) {
+      if (isBeingErased(error)) {
+        const details = { reason: "RESOURCE_BEING_CLEANED", metadata: error.metadata };
+        throw new GarbageTruckError("refused", error.message, details);
+      }
+      if (error.kind !== "refused" && !NO_OUTAGE.test(error.reason)) throw error;
     }
   }
 

@@ -3,6 +3,7 @@
 - An acquire that fails or is cancelled leaves no lease behind, unless the caller gave a request id and may repeat it.
 - A block keeps its resource only if its body completed and its lease is not lost.
 - A keep continues if its caller is cancelled. With `resume`, the keep is retried until the cluster answers.
+- If an erasure refuses the keep of a block, the lease ends with the block, because the erasure waits for it (I20).
 """
 
 import asyncio
@@ -15,7 +16,7 @@ from typing_extensions import override
 
 from garbagetruck.client.connection import CallBackoff
 from garbagetruck.client.connection.caller import Caller, on_client_thread
-from garbagetruck.client.connection.failures import NO_ANSWER
+from garbagetruck.client.connection.failures import NO_ANSWER, is_being_erased
 from garbagetruck.client.connection.process import is_forked
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.errors import (
@@ -162,9 +163,14 @@ class Holdings:
         """Start the task that makes a lease's resource permanent."""
         task = asyncio.create_task(self._send_keep(tracked, timeout))
         self._keeps[task] = tracked
-        task.add_done_callback(retrieve_exception)
-        task.add_done_callback(self._keeps.pop)
+        task.add_done_callback(self._on_keep_done)
         return task
+
+    def _on_keep_done(self, task: asyncio.Task[None]) -> None:
+        tracked = self._keeps.pop(task)
+        failure = None if task.cancelled() else task.exception()
+        if tracked.has_block_ended and is_being_erased(failure):
+            self.release_with_next_heartbeat(tracked)
 
     async def _send_keep(self, tracked: TrackedLease, timeout: float | None) -> None:
         """Send the request that makes a lease's resource permanent.
@@ -198,6 +204,7 @@ class Holdings:
         """
         lease = tracked.lease
         resumes = self._state.resumes
+        tracked.has_block_ended = True
         was_lost = lease.lost.is_set()
         keeps = keep_resource and error is None and not was_lost
         try:

@@ -263,7 +263,7 @@ class Session(Openable):
 
         Heartbeats continue until the body ends, even if the lease is lost. If the release fails, the session retries it
         in the background, and with `resume` an outage is then not an error. If a keep fails, the lease stays held until
-        you `release` it or the session ends.
+        you `release` it or the session ends, unless the keep was refused because the resource is being erased.
 
         Example:
             async with session.lease("uploads/42", cleanup="file:path=42.jpg") as lease:

@@ -77,6 +77,8 @@ class TrackedLease:
     """The arguments of the acquire. Its `request_id` is set only if the caller supplied one."""
     in_block: bool = False
     """True while the lease's `with` block is open."""
+    has_block_ended: bool = False
+    """True once the body of the lease's `with` block has ended, although the block may still be waiting for a keep."""
     wish: Wish = Wish.HOLD
     """The session's pending action for the lease. Only `apply_event` changes it."""
     leaving: bool = False

@@ -182,7 +182,7 @@ class AsyncTemporary(Protocol):
                 instead.
             LeaseLost: The file may already have been deleted.
             Gone: The file had no lease, and was removed before the keep was recorded.
-            Refused: The keep cannot be recorded, and another lease may delete the file.
+            Refused: The file is being erased. Or the keep cannot be recorded, and another lease may delete the file.
             OutcomeUnknown: `timeout` has passed. The keep may still take effect. `Unavailable` is possible, too.
             RuntimeError: The block is not open.
 
@@ -208,7 +208,7 @@ class AsyncTemporary(Protocol):
 
         Raises:
             TargetInUse: A lease's cleanup would delete `path`. `TargetOverlaps` and `ResourceBeingCleaned` also mean
-                this.
+                this. The latter is raised, too, if the source or `path` is being erased.
             InvalidArgument: The source or `path` is in a bucket, `path` is on another mount and outside all roots, a
                 file is still open for writing, or a folder would have to be copied.
             FileExistsError: The source is a folder, and `path` already exists.
@@ -239,6 +239,7 @@ class AsyncTemporary(Protocol):
 
         Raises:
             InvalidArgument: `ttl` is not valid, or the block has `fallback=True`.
+            ResourceBeingCleaned: The file is being erased.
             LeaseLost: The file may already have been deleted.
             Unavailable: The cluster cannot be reached. Retry within the block. `OutcomeUnknown` is possible, too.
             RuntimeError: The block is not open.
@@ -425,7 +426,7 @@ class Temporary(ShortTracebacks, ABC):
                 instead.
             LeaseLost: The file may already have been deleted.
             Gone: The file had no lease, and was removed before the keep was recorded.
-            Refused: The keep cannot be recorded, and another lease may delete the file.
+            Refused: The file is being erased. Or the keep cannot be recorded, and another lease may delete the file.
             OutcomeUnknown: `timeout` has passed. The keep may still take effect. `Unavailable` is possible, too.
             RuntimeError: The block is not open.
 
@@ -519,7 +520,7 @@ class Temporary(ShortTracebacks, ABC):
 
         Raises:
             TargetInUse: A lease's cleanup would delete `path`. `TargetOverlaps` and `ResourceBeingCleaned` also mean
-                this.
+                this. The latter is raised, too, if the source or `path` is being erased.
             InvalidArgument: The source or `path` is in a bucket, `path` is on another mount and outside all roots, a
                 file is still open for writing, or a folder would have to be copied.
             FileExistsError: The source is a folder, and `path` already exists.
@@ -581,6 +582,9 @@ class Temporary(ShortTracebacks, ABC):
                 self._leasing.keep(named, "", timeout, is_destination=True, labels=self._labels)
             ),
             is_alone=partial(self._is_sole_user, timeout),
+            refuse_if_being_erased=lambda: self._run(
+                self._leasing.refuse_if_being_erased(self._require_place(), self._ticket, timeout)
+            ),
             open_files=self._find_files_open_for_writing,
             link_problem=partial(self._describe_link_to_temporary, timeout, stays=False),
             require_lease=partial(self._require_lease, "keep_as"),
@@ -645,6 +649,7 @@ class Temporary(ShortTracebacks, ABC):
 
         Raises:
             InvalidArgument: `ttl` is not valid, or the block has `fallback=True`.
+            ResourceBeingCleaned: The file is being erased.
             LeaseLost: The file may already have been deleted.
             Unavailable: The cluster cannot be reached. Retry within the block. `OutcomeUnknown` is possible, too.
             RuntimeError: The block is not open.

@@ -7,6 +7,8 @@
    copied into a `temp_file`, which is then renamed. A file that the program opened with `use` is always copied, because
    somebody without a lease may still rely on it, through a grace or a `keep_if` check.
 
+A source that is being erased is refused in step 1, because it would outlive its erasure under the new name (I20).
+
 If the program is killed at any point, the destination has either its old or its new content. Every intermediate file
 has a lease, so nothing is left behind.
 """
@@ -44,6 +46,7 @@ class KeepAs:
     record_keep: Callable[[], Awaitable[KeepResponse]]
     is_alone: Callable[[], Awaitable[bool]]
     """A callback that returns True if nobody but this block uses the source. It raises if the block's lease is lost."""
+    refuse_if_being_erased: Callable[[], Awaitable[None]]
     open_files: Callable[[], Awaitable[dict[int, str]]]
     link_problem: Callable[[], Awaitable[str]]
     require_lease: Callable[[], None]
@@ -67,6 +70,8 @@ class KeepAs:
             raise results.build_other_mount_error(source, destination)
         results.check_destination(destination, is_folder=is_folder)
         is_alone = await self.is_alone() and not source.is_symlink()
+        if self.source.root and not is_alone:
+            await self.refuse_if_being_erased()
         if is_folder and not is_alone:
             raise _build_shared_folder_error(source)
         for file in (await self.open_files()).values():

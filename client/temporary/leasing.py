@@ -17,7 +17,7 @@ from garbagetruck.client.calls.keeps import TEMPORARY_REFUSALS, Kept
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.connection import CallBackoff, Reply
 from garbagetruck.client.connection.caller import Caller
-from garbagetruck.client.connection.failures import NO_ANSWER
+from garbagetruck.client.connection.failures import NO_ANSWER, is_being_erased
 from garbagetruck.client.errors import (
     DeadlineExceeded,
     FeatureNotBuilt,
@@ -27,6 +27,7 @@ from garbagetruck.client.errors import (
     LeaseLost,
     PermissionDenied,
     Refused,
+    ResourceBeingCleaned,
     SessionEnded,
     SessionLost,
     SessionNotFound,
@@ -237,6 +238,18 @@ class Leasing:
         if found.header.feature_level < KEEP_LEVEL:
             raise FeatureNotEnabled(KEEP_TOO_OLD)
         return found.is_alone
+
+    async def refuse_if_being_erased(self, place: Place, ticket: str, timeout: float | None) -> None:
+        """Raise `ResourceBeingCleaned` if the file is marked for erasure. No other refusal matters to a copy."""
+        find_owner = partial(self.find_owner, None if ticket else place, ticket, timeout=timeout)
+        try:
+            await self._retry_through_outage(find_owner, timeout)
+        except Refused as error:
+            if is_being_erased(error):
+                raise ResourceBeingCleaned(error.message, metadata=error.metadata) from None
+        except Unavailable as error:
+            if error.reason not in NO_OUTAGE:
+                raise
 
     async def keep(self, place: Place, ticket: str, timeout: float | None, **fields: Any) -> KeepResponse:
         """Have the cluster record a path as permanent, without using a lease.

@@ -19,6 +19,7 @@ from garbagetruck.cluster.access.grants import LEASE, OPERATE, READ
 from garbagetruck.cluster.api import (
     access,
     errors,
+    marked_things,
     pages,
     place_acquires,
     place_entry,
@@ -308,6 +309,8 @@ async def _release_leases(
         else None
     )
     outcome = _merge_denied_refusals(await call.submit(operation, LeasesReleased), denied)
+    if request.keep_resource and outcome.refusals:
+        outcome = marked_things.reword_refused_keeps(outcome)
     return replace(outcome, refusals=tuple(sorted((unsafe | dict(outcome.refusals)).items()))) if unsafe else outcome
 
 

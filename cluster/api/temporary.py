@@ -12,6 +12,7 @@ Invariants:
 - A thing is reported as gone only if the cluster's state or the store says so. If neither shows that it is permanent,
   the response includes a doubt (I17).
 - A file in a place whose files rows hold is never reported as permanent unless it is kept, and is never renamed (I19).
+- A thing that is marked for erasure is refused, whoever else holds it (I20): see `marked_things`.
 """
 
 import asyncio
@@ -24,7 +25,17 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.levels import format_feature_level_advice
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.api import errors, place_entry, places, readers, row_files, rows, tickets, translate
+from garbagetruck.cluster.api import (
+    errors,
+    marked_things,
+    place_entry,
+    places,
+    readers,
+    row_files,
+    rows,
+    tickets,
+    translate,
+)
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
@@ -33,7 +44,15 @@ from garbagetruck.cluster.api.places import ANY_NAME, Match
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, CleanupSpec, LeaseState, MemberRole, Resource, Tombstone
+from garbagetruck.cluster.machine.model import (
+    TICKET_HOLDER,
+    CleanupSpec,
+    EndReason,
+    LeaseState,
+    MemberRole,
+    Resource,
+    Tombstone,
+)
 from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget, ReleaseLeases
 from garbagetruck.cluster.machine.outcomes import (
     LeaseGranted,
@@ -92,7 +111,9 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
             raise errors.from_reason("INVALID_ARGUMENT", f"{describe_folder(held)}; {NO_TEMP_DIR}", field="place")
         # The acquire would be refused, too. But the client may send that to a leader that knows no places.
         await place_entry.require_admission(call, new_cleanup)
-    if machine.find_ownership(new_cleanup.target).is_part:
+    found = machine.find_ownership(new_cleanup.target)
+    if found.is_part:
+        marked_things.refuse_if_marked(folder.to_place(), found)
         problem = f"{folder.location} lies within a leased folder, and needs no `with` block; use `work.path / name`"
         message = places.invalid_place_error(call, problem, for_folders=for_folders).message + _lost_keep_hint(call)
         raise errors.from_refusal(Refused(Reason.TARGET_OVERLAPS, message, "place"))
@@ -357,25 +378,32 @@ async def _look_up_requested_file(call: Call, request: PlaceOrTicketRequest) -> 
     """Look up the file that the request names by path or by ticket, together with the resource that tracks the file.
 
     The lookup follows a linearizable read, and its result is current until the next `await`. Raise `CallError` if the
-    file is gone, or the caller may not use it.
+    file is gone or is being erased, or the caller may not use it.
     """
     await _validate_and_catch_up(call, request)
     if isinstance(request, temporary_pb2.HandOverRequest) and (visited := _look_up_file_of_guest(call, request)):
+        marked_things.refuse_if_marked(visited.place, _look_up_file_at_place(call, visited.place).ownership)
         return visited
     if not request.ticket:
         thing = await _look_up_file_for_caller(call, request.place)
         _refuse_if_another_tenant_leases(call, thing)
+        is_new_reader = isinstance(request, temporary_pb2.FindOwnerRequest) and not request.lease_id
+        marked_things.refuse_if_marked(thing.place, thing.ownership, is_new_reader=is_new_reader)
         return _require_lease_permission(call, _require_file_usable(call, request.place, thing))
     place = tickets.decode_ticket_location(call, request.ticket)
     lease = tickets.find_ticket_lease(call, request.ticket)
     is_in_block = isinstance(request, temporary_pb2.HandOverRequest) and request.generation
     if is_in_block and _is_leased_by_caller(call, thing := _look_up_file_at_place(call, place)):
         # The caller is inside a `with` block that still has a lease on the file, even if the ticket has ended.
+        marked_things.refuse_if_marked(thing.place, thing.ownership)
         return _require_file_usable(call, place, thing)
     if lease is None:
         raise await _unknown_ticket_error(call, place)
-    thing = _require_file_usable(call, place, await _look_up_file_for_caller(call, place, request.ticket))
-    return _require_file_of_ticket(call, place, lease, thing)
+    if lease.end_reason == EndReason.ERASED.value:
+        raise _gone_error(place, "was erased")
+    thing = await _look_up_file_for_caller(call, place, request.ticket)
+    marked_things.refuse_if_marked(thing.place, thing.ownership)
+    return _require_file_of_ticket(call, place, lease, _require_file_usable(call, place, thing))
 
 
 def _look_up_file_of_guest(call: Call, request: temporary_pb2.HandOverRequest) -> _Thing | None:
@@ -579,7 +607,7 @@ async def _look_up_file_for_caller(call: Call, place: temporary_pb2.Place, ticke
     Those exist only in a place whose files rows hold: see `readers`.
     """
     thing = _look_up_file_at_place(call, place)
-    if thing.cleanup is None or not call.node.references.list_places():
+    if thing.cleanup is None or not call.node.references.list_places() or marked_things.is_marked(thing.ownership):
         return thing
     file = row_files.find_by_location(call, places.full_path_or_url(thing.place))
     if file is not None and (thing.ownership.owner is None or thing.cleanup.target == file.cleanup.target):
@@ -649,6 +677,7 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             may_be_at_risk = request.is_destination or request.earlier_token or thing.row_file
             details = {} if may_be_at_risk or _explain_deletion_risk(call, thing) else NOT_LEASED
             call.rights.deny(f"keep {location}, which requires the right to have it deleted", allowed, **details)
+        marked_things.refuse_if_marked(thing.place, machine.find_ownership(thing.cleanup.target))
         if not machine.features.target_keeps:
             raise _feature_not_enabled_error(
                 call, f"a keep without a lease needs feature level {Features.target_keeps.level}"
@@ -724,6 +753,8 @@ def reword_keep_refusal(call: Call, refusal: Outcome, location: str) -> Outcome:
     """
     if not isinstance(refusal, Refused):
         return refusal
+    if marked_things.is_about_erasure(refusal):
+        return replace(refusal, message=marked_things.describe(location), field="place")
     if refusal.reason is Reason.TARGET_IN_USE:
         why = "belongs to a resource whose cleanup would delete it; keep that resource, or choose another name"
     elif refusal.reason is Reason.TARGET_OVERLAPS and "within" in dict(refusal.metadata):
@@ -759,7 +790,13 @@ async def hand_over(call: Call, request: temporary_pb2.HandOverRequest) -> tempo
         raise errors.invalid("ttl_ms", f"is too long; a ticket lasts at most {format_duration(most_ms)}")
     asked = AcquireLease(call.entered_ms, call.namespace, "", lease_id, PERMANENT_PREFIX, TICKET_HOLDER, ttl_ms)
     call.check(replace(asked, generation=request.generation))
-    thing = await _look_up_requested_file(call, request)
+    try:
+        thing = await _look_up_requested_file(call, request)
+    except marked_things.BeingErased as error:
+        ticket = tickets.encode_ticket(call, request.secret, error.place)
+        if tickets.find_ticket_lease(call, ticket) is None:
+            raise
+        return temporary_pb2.HandOverResponse(ticket=ticket)  # This is a retry of a call from before the mark (I6).
     if not call.node.machine.features.tickets:
         raise _feature_not_enabled_error(call, f"tickets need feature level {Features.tickets.level}")
     owner = _find_resource_for_ticket(call, request, thing)

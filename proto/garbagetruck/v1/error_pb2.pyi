@@ -123,9 +123,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_RESOURCE_BEING_CLEANED: _ErrorReason.ValueType  # 22
     """The resource's cleanup is running, or may have deleted something (metadata: `state`). Or it is done, and an
-    unfenced attempt may still arrive (metadata: `until_ms`, in cluster time).
+    unfenced attempt may still arrive (metadata: `until_ms`, in cluster time). Or it is being erased (metadata:
+    `erasure`).
     Remedy: Call again after `RetryInfo`, which is never 0. Without `RetryInfo`, an operator must settle the cleanup:
-    docs/operations/stuck-cleanups.md.
+    docs/operations/stuck-cleanups.md. An erasure ends by itself, and the name can then be used again.
     """
     ERROR_REASON_RESOURCE_IN_USE: _ErrorReason.ValueType  # 47
     """The resource has leases, so it cannot be forgotten, nor its cleanup finished. Metadata: `leases`.
@@ -133,8 +134,10 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_CLEANUP_CONFLICT: _ErrorReason.ValueType  # 23
     """The resource already has another cleanup. Or it is kept and in use, and these targets are not the kept ones
-    (metadata: `kept_by`). With `unkeep`: another namespace kept the target.
-    Remedy: Name the same cleanup, or none. Unkeep in the namespace that kept the target.
+    (metadata: `kept_by`). With `unkeep`: another namespace kept the target. With `keep_resource`: the resource is
+    being erased (metadata: `erasure`).
+    Remedy: Name the same cleanup, or none. Unkeep in the namespace that kept the target. Under an erasure, release
+    the lease without `keep_resource`.
     """
     ERROR_REASON_TARGET_IN_USE: _ErrorReason.ValueType  # 24
     """Another resource owns the cleanup's target. With `unkeep`: the target is leased under another kept name. Metadata:
@@ -298,7 +301,8 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     """
     ERROR_REASON_GONE: _ErrorReason.ValueType  # 92
     """The thing that a path or a ticket names is gone or is being cleaned, or the cluster no longer knows the ticket.
-    In the second case the thing may still exist, and the message says so.
+    In the second case the thing may still exist, and the message says so. A path also gets this while its thing is
+    being erased (metadata: `erasure`), and a ticket once that deletion has begun.
     Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
     """
     ERROR_REASON_OWNER_UNKNOWN: _ErrorReason.ValueType  # 93
@@ -415,9 +419,10 @@ Remedy: Leave it open, or try again later. If you know that the holder is dead, 
 """
 ERROR_REASON_RESOURCE_BEING_CLEANED: ErrorReason.ValueType  # 22
 """The resource's cleanup is running, or may have deleted something (metadata: `state`). Or it is done, and an
-unfenced attempt may still arrive (metadata: `until_ms`, in cluster time).
+unfenced attempt may still arrive (metadata: `until_ms`, in cluster time). Or it is being erased (metadata:
+`erasure`).
 Remedy: Call again after `RetryInfo`, which is never 0. Without `RetryInfo`, an operator must settle the cleanup:
-docs/operations/stuck-cleanups.md.
+docs/operations/stuck-cleanups.md. An erasure ends by itself, and the name can then be used again.
 """
 ERROR_REASON_RESOURCE_IN_USE: ErrorReason.ValueType  # 47
 """The resource has leases, so it cannot be forgotten, nor its cleanup finished. Metadata: `leases`.
@@ -425,8 +430,10 @@ Remedy: Wait until they end, or end them with `force`.
 """
 ERROR_REASON_CLEANUP_CONFLICT: ErrorReason.ValueType  # 23
 """The resource already has another cleanup. Or it is kept and in use, and these targets are not the kept ones
-(metadata: `kept_by`). With `unkeep`: another namespace kept the target.
-Remedy: Name the same cleanup, or none. Unkeep in the namespace that kept the target.
+(metadata: `kept_by`). With `unkeep`: another namespace kept the target. With `keep_resource`: the resource is
+being erased (metadata: `erasure`).
+Remedy: Name the same cleanup, or none. Unkeep in the namespace that kept the target. Under an erasure, release
+the lease without `keep_resource`.
 """
 ERROR_REASON_TARGET_IN_USE: ErrorReason.ValueType  # 24
 """Another resource owns the cleanup's target. With `unkeep`: the target is leased under another kept name. Metadata:
@@ -590,7 +597,8 @@ Remedy: Leave the thing to its other keepers, or end all keeps with `unkeep_all`
 """
 ERROR_REASON_GONE: ErrorReason.ValueType  # 92
 """The thing that a path or a ticket names is gone or is being cleaned, or the cluster no longer knows the ticket.
-In the second case the thing may still exist, and the message says so.
+In the second case the thing may still exist, and the message says so. A path also gets this while its thing is
+being erased (metadata: `erasure`), and a ticket once that deletion has begun.
 Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
 """
 ERROR_REASON_OWNER_UNKNOWN: ErrorReason.ValueType  # 93

@@ -118,8 +118,8 @@ class LeaseServiceServicer:
     def Renew(self, request, context):
         """Restarts the lease's TTL. This also saves an overdue lease that the cluster has not ended yet.
 
-        Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why),
-        INVALID_ARGUMENT (INVALID_ARGUMENT).
+        Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why;
+        RESOURCE_BEING_CLEANED for a long timer on a resource that is being erased), INVALID_ARGUMENT (INVALID_ARGUMENT).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -139,7 +139,8 @@ class LeaseServiceServicer:
     def Release(self, request, context):
         """Releases a lease. Releasing it twice is no error.
 
-        Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired).
+        Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired; CLEANUP_CONFLICT for
+        a keep of a resource that is being erased, after which the lease goes on).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -43,8 +43,8 @@ class LeaseServiceStub:
     Renew: _aio.UnaryUnaryMultiCallable[_lease_pb2.RenewRequest, _lease_pb2.RenewResponse]
     """Restarts the lease's TTL. This also saves an overdue lease that the cluster has not ended yet.
 
-    Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why),
-    INVALID_ARGUMENT (INVALID_ARGUMENT).
+    Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why;
+    RESOURCE_BEING_CLEANED for a long timer on a resource that is being erased), INVALID_ARGUMENT (INVALID_ARGUMENT).
     """
     BatchRenew: _aio.UnaryUnaryMultiCallable[_lease_pb2.BatchRenewRequest, _lease_pb2.BatchRenewResponse]
     """Renews many leases in one call: those named, or all of one holder. Cheap: a thousand ids cost one log entry that
@@ -56,7 +56,8 @@ class LeaseServiceStub:
     Release: _aio.UnaryUnaryMultiCallable[_lease_pb2.ReleaseRequest, _lease_pb2.ReleaseResponse]
     """Releases a lease. Releasing it twice is no error.
 
-    Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired).
+    Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired; CLEANUP_CONFLICT for
+    a keep of a resource that is being erased, after which the lease goes on).
     """
     BatchRelease: _aio.UnaryUnaryMultiCallable[_lease_pb2.BatchReleaseRequest, _lease_pb2.BatchReleaseResponse]
     """Releases many leases: those named, or all of one holder.
@@ -137,8 +138,8 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_lease_pb2.RenewResponse]:
         """Restarts the lease's TTL. This also saves an overdue lease that the cluster has not ended yet.
 
-        Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why),
-        INVALID_ARGUMENT (INVALID_ARGUMENT).
+        Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED, which tells when and why;
+        RESOURCE_BEING_CLEANED for a long timer on a resource that is being erased), INVALID_ARGUMENT (INVALID_ARGUMENT).
         """
 
     @_abc_1.abstractmethod
@@ -162,7 +163,8 @@ class LeaseServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _abc.Awaitable[_lease_pb2.ReleaseResponse]:
         """Releases a lease. Releasing it twice is no error.
 
-        Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired).
+        Errors: NOT_FOUND (LEASE_NOT_FOUND), FAILED_PRECONDITION (LEASE_ENDED when it had expired; CLEANUP_CONFLICT for
+        a keep of a resource that is being erased, after which the lease goes on).
         """
 
     @_abc_1.abstractmethod

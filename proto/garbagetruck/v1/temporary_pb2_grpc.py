@@ -64,8 +64,8 @@ class TemporaryServiceServicer:
         It then acquires it with `existing` and `generation`, and asks again if that is refused.
 
         Errors: NOT_FOUND (GONE), FAILED_PRECONDITION (TARGET_IN_USE: another namespace owns it; TARGET_OVERLAPS: it is a
-        folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED,
-        OWNER_UNKNOWN).
+        folder that has no owner, and contains things that have one; RESOURCE_BEING_CLEANED: it is being erased, and the
+        request has a ticket or a `lease_id`), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED, OWNER_UNKNOWN).
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

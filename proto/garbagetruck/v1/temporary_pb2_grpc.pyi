@@ -29,8 +29,8 @@ class TemporaryServiceStub:
     It then acquires it with `existing` and `generation`, and asks again if that is refused.
 
     Errors: NOT_FOUND (GONE), FAILED_PRECONDITION (TARGET_IN_USE: another namespace owns it; TARGET_OVERLAPS: it is a
-    folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED,
-    OWNER_UNKNOWN).
+    folder that has no owner, and contains things that have one; RESOURCE_BEING_CLEANED: it is being erased, and the
+    request has a ticket or a `lease_id`), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED, OWNER_UNKNOWN).
     """
     Keep: _aio.UnaryUnaryMultiCallable[_temporary_pb2.KeepRequest, _temporary_pb2.KeepResponse]
     """Keeps a thing without a lease, with its owner if it has one. The caller needs a ticket, the right to lease that
@@ -79,8 +79,8 @@ class TemporaryServiceServicer(metaclass=_abc_1.ABCMeta):
         It then acquires it with `existing` and `generation`, and asks again if that is refused.
 
         Errors: NOT_FOUND (GONE), FAILED_PRECONDITION (TARGET_IN_USE: another namespace owns it; TARGET_OVERLAPS: it is a
-        folder that has no owner, and contains things that have one), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED,
-        OWNER_UNKNOWN).
+        folder that has no owner, and contains things that have one; RESOURCE_BEING_CLEANED: it is being erased, and the
+        request has a ticket or a `lease_id`), INVALID_ARGUMENT, UNAVAILABLE (HANDLER_DISABLED, OWNER_UNKNOWN).
         """
 
     @_abc_1.abstractmethod
