@@ -175,11 +175,16 @@ class ResourceBeingCleaned(PreconditionFailed):
     """The resource's cleanup has begun, or has finished too recently for the name to be leased again.
 
     Retry after `retry_after_s` seconds. If that is None, an operator must first resolve the cleanup.
+
+    A resource that is being erased raises this, too, with the erasure's id as the metadata `erasure`.
     """
 
 
 class CleanupConflict(PreconditionFailed):
-    """The resource already has a different cleanup. Pass the same cleanup, or none."""
+    """The resource already has a different cleanup. Pass the same cleanup, or none.
+
+    With the metadata `erasure`, a lease's resource could not be kept, because it is being erased.
+    """
 
 
 class KeptByOthers(CleanupConflict):

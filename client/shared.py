@@ -429,6 +429,7 @@ if TYPE_CHECKING:
 
         Raises:
             Gone: On entering, if the file has been deleted or is being deleted, or the ticket has been forgotten.
+            ResourceBeingCleaned: On entering with a ticket, if the file is being erased. That may still be cancelled.
             InvalidArgument: On entering, if the path or ticket is not valid, or this program cannot see the file's
                 root.
             TargetInUse: On entering, if the file is leased in another namespace.
@@ -468,6 +469,7 @@ if TYPE_CHECKING:
 
         Raises:
             Gone: On entering, if the file has been deleted, as can happen when a queue delivers the ticket twice.
+            ResourceBeingCleaned: On entering, if the file is being erased. That may still be cancelled.
             InvalidArgument: `ticket` is not a ticket of this cluster and namespace.
             Unavailable: On entering, if the cluster cannot be reached.
             LeaseLost: On leaving, if the file may have been deleted during the block.
