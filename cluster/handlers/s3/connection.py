@@ -57,6 +57,7 @@ _OPERATIONS = {
     "get_object_retention": ("GET", "retention"),
     "head_bucket": ("HEAD", ""),
     "head_object": ("HEAD", ""),
+    "list_generations": ("GET", "versions=true&encoding-type=url"),  # only at Google
     "list_multipart_uploads": ("GET", "uploads"),
     "list_object_versions": ("GET", "versions&encoding-type=url"),  # some keys are not valid in XML
     "list_objects_v2": ("GET", "list-type=2&encoding-type=url"),
@@ -69,6 +70,17 @@ _OPTIONAL = frozenset({"get_object_legal_hold", "get_object_retention"})
 
 A denial of one of them therefore does not make the handler reload its credentials.
 """
+_RIGHTS = {
+    "abort_multipart_upload": "s3:AbortMultipartUpload",
+    "delete_object": "s3:DeleteObject",
+    "get_bucket_versioning": "s3:GetBucketVersioning",
+    "list_generations": "storage.objects.list",
+    "list_multipart_uploads": "s3:ListBucketMultipartUploads",
+    "list_object_versions": "s3:ListBucketVersions",
+    "list_objects_v2": "s3:ListBucket",
+    "list_parts": "s3:ListMultipartUploadParts",
+}
+"""The permission that each operation of an erasure needs."""
 _HEADERS = frozenset({"If-Match", "x-goog-if-generation-match"})
 """The request arguments that are sent as HTTP headers instead of in the query string."""
 
@@ -184,7 +196,17 @@ class StoreConnection:
         refused = parse_error_response(operation, answer.fields, answer.status, answer.headers)
         if refused.denied and not refused.of_target and operation not in _OPTIONAL:
             self._account.is_stale = True
+        if answer.fields.get("Code") == "AccessDenied" and refused.lock is None:
+            refused.needed_right = _name_right(operation, given)
         raise refused
+
+
+def _name_right(operation: str, arguments: Fields) -> str:
+    if operation == "delete_object" and "versionId" in arguments:
+        return "s3:DeleteObjectVersion and s3:DeleteObject"  # MinIO asks for both
+    if operation == "delete_object" and "generation" in arguments:
+        return "storage.objects.delete"
+    return _RIGHTS.get(operation, "")
 
 
 def _rewrite_wrong_region_message(answer: Answer, configured: str) -> None:

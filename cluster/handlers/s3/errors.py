@@ -99,10 +99,16 @@ class StoreError(Exception):
     A lock is considered possible whenever the denial does not name a missing permission, because SeaweedFS sends the
     same response for a lock and for a missing permission.
     """
+    needed_right: str = ""
+    """The permission that the request needs, if the store has denied it without reporting a lock."""
 
     @override
     def __str__(self) -> str:
         return self.error
+
+    def explain(self) -> str:
+        """Return the message, with the permission that may be missing."""
+        return f"{self.error}; check that the account has {self.needed_right}" if self.needed_right else self.error
 
     @property
     def is_definite_rejection(self) -> bool:

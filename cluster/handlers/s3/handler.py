@@ -8,7 +8,8 @@ The operator's `fence` option chooses how a late deletion is kept from removing 
 - `etag`: an object is deleted only if it still has the observed ETag. Rewriting the same bytes gives the same ETag.
 - `none`: an object that is re-created between the comparison and the deletion is lost.
 
-Unfinished uploads are always fenced, because they are aborted by id, and ids are never reused.
+Unfinished uploads are always fenced, because they are aborted by id, and ids are never reused. An erasure deletes all
+versions by id, whatever the fence: see `erasure`.
 
 Invariants:
 
@@ -25,19 +26,27 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import ClassVar
 
 from typing_extensions import override
 
 from garbagetruck.base.roots import BUCKET_SCHEME, TemporaryRoot
 from garbagetruck.cluster.handlers import build_identity_changed_error, interface
-from garbagetruck.cluster.handlers.batches import NOT_USED, BatchHandler, NotStarted, OnAnswer, run_in_two_phases
+from garbagetruck.cluster.handlers.batches import (
+    NOT_USED,
+    BatchHandler,
+    NotStarted,
+    OnAnswer,
+    open_call_task_group,
+    run_in_two_phases,
+)
+from garbagetruck.cluster.handlers.erasing import Traces
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, NotYet, ObservationError, Verdict
-from garbagetruck.cluster.handlers.s3.batches import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
+from garbagetruck.cluster.handlers.s3.erasure import Deleter, Eraser
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
-from garbagetruck.cluster.handlers.s3.locks import Locks
-from garbagetruck.cluster.handlers.s3.looks import Looks, Prefetched
+from garbagetruck.cluster.handlers.s3.looks import Prefetched
 from garbagetruck.cluster.handlers.s3.options import (
     EVERY_KEY,
     SCHEME,
@@ -46,10 +55,10 @@ from garbagetruck.cluster.handlers.s3.options import (
     describe_stores,
     parse_location,
 )
-from garbagetruck.cluster.handlers.s3.probes import Probes
 from garbagetruck.cluster.handlers.s3.remains import Remains
-from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal
-from garbagetruck.cluster.handlers.s3.store import REPLACEMENT_CHARACTER, SHARED_WAIT_S, ObjectVersion, Store, Upload
+from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal, fail_if_still_listed
+from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store, Upload
+from garbagetruck.cluster.handlers.witnesses import Doubted
 
 CHECK_TIMEOUT_S = 20.0
 REACH_EVERY_S = 10.0
@@ -83,10 +92,12 @@ class S3Handler(BatchHandler):
         self._next_reachability_check_s = 0.0
         self._connection = StoreConnection(options)
         self._store = Store(self._connection, options.fence)
-        self._probes = Probes(self._connection, self._store, options)
-        self._batches = Batches(self._store, self._probes)
-        self._locks = Locks(self._store)
-        self._looks = Looks(self._store, options)
+        ordinary = Deleter.build(self._connection, self._store, options)
+        self._probes = ordinary.probes
+        self._batches = ordinary.batches
+        self._locks = ordinary.locks
+        self._looks = ordinary.looks
+        self._eraser = Eraser(self._connection, options, ordinary, self._find_fence_problem)
         self._remains = Remains(self._store, options.fence)
         self._buckets_enforcing_if_match: set[str] = set()
         """The buckets that are known to reject a deletion whose `If-Match` condition fails."""
@@ -113,8 +124,10 @@ class S3Handler(BatchHandler):
         """Return True if a delayed deletion cannot remove an object that was re-created in the meantime.
 
         An ETag does not guarantee this, because an object that is rewritten with the same bytes has the same ETag.
+        An erasure deletes by id, and its identity tells if that is not so.
         """
-        return self._options.fence in ("version", "gcs") or bool(parameters.get("upload_id"))
+        deletes_by_id = self._options.fence in ("version", "gcs") or _is_erasure(parameters)
+        return deletes_by_id or bool(parameters.get("upload_id"))
 
     @override
     def watched_files(self) -> Sequence[str]:
@@ -168,14 +181,70 @@ class S3Handler(BatchHandler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
+        if _is_erasure(parameters):
+            return await self._observe_erasure(parameters)
         return await self._observe(parameters, self._looks.list_before_claim(parameters, Prefetched()))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
+        if call.is_final:
+            return await self._erase(call)
         return await self._clean(call, self._looks.list_before_deletion(call.parameters, Prefetched(), call.identity))
 
     @override
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
+        ordinary = []
+        async with open_call_task_group(answer) as start:
+            for position, each in enumerate(parameters):
+                if _is_erasure(each):
+                    start(position, partial(self._observe_erasure, each))
+                else:
+                    ordinary.append(position)
+            if ordinary:
+                await self._observe_together([parameters[at] for at in ordinary], _renumber(answer, ordinary))
+
+    @override
+    async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
+        ordinary = []
+        async with open_call_task_group(answer) as start:
+            for position, call in enumerate(calls):
+                if call.is_final:
+                    start(position, partial(self._erase_if_permitted, call))
+                else:
+                    ordinary.append(position)
+            if ordinary:
+                await self._clean_together([calls[at] for at in ordinary], _renumber(answer, ordinary))
+
+    async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:
+        """Return what an erasure of this target would find: see `TraceFinder`."""
+        del namespace  # a bucket has no trash, and its objects do not tell their namespace
+        try:
+            return await self._eraser.find_traces(parse_location(parameters, self._options.buckets))
+        except StoreError as error:
+            raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
+
+    async def _observe_erasure(self, parameters: Mapping[str, str]) -> str:
+        try:
+            return await self._eraser.observe(parse_location(parameters, self._options.buckets))
+        except StoreError as error:
+            raise await self._explain_failed_observation(parameters, error) from error
+
+    async def _erase_if_permitted(self, call: CleanupCall) -> CleanupResult:
+        if not call.may_proceed():
+            raise NotStarted(NOT_USED)
+        return await self._erase(call)
+
+    async def _erase(self, call: CleanupCall) -> CleanupResult:
+        place = parse_location(call.parameters, self._options.buckets)
+        try:
+            result = await self._eraser.clean(place, call)
+        except StoreError as error:
+            return _report_failed_listing(error)
+        if result.verdict is Verdict.ALREADY_GONE and not result.error:
+            return replace(result, error=await self._remains.describe(place, call, was_absent=True, has_hidden=False))
+        return self._fail_without_progress(call, result) or result
+
+    async def _observe_together(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
         """Observe a batch of targets with shared listings, and pass each result to `answer`.
 
         The results are delivered together, so that the cleanups stay in one batch for their deletions.
@@ -184,8 +253,7 @@ class S3Handler(BatchHandler):
         listings = (self._looks.list_before_claim(each, shared) for each in parameters)
         await run_in_two_phases(listings, lambda at, seen: self._observe(parameters[at], seen), SHARED_WAIT_S, answer)
 
-    @override
-    async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
+    async def _clean_together(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
         wait_s = min(SHARED_WAIT_S, calls[0].remaining_s() * RESERVE_SHARE)
         shared = await self._looks.prefetch_batch((each.parameters for each in calls), wait_s, is_first=False)
 
@@ -207,20 +275,25 @@ class S3Handler(BatchHandler):
         try:
             listing = await pending_listing
         except StoreError as error:
-            if error.put_off:
-                raise NotYet(str(error), again_in_s=error.again_in_s) from error
-            bucket = parse_location(parameters, self._options.buckets).bucket
-            first_prefix = self._options.buckets[bucket][0]
-            of_target = error.of_target
-            if error.denied and not of_target:
-                # If the bucket is usable in general, the denial concerns only this target.
-                of_target = await self._find_prefix_problem(bucket, first_prefix) is None
-            raise ObservationError(str(error), retryable=error.retryable, of_target=of_target) from error
+            raise await self._explain_failed_observation(parameters, error) from error
         await self._locks.raise_if_locked(listing.place, listing.identity)
         is_size_known = listing.found and listing.is_complete and not listing.uploads
         if is_size_known and self._store.deletion_frees_space(listing.place.bucket):
             return interface.SizedIdentity(listing.identity, sum(each.size for each in listing.found))
         return listing.identity
+
+    async def _explain_failed_observation(
+        self, parameters: Mapping[str, str], error: StoreError
+    ) -> NotYet | ObservationError:
+        if error.put_off:
+            return NotYet(str(error), again_in_s=error.again_in_s)
+        bucket = parse_location(parameters, self._options.buckets).bucket
+        first_prefix = self._options.buckets[bucket][0]
+        of_target = error.of_target
+        if error.denied and not of_target:
+            # If the bucket is usable in general, the denial concerns only this target.
+            of_target = await self._find_prefix_problem(bucket, first_prefix) is None
+        return ObservationError(str(error), retryable=error.retryable, of_target=of_target)
 
     async def _clean(self, call: CleanupCall, pending_listing: Awaitable[Contents]) -> CleanupResult:
         """Wait for a fresh listing of the target, and delete its contents if they are unchanged since the claim."""
@@ -233,28 +306,15 @@ class S3Handler(BatchHandler):
                 if fence_problem is not None:
                     return CleanupResult.failed(fence_problem, untouched=True)
         except StoreError as error:
-            if error.put_off:
-                return CleanupResult.accepted(str(error), again_in_s=error.again_in_s, put_off=True, untouched=True)
-            return CleanupResult.failed(
-                str(error),
-                retryable=error.retryable,
-                again_in_s=error.again_in_s,
-                of_target=error.of_target,
-                untouched=True,
-            )
+            return _report_failed_listing(error)
         removal = Removal(self._store, self._batches, self._locks, listing.place, call)
         result = await removal.run(listing, by_version=self._options.fence == "version")
         if listing.place.is_prefix and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             result = await self._verify_prefix_deleted(listing) or result
             if result.verdict is Verdict.FAILED:
                 return result  # no freed size is reported, because objects that the store "deleted" are still listed
-        if result.verdict is Verdict.GOES_ON:
-            progress_key = (call.idempotency_key, call.identity)
-            # Fail if the previous attempt saw the same objects. Otherwise the cleanup would repeat forever, at once.
-            if progress_key in self._partial_attempts:
-                problem = "the store confirmed the previous attempt's deletions, but still lists the same objects"
-                return CleanupResult.failed(problem, of_target=True)
-            self._partial_attempts.append(progress_key)
+        if (failure := self._fail_without_progress(call, result)) is not None:
+            return failure
         if result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             was_absent = result.verdict is Verdict.ALREADY_GONE
             note = await self._remains.describe(
@@ -262,6 +322,20 @@ class S3Handler(BatchHandler):
             )
             result = replace(result, error=note)
         return replace(result, removed_bytes=removal.removed_bytes)
+
+    def _fail_without_progress(self, call: CleanupCall, result: CleanupResult) -> CleanupResult | None:
+        """Return a failure if a cleanup goes on although its previous attempt saw the same objects.
+
+        The cleanup would otherwise repeat forever, at once.
+        """
+        if result.verdict is not Verdict.GOES_ON:
+            return None
+        progress_key = (call.idempotency_key, call.identity)
+        if progress_key in self._partial_attempts:
+            problem = "the store confirmed the previous attempt's deletions, but still lists the same objects"
+            return CleanupResult.failed(problem, of_target=True)
+        self._partial_attempts.append(progress_key)
+        return None
 
     async def _verify_prefix_deleted(self, removed: Contents) -> CleanupResult | None:
         """List a prefix again after deleting its objects. Return None if the cleanup is complete, or else a new result.
@@ -285,18 +359,8 @@ class S3Handler(BatchHandler):
             return CleanupResult.goes_on(
                 f"the listed objects were deleted, but listing the prefix again failed: {error}"
             )
-        before = {*removed.uploads, *(replace(each, is_latest=True) for each in removed.found)}
-        stayed = [each.key for each in left if replace(each, is_latest=True) in before]
-        stayed += [each.key for each in uploads if each in before]
-        if stayed:
-            others = f" and {len(stayed) - 1} more" if len(stayed) > 1 else ""
-            why = (
-                f", and its list has {REPLACEMENT_CHARACTER} in place of a control character"
-                if REPLACEMENT_CHARACTER in stayed[0]
-                else ""
-            )
-            problem = f"the store still lists {stayed[0]!r}{others} after reporting it as deleted or missing{why}"
-            return CleanupResult.failed(f"{problem}; remove it with the store's own tools", of_target=True)
+        if (failure := fail_if_still_listed(removed, left, uploads)) is not None:
+            return failure
         folders = tuple(f"{each.key}/" for each in removed.found)
         if any(each.key.startswith(folders) for each in left):
             return CleanupResult.goes_on("the deletions revealed more objects, which the store had not listed before")
@@ -350,3 +414,21 @@ class S3Handler(BatchHandler):
         except StoreError as error:
             return error
         return None if unfenced is None else UnfencedError(unfenced)
+
+
+def _is_erasure(parameters: Mapping[str, str]) -> bool:
+    return isinstance(parameters, Doubted) and parameters.is_erasure
+
+
+def _renumber(answer: OnAnswer, positions: Sequence[int]) -> OnAnswer:
+    """Return the callback for a part of a batch, whose items have these positions in the whole batch."""
+    return lambda at, result, error: answer(positions[at], result, error)
+
+
+def _report_failed_listing(error: StoreError) -> CleanupResult:
+    """Return the result of an attempt that has failed before its first deletion."""
+    if error.put_off:
+        return CleanupResult.accepted(str(error), again_in_s=error.again_in_s, put_off=True, untouched=True)
+    return CleanupResult.failed(
+        str(error), retryable=error.retryable, again_in_s=error.again_in_s, of_target=error.of_target, untouched=True
+    )

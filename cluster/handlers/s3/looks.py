@@ -113,10 +113,18 @@ class Looks:
             return await self._list_contents(place, Prefetched(), confirm=confirm)
         return contents
 
-    async def _list_contents(self, place: Place, shared: Prefetched, *, confirm: bool) -> Contents:
+    async def list_alone(self, place: Place, *, with_uploads: bool) -> Contents:
+        """List one target with requests of its own, and double-check an empty listing."""
+        skipped = Prefetched() if with_uploads else Prefetched(uploads={place: []})
+        return await self._list_contents(place, skipped, confirm=True, needs_uploads=True)
+
+    async def _list_contents(
+        self, place: Place, shared: Prefetched, *, confirm: bool, needs_uploads: bool = False
+    ) -> Contents:
         """Return a target's objects and uploads, listing whatever has not been prefetched.
 
-        With `confirm`, an empty listing is double-checked with a different kind of request.
+        With `confirm`, an empty listing is double-checked with a different kind of request. With `needs_uploads`,
+        uploads are listed whatever the option `uploads` says.
         """
         store = self._store
         bucket = place.bucket
@@ -135,7 +143,7 @@ class Looks:
             found, more = await find_objects(bucket, key, limit, confirm=confirm)
         uploads = shared.uploads.get(place, [])
         more_uploads = False
-        if self._options.uploads and place not in shared.uploads:
+        if (needs_uploads or self._options.uploads) and place not in shared.uploads:
             unfinished = store.find_uploads_under_prefix if place.is_prefix else store.list_uploads
             uploads, more_uploads = await unfinished(bucket, key, limit)
         own_uploads = tuple(each for each in uploads if place.contains_key(each.key))

@@ -23,7 +23,7 @@ LOOK_S_MAX = 2.0
 VERSIONS_LISTED_MAX = 100
 """How many versions one request lists, to find one that is no delete marker."""
 
-VERSIONS_REMAIN = 'old versions remain in the bucket, because only fence = "version" erases them'
+VERSIONS_REMAIN = 'old versions remain in the bucket, because only `erase` and fence = "version" delete them'
 OBJECTS_REMAIN = (
     "objects remain below the key, and are not cleaned; for a folder of objects, use temp_dir or lease a prefix"
 )
@@ -51,7 +51,7 @@ class Remains:
         if place.upload_id:
             return ""
         notes = []
-        if has_hidden or await self._has_old_versions(place, call):
+        if not call.is_final and (has_hidden or await self._has_old_versions(place, call)):
             notes.append(VERSIONS_REMAIN)
         if was_absent and not place.is_prefix and await self._has_objects_below(place, call):
             notes.append(OBJECTS_REMAIN)
@@ -71,7 +71,7 @@ class Remains:
     async def _may_have_versions(self, bucket: str, call: CleanupCall) -> bool:
         """Return False if the bucket has never had versioning, so that a listing of versions can be saved.
 
-        The answer is remembered for `PAUSE_S`, but an erasure asks again.
+        The answer is remembered for `PAUSE_S`, but `cleanup now` asks again.
         """
         has_seen_no_marker = self._store.deletion_frees_space(bucket)
         # While versioning is suspended, MinIO answers a deletion as if the bucket had never had it.

@@ -14,7 +14,7 @@ This module does not deal with botocore (the AWS library), or with how objects a
 import asyncio
 import hashlib
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from garbagetruck.base.batching import batched
@@ -24,7 +24,14 @@ from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, can_d
 from garbagetruck.cluster.handlers.s3.errors import Lock, StoreError
 from garbagetruck.cluster.handlers.s3.locks import LockedContents, Locks
 from garbagetruck.cluster.handlers.s3.options import Place
-from garbagetruck.cluster.handlers.s3.store import NULL_VERSION, Deletion, ObjectVersion, Store, Upload
+from garbagetruck.cluster.handlers.s3.store import (
+    NULL_VERSION,
+    REPLACEMENT_CHARACTER,
+    Deletion,
+    ObjectVersion,
+    Store,
+    Upload,
+)
 from garbagetruck.cluster.handlers.services import RETRY_DELAY_S_MIN
 from garbagetruck.cluster.handlers.settings import UNFENCED
 
@@ -54,6 +61,11 @@ class Contents:
     """False if the listing was truncated, so that more objects or uploads may exist."""
 
     @property
+    def is_empty(self) -> bool:
+        """True if the listing is complete, and has found nothing."""
+        return self.is_complete and not self.found and not self.uploads
+
+    @property
     def identity(self) -> str:
         """A summary and hash of the listed objects and uploads, or `ABSENT` if there are none.
 
@@ -67,6 +79,22 @@ class Contents:
         more = "" if self.is_complete else " and more"
         unfenced = UNFENCED if any(each.version_id == NULL_VERSION for each in self.found) else ""
         return f"{unfenced}{len(self.found)} objects {len(self.uploads)} uploads{more} {digest}"
+
+
+def fail_if_still_listed(
+    removed: Contents, objects: Sequence[ObjectVersion], uploads: Sequence[Upload]
+) -> CleanupResult | None:
+    """Return a failure if a new listing has one of the objects or uploads whose deletion the store has confirmed."""
+    before = {*removed.uploads, *(replace(each, is_latest=True) for each in removed.found)}
+    stayed = [each.key for each in objects if replace(each, is_latest=True) in before]
+    stayed += [each.key for each in uploads if each in before]
+    if not stayed:
+        return None
+    others = f" and {len(stayed) - 1} more" if len(stayed) > 1 else ""
+    is_garbled = REPLACEMENT_CHARACTER in stayed[0]
+    why = f", and its list has {REPLACEMENT_CHARACTER} in place of a control character" if is_garbled else ""
+    problem = f"the store still lists {stayed[0]!r}{others} after reporting it as deleted or missing{why}"
+    return CleanupResult.failed(f"{problem}; remove it with the store's own tools", of_target=True)
 
 
 class Removal:
@@ -216,7 +244,8 @@ class Removal:
         if more:
             return CleanupResult.failed(f"{STOPPED}; {progress}", untouched=self._has_deleted_nothing)
         had_data = listing.uploads or not all(each.is_marker for each in listing.found)
-        return CleanupResult.done() if self._removed and had_data else CleanupResult.already_gone()
+        counts_as_deleted = had_data or self._call.is_final  # a delete marker still tells the key's name
+        return CleanupResult.done() if self._removed and counts_as_deleted else CleanupResult.already_gone()
 
     async def _build_result_if_locked(self, listing: Contents, progress: str) -> CleanupResult | None:
         """If object locks explain the failed deletions, return a result that makes the cleanup wait for the locks.
@@ -262,7 +291,8 @@ class Removal:
         """
         errors = [(item.key, error) for item, error in self._errors if item not in self._locked]
         key, worst = min(errors, key=lambda each: (each[1].of_target, each[1].put_off))
-        message = f"{progress}, {len(self._errors)} could not be removed: {worst} (key {key!r})"
+        why = worst.explain() if self._call.is_final else str(worst)
+        message = f"{progress}, {len(self._errors)} could not be removed: {why} (key {key!r})"
         again_in_s = max(error.again_in_s or 0.0 for _, error in self._errors) or None
         if worst.put_off:
             if again_in_s is None and self._removed:

@@ -129,7 +129,7 @@ class Store:
 
     def __init__(self, connection: StoreConnection, fence: Fence) -> None:
         self._connection = connection
-        self._fence = fence
+        self.fence = fence
         self.yield_to_event_loop = connection.yield_to_event_loop
         self._lists_by_prefix: set[str] = set()
         """The buckets that are known to support listing unfinished uploads by key prefix."""
@@ -152,7 +152,7 @@ class Store:
         """List up to `limit` objects with this prefix, in key order. Return them, and whether there may be more."""
 
         def parse_page(page: Answer) -> list[ObjectVersion]:
-            parse_entry = _parse_object_with_generation if self._fence == "gcs" else _parse_object
+            parse_entry = _parse_object_with_generation if self.fence == "gcs" else _parse_object
             return [parse_entry(each) for each in page.entries["Contents"]]
 
         return await self._collect_entries("list_objects_v2", parse_page, limit, bucket, prefix=prefix, **start)
@@ -192,7 +192,7 @@ class Store:
         arguments = {"prefix": prefix, "max-keys": str(limit)}
         async with aclosing(self._iter_pages("list_object_versions", bucket, arguments)) as pages:
             async for page in pages:
-                listed = _check_keys_have_prefix(prefix, "list_object_versions", _parse_all_versions(page))
+                listed = check_keys_have_prefix(prefix, "list_object_versions", _parse_all_versions(page))
                 if current := [each for each in listed if each.is_latest and not each.is_marker]:
                     return current, True
         return [], False
@@ -202,7 +202,7 @@ class Store:
 
         Return the entries in key order, and whether more follow.
         """
-        by_version = self._fence == "version"
+        by_version = self.fence == "version"
         listing = self.list_versions if by_version else self.list_objects
         marker = "key-marker" if by_version else "start-after"
         # A listing begins just after its start key, so pass a start key that sorts slightly before `first`.
@@ -220,7 +220,7 @@ class Store:
         target's keys. `found` holds the page's entries for the target, and `is_cut` is True if more pages follow.
         """
         if self._is_seaweedfs:  # SeaweedFS does not list in key order
-            return bool(found) and not place.is_prefix and not (is_cut and self._fence == "version")
+            return bool(found) and not place.is_prefix and not (is_cut and self.fence == "version")
         # In MinIO, an object with the key `a` may hide a target such as `a/b` from the listing of a shorter prefix.
         may_be_hidden = not found and self.is_minio and not prefix.startswith(place.parent)
         return not may_be_hidden
@@ -233,7 +233,7 @@ class Store:
         With `fence = "version"`, the list has up to `limit` versions. With `confirm`, a key that the listing lacks is
         also requested directly.
         """
-        by_version = self._fence == "version"
+        by_version = self.fence == "version"
         if by_version:
             listed, more = await self.list_versions(bucket, key, limit)
         else:
@@ -266,7 +266,7 @@ class Store:
         Raise `StoreError` if the listing is empty but the store may be leaving objects out of it. For MinIO, that is
         checked only if `confirm` is True.
         """
-        listing = self.list_versions if self._fence == "version" else self._list_current_objects
+        listing = self.list_versions if self.fence == "version" else self._list_current_objects
         listed, more = await listing(bucket, prefix, limit)
         key = prefix[:-1]
         if found := [each for each in listed if not self._was_object_converted_to_folder(each, key)]:
@@ -299,7 +299,7 @@ class Store:
 
     async def _find_key_in_seaweedfs(self, bucket: str, key: str) -> list[ObjectVersion]:
         """Find a key in SeaweedFS, by paging past all the longer keys that SeaweedFS may list before it."""
-        by_version = self._fence == "version"
+        by_version = self.fence == "version"
         found = []
         needs_versions = by_version or await self._may_have_delete_markers(bucket)
         operation = "list_object_versions" if needs_versions else "list_objects_v2"
@@ -337,11 +337,11 @@ class Store:
         if not is_there and answer.status != HTTPStatus.NOT_FOUND:
             raise parse_error_response("head_object", answer.fields, answer.status, headers)
         version_id = ""
-        if self._fence == "version":
+        if self.fence == "version":
             version_id = headers.get("x-amz-version-id", NULL_VERSION)
-        elif self._fence == "gcs":
+        elif self.fence == "gcs":
             version_id = headers.get("x-goog-generation", "")
-        if answer.is_delete_marker and self._fence == "version":
+        if answer.is_delete_marker and self.fence == "version":
             return ObjectVersion(key, "", 0, "", version_id, is_marker=True)
         size = int(headers.get("content-length", 0))
         may_be_folder = size == 0 and not self.is_minio  # other stores may report a folder as an empty object
@@ -374,7 +374,7 @@ class Store:
         """
         page = await self._connection.request("list_objects_v2", bucket, "", {"prefix": key, "max-keys": "1"})
         found = next((each for each in _parse_current_objects(page) if each.key == key), None)
-        if found is not None and self._fence == "version":
+        if found is not None and self.fence == "version":
             problem = f"{key!r} exists, but the store does not list its versions"
             raise StoreError(f"{problem}; allow s3:GetObject, or delete it yourself", of_target=True)
         return found
@@ -385,6 +385,30 @@ class Store:
         if any(each.key == key for each in listed):
             return True
         return await self._look_up_object(bucket, key) is not None  # another object may hide this key from listings
+
+    async def require_listing_hides_nothing(self, place: Place) -> None:
+        """Raise `StoreError` if MinIO may have versions of a key that neither its listing nor a `HEAD` has shown.
+
+        That is possible if the key's folder is also an object, and the `HEAD` fails.
+        """
+        if not self.is_minio or place.is_prefix or not place.parent:
+            return
+        try:
+            if await self._head_object(place.bucket, place.key) is None:
+                return
+        except StoreError as error:
+            if not error.denied:
+                raise
+        folder = place.parent[:-1]
+        try:
+            listed, _ = await self.list_versions(place.bucket, folder, 1)
+            if all(each.key != folder for each in listed):
+                return
+        except StoreError as error:
+            if not error.denied:
+                raise
+        problem = f"the store lists no version of {place.key!r}, but would hide them behind an object named {folder!r}"
+        raise StoreError(problem, of_target=True, needed_right="s3:GetObject")
 
     async def list_uploads(self, bucket: str, prefix: str, limit: int) -> tuple[list[Upload], bool]:
         """List up to `limit` unfinished uploads with this prefix. Return them, and whether there may be more."""
@@ -417,13 +441,25 @@ class Store:
         below = sorted(each for each in everywhere if each.key.startswith(prefix))
         return below[:limit], len(below) > limit
 
+    async def confirm_minio_uploads(self, bucket: str, listed: Sequence[Upload]) -> list[Upload]:
+        """Return those of a prefix's uploads that are in this bucket. Raise `StoreError` if they may not be listed.
+
+        MinIO finds them only in the listing of a whole bucket, which also has the uploads of its other buckets.
+        """
+        await self.list_uploads(bucket, "", 1)  # `find_uploads_under_prefix` puts up with a denial of this
+        own: set[Upload] = set()
+        for key in {each.key for each in listed}:
+            uploads, _ = await self.list_uploads(bucket, key, BUCKET_UPLOADS_MAX)
+            own.update(uploads)
+        return [each for each in listed if each in own]
+
     def lists_uploads_by_prefix(self, bucket: str) -> bool:
         """Return True if the bucket is known to support listing unfinished uploads by key prefix.
 
         MinIO does not support that. Even its listing of a whole bucket is incomplete, because each server lists only
         the uploads that it has begun since its last start.
         """
-        return self._is_amazon or self._fence == "gcs" or self._is_seaweedfs or bucket in self._lists_by_prefix
+        return self._is_amazon or self.fence == "gcs" or self._is_seaweedfs or bucket in self._lists_by_prefix
 
     async def _may_prefix_listing_miss_uploads(self, bucket: str) -> bool:
         """Return True if the bucket has an unfinished upload that a listing by prefix may miss."""
@@ -451,7 +487,7 @@ class Store:
             answer = await self._connection.request("list_parts", bucket, upload.key, asked)
         except GoneError:
             return False
-        _require_bucket_name_in_listing("list_parts", answer)
+        require_bucket_name_in_listing("list_parts", answer)
         return True
 
     async def is_versioning_enabled(self, bucket: str) -> bool:
@@ -491,7 +527,7 @@ class Store:
         async with aclosing(self._iter_pages(operation, bucket, arguments)) as pages:
             async for page in pages:
                 self._detect_store_product(page.headers)
-                found += _check_keys_have_prefix(arguments["prefix"], operation, parse_page(page))
+                found += check_keys_have_prefix(arguments["prefix"], operation, parse_page(page))
                 if len(found) > limit or (len(found) == limit and page.fields.get("IsTruncated") == "true"):
                     return found[:limit], True
                 if last := _find_garbled_next_key(page):  # continuing from a garbled key would skip other keys
@@ -515,7 +551,7 @@ class Store:
             page = await self._connection.request(operation, bucket, "", arguments)
             if operation == "list_object_versions" and page.fields.keys() & {"Contents", "GenerationMarker"}:
                 raise UnfencedError(NO_VERSION_IDS)  # the store sent objects or generations instead of versions
-            _require_bucket_name_in_listing(operation, page)
+            require_bucket_name_in_listing(operation, page)
             yield page
             if page.fields.get("IsTruncated") != "true":
                 return
@@ -547,7 +583,7 @@ class Store:
 
     async def get_lock(self, bucket: str, found: ObjectVersion) -> Lock | None:
         """Return the legal hold or retention on this object version, or None if it has none that can be read."""
-        if self._fence != "version" or found.is_marker:  # Object Lock does not apply to delete markers
+        if self.fence != "version" or found.is_marker:  # Object Lock does not apply to delete markers
             return None
         hold = await self._read_lock("get_object_legal_hold", bucket, found)
         if hold.get("Status") == "ON":
@@ -574,9 +610,9 @@ class Store:
 
         Return False if a deletion only hides the data behind a delete marker.
         """
-        if self._fence == "gcs" or self.is_google:  # Google's responses do not reveal a soft delete
+        if self.fence == "gcs" or self.is_google:  # Google's responses do not reveal a soft delete
             return None
-        return True if self._fence == "version" else self._frees_space.get(bucket)
+        return True if self.fence == "version" else self._frees_space.get(bucket)
 
     def _record_whether_space_was_freed(self, bucket: str, *, is_marker: bool, version_id: str | None) -> None:
         """Record what the response to a deletion shows about whether deletions in this bucket free space."""
@@ -592,7 +628,7 @@ class Store:
 
         Raise `StoreError` if the request fails.
         """
-        assert found.version_id or self._fence in ("etag", "none"), (
+        assert found.version_id or self.fence in ("etag", "none"), (
             "this fence must have the object's version or generation"
         )
         condition = {
@@ -600,7 +636,7 @@ class Store:
             "gcs": {"x-goog-if-generation-match": found.version_id},
             "etag": {"If-Match": found.etag},
             "none": {},
-        }[self._fence]
+        }[self.fence]
         answer = await self.send_delete_request("delete_object", bucket, found.key, condition)
         if answer is None:
             return Deletion.MISSING
@@ -632,7 +668,7 @@ class Store:
         Call this only after a test has shown that the store enforces deletion conditions (such as an ETag) in batch
         requests. Raise `StoreError` if the whole request fails.
         """
-        assert self._fence != "gcs", "the gcs fence must not use batches, which cannot specify generations"
+        assert self.fence != "gcs", "the gcs fence must not use batches, which cannot specify generations"
         answer = await self.send_batch_delete_request(
             bucket, [{"Key": each.key} | self._build_batch_condition(each) for each in batch]
         )
@@ -641,7 +677,7 @@ class Store:
             self._record_whether_space_was_freed(
                 bucket, is_marker=each.get("DeleteMarker") == "true", version_id=version_id
             )
-        return _parse_batch_outcomes(batch, answer, by_version=self._fence == "version")
+        return _parse_batch_outcomes(batch, answer, by_version=self.fence == "version")
 
     async def send_batch_delete_request(self, bucket: str, objects: Sequence[Fields]) -> Answer:
         """Send one `DeleteObjects` request. Each object has a `Key`, and optionally a `VersionId` or `ETag`."""
@@ -653,9 +689,9 @@ class Store:
         return await self._connection.request("delete_objects", bucket, body=document.encode())
 
     def _build_batch_condition(self, found: ObjectVersion) -> dict[str, str]:
-        if self._fence == "version":
+        if self.fence == "version":
             return {"VersionId": found.version_id}
-        return {"ETag": found.etag} if self._fence == "etag" else {}
+        return {"ETag": found.etag} if self.fence == "etag" else {}
 
 
 def _parse_batch_outcomes(
@@ -697,7 +733,7 @@ def _classify_deletion(found: ObjectVersion, *, is_marker: bool, marker_id: str 
     return Deletion.HIDDEN if is_hidden else Deletion.REMOVED
 
 
-def _require_bucket_name_in_listing(operation: str, answer: Answer) -> None:
+def require_bucket_name_in_listing(operation: str, answer: Answer) -> None:
     """Raise `StoreError` unless the response names its bucket, as every real listing does.
 
     Three other responses also have no entries, and must not be mistaken for an empty listing: an empty body, a web
@@ -718,7 +754,7 @@ def _find_garbled_next_key(page: Answer) -> str:
     return last if is_doubtful and REPLACEMENT_CHARACTER in last else ""
 
 
-def _check_keys_have_prefix(prefix: str, operation: str, found: list[Any]) -> list[Any]:
+def check_keys_have_prefix(prefix: str, operation: str, found: list[Any]) -> list[Any]:
     """Return `found` unchanged, or raise `StoreError` if one of its keys lacks the prefix.
 
     A store or a cache may ignore the prefix of a listing request.

@@ -1,6 +1,7 @@
 """A bucket for one test, seen past the handler, and `s3` handlers over it."""
 
 import asyncio
+import json
 import secrets
 from collections import Counter
 from collections.abc import AsyncIterator, Mapping
@@ -133,3 +134,25 @@ async def bucket_of(server: S3Server, *, versioned: bool, name: str = "") -> Asy
         if versioned:
             await bucket.keep_versions("Enabled")
         yield bucket
+
+
+async def lockable_bucket(other):
+    bucket = Bucket(other.client, other.url, f"{other.name}-locked")
+    await bucket.client.create_bucket(Bucket=bucket.name, ObjectLockEnabledForBucket=True)
+    return bucket
+
+
+def account_without(bucket, *actions):
+    """Credentials for the test's MinIO that allow everything else."""
+    everywhere = ["arn:aws:s3:::*"]
+    rules = [
+        {"Effect": "Allow", "Action": ["s3:*"], "Resource": everywhere},
+        {"Effect": "Deny", "Action": actions, "Resource": everywhere},
+    ]
+    policy = json.dumps({"Version": "2012-10-17", "Statement": rules})
+    keys = {f"aws_{name}": value for name, value in CREDENTIALS.items()}
+    sts = get_session().create_client("sts", "us-east-1", endpoint_url=bucket.url, config=Config(proxies={}), **keys)
+    with closing(sts):
+        role = sts.assume_role(RoleArn="arn:aws:iam::123456789012:role/cleaner", RoleSessionName="tests", Policy=policy)
+    names = {"access_key_id": "AccessKeyId", "secret_access_key": "SecretAccessKey", "session_token": "SessionToken"}
+    return {ours: role["Credentials"][theirs] for ours, theirs in names.items()}

@@ -1,20 +1,24 @@
 """The `s3` handler waits for retention and holds: at a real MinIO and SeaweedFS, and at stand-ins for the others."""
 
 import asyncio
-import json
 import time
-from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 
 import pytest
 from aiohttp import web
-from botocore.config import Config
-from botocore.session import get_session
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet, Verdict
 from tests.integration.cleanup.calls import call_of
-from tests.integration.cleanup.stores import BELOW, CREDENTIALS, HERE, Bucket, attempt, bucket_of, count_requests
+from tests.integration.cleanup.stores import (
+    BELOW,
+    HERE,
+    account_without,
+    attempt,
+    bucket_of,
+    count_requests,
+    lockable_bucket,
+)
 from tests.integration.cleanup.vendor_stores import Batching, Google, error
 
 KEY = HERE["key"]
@@ -31,12 +35,6 @@ async def minio(minio_server):
         yield await lockable_bucket(other)
 
 
-async def lockable_bucket(other):
-    bucket = Bucket(other.client, other.url, f"{other.name}-locked")
-    await bucket.client.create_bucket(Bucket=bucket.name, ObjectLockEnabledForBucket=True)
-    return bucket
-
-
 def retained(mode="GOVERNANCE", until=UNTIL):
     return {"ObjectLockMode": mode, "ObjectLockRetainUntilDate": until}
 
@@ -49,22 +47,6 @@ async def write(bucket, key, lock):
 
 async def end_hold(bucket, version):
     await bucket.client.put_object_legal_hold(**version, LegalHold={"Status": "OFF"})
-
-
-def account_without(bucket, *actions):
-    """Credentials for the test's MinIO that allow everything else."""
-    everywhere = ["arn:aws:s3:::*"]
-    rules = [
-        {"Effect": "Allow", "Action": ["s3:*"], "Resource": everywhere},
-        {"Effect": "Deny", "Action": actions, "Resource": everywhere},
-    ]
-    policy = json.dumps({"Version": "2012-10-17", "Statement": rules})
-    keys = {f"aws_{name}": value for name, value in CREDENTIALS.items()}
-    sts = get_session().create_client("sts", "us-east-1", endpoint_url=bucket.url, config=Config(proxies={}), **keys)
-    with closing(sts):
-        role = sts.assume_role(RoleArn="arn:aws:iam::123456789012:role/cleaner", RoleSessionName="tests", Policy=policy)
-    names = {"access_key_id": "AccessKeyId", "secret_access_key": "SecretAccessKey", "session_token": "SessionToken"}
-    return {ours: role["Credentials"][theirs] for ours, theirs in names.items()}
 
 
 async def not_yet(handler, parameters=HERE):
