@@ -196,6 +196,7 @@ PREVIEW_COLUMNS = (
     Column("LABELS", wide=True),
 )
 ASKS_FIRST = Column("ASKS FIRST", _get_who_is_asked)
+ERASURE = Column("ERASURE", lambda row: row.get("erasure"))
 RECORD_COLUMNS = (
     Column("RESOURCE"),
     Column("AT", lambda row: format_local_or_cluster_time(row["cleaned_at"], row["cleaned_ms"])),
@@ -372,6 +373,8 @@ def preview(
     )
     if any(map(_get_who_is_asked, rows)):
         columns.append(ASKS_FIRST)
+    if any(map(ERASURE.value, rows)):
+        columns.append(ERASURE)
     printer = ListPrinter(invocation.output, "cleanups", columns, "resource")
     printer.add(rows)
     printer.finish(more, **({"places": [shapes.to_json(each) for each in places.values()]} if places else {}))
@@ -725,6 +728,12 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
         _apply_verdict_to_matching_cleanups(invocation, Verdict.NOW, reason, who)
         return
     seen, before = run_with_client(invocation, lambda truck: _print_warnings_and_fetch_resource(truck, invocation))
+    fields = {"resource": resource, "verdict": Verdict.NOW.value}
+    if seen.erasure:
+        explain = format_inline_command(invocation, "resource explain", resource)
+        text = f"{resource} is {seen.erasure}, so this command changes nothing; {explain} shows what it waits for"
+        print_result(invocation.output, fields, "resource", text)
+        return
     with_resource = with_resource_context(invocation, resource, get_record_cleanups(seen))
     # The cluster refuses to clean a leased resource, so no warning is needed in that case.
     confirm = invocation.confirm if seen.lease_count else invocation.confirm_or_warn
@@ -748,7 +757,6 @@ def clean_now(invocation: Bulk, resource: MaybeName = "", reason: Reason = "", a
     if seen.state is ResourceState.DEAD_LETTER and not why_it_stays:
         condition = ", unless a row holds it" if before and before.rows else ""
         print_note(f"{format_inline_command(invocation, 'cleanup retry', resource)} erases it{condition}.")
-    fields = {"resource": resource, "verdict": Verdict.NOW.value}
     outcome = ", but it is not deleted" if why_it_stays else ""
     print_result(invocation.output, fields, "resource", f"ended the grace of {resource}{outcome}")
 
@@ -821,7 +829,7 @@ async def _print_warnings_and_fetch_resource(truck: Truck, invocation: Invocatio
 def _warn_about_locks(chosen: Iterable[PendingCleanup]) -> None:
     """Warn about each resource that a running program has locked, because `cleanup now` overrides such locks."""
     for each in chosen:
-        if each.locked:
+        if each.locked and not each.erasure:  # an erasure waits for the lock
             print_note(
                 f"Warning: a running program has locked {printable(each.resource)}; this command overrules that lock"
             )
@@ -1273,6 +1281,9 @@ async def _find_resources_on_host(truck: Truck, invocation: Bulk, host: str) -> 
 def _reason_not_to_discard(invocation: Invocation, resource: Resource, host: str) -> tuple[str, str] | None:
     """Return the error reason and message if `discard --host` must skip this resource, and otherwise None."""
     forget = format_inline_command(invocation, "resource forget --force", resource.name, flags=("--reason", "given up"))
+    if resource.erasure:
+        cancel = format_inline_command(invocation, "erase --cancel", resource.name)
+        return "RESOURCE_BEING_CLEANED", f"not discarded, because it is {resource.erasure}; run {cancel} first"
     if resource.holds:
         unhold = format_inline_command(invocation, "resource unhold", resource.name, resource.holds[0].id)
         return "HOLD_CONFLICT", f"not discarded, because it is held; run {unhold}, and repeat the command"

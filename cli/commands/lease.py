@@ -58,7 +58,7 @@ COLUMNS = (
     Column("ID"),
     Column("RESOURCE"),
     Column("HOLDER"),
-    Column("STATE"),
+    Column("STATE", lambda row: "set aside (being erased)" if "set_aside" in row else row["state"]),
     Column("REMAINING", lambda row: format_remaining(row["remaining_ms"])),
     Column("TTL", lambda row: format_duration(row["ttl_ms"])),
     Column("TOKEN", "fencing_token", wide=True),

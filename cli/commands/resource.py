@@ -1,7 +1,7 @@
 """`garbagetruck resource`: show, explain, hold, forget and import resources."""
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +13,7 @@ from garbagetruck.base.durations import format_duration, format_remaining
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import format_moment, printable
-from garbagetruck.base.waits import IN_USE_RISK, Wait
+from garbagetruck.base.waits import ERASING, IN_USE_RISK, Wait
 from garbagetruck.cli.arguments.cleanups import cleanups_blocked_by_keep, with_resource_context
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -91,6 +91,11 @@ IN_DOUBT = "in_doubt"
 The restored backup may lack the record of that keep. "In doubt" is not a real state: such a resource also has one of
 the ordinary states.
 """
+EXTRA_STATES: Mapping[str, Callable[[Resource], object]] = {
+    IN_DOUBT: lambda each: each.in_doubt,
+    ERASING: lambda each: each.erasure,
+}
+"""The values of --state that the cluster does not know, each with the test that the command applies itself."""
 
 COLUMNS = (
     Column("RESOURCE"),
@@ -132,7 +137,7 @@ NameOrPath = Annotated[str, typer.Argument(metavar="RESOURCE", help="Name of the
 )
 def list_(
     invocation: Invocation,
-    state: Annotated[list[str] | None, choice_option("state", [*STATES, IN_DOUBT], "in this")] = None,
+    state: Annotated[list[str] | None, choice_option("state", [*STATES, *EXTRA_STATES], "in this")] = None,
     prefix: Prefix = "",
     hold: Annotated[str, filter_option(metavar="ID", help="Only resources that have this hold.")] = "",
     search: Annotated[
@@ -146,15 +151,16 @@ def list_(
 
     `cleanup list --state done` lists the cleaned ones.
     """
-    chosen = validate_choices(state, [*STATES, IN_DOUBT], "state")
-    states = [] if IN_DOUBT in chosen else [ResourceState(each) for each in chosen]
+    chosen = validate_choices(state, [*STATES, *EXTRA_STATES], "state")
+    tests = [EXTRA_STATES[each] for each in chosen if each in EXTRA_STATES]
+    states = [] if tests else [ResourceState(each) for each in chosen]
 
     def list_resources(truck: Truck, size: int) -> Listing[Resource]:
         found = truck.resources.list(
             states=states, name_prefix=prefix, labels=invocation.labels, search=search, page_size=size
         )
-        if IN_DOUBT in chosen:
-            found = _filter_listing(found, lambda each: each.in_doubt or each.state in chosen)
+        if tests:
+            found = _filter_listing(found, lambda each: each.state in chosen or any(test(each) for test in tests))
         return _filter_by_hold(found, hold)
 
     listing = list_across_namespaces(invocation, list_resources)
@@ -496,7 +502,7 @@ def format_explanation_lines(invocation: Invocation, story: Story) -> list[str]:
         lines += ["", f"{what} was kept{when}, and is not cleaned. {format_erasing_advice(invocation)}"]
     resource = story.resource
     if resource is not None:
-        lines += ["", *_resource_detail_lines(resource)]
+        lines += ["", *_resource_detail_lines(invocation, resource)]
     if story.obstacles:
         lines += ["", "Not cleaned, because:"]
         lines += [
@@ -537,7 +543,7 @@ def _with_local_trash_time(summary: str, trash_times: Iterable[int]) -> str:
     return summary
 
 
-def _resource_detail_lines(resource: Resource) -> list[str]:
+def _resource_detail_lines(invocation: Invocation, resource: Resource) -> list[str]:
     """Return the lines of `resource explain` that show the cleanup, token, grace, expected end and attempts."""
     cleanup = "none" if resource.cleanup is None else f"{resource.cleanup.handler} on {resource.target}"
     steps = [
@@ -548,7 +554,10 @@ def _resource_detail_lines(resource: Resource) -> list[str]:
         cleanup = f"none; it only protects {resource.target}"
     lines = steps or [f"  cleanup   {cleanup}"]
     lines.append(f"  token     {resource.fencing_token} (the resource was created with token {resource.generation})")
-    if resource.state is not ResourceState.CLEANED:  # the record of a cleaned resource does not store the grace
+    if resource.erasure:
+        cancel = format_inline_command(invocation, "erase --cancel", resource.name)
+        lines.append(f"  erasure   {resource.erasure}; to cancel that, run {cancel}")
+    elif resource.state is not ResourceState.CLEANED:  # the record of a cleaned resource does not store the grace
         lines.append(f"  grace     {format_duration(resource.grace_ms)}")
     if resource.expected_end:
         lines.append(f"  ends      {_describe_expected_deletion(resource)}")
@@ -587,6 +596,9 @@ def _describe_ended_lease(lease: LeaseSummary, clock_ms: int) -> str:
 
 
 def _describe_active_lease(lease: LeaseSummary, clock_ms: int) -> str:
+    if lease.set_aside:
+        left = _format_whole_seconds(lease.remaining_ms)
+        return f"a {lease.kind}, set aside by the erasure; if that is cancelled, it protects for {left} more"
     if lease.kind == LeaseKind.TICKET:
         return f"ends in {_format_whole_seconds(lease.remaining_ms)}, or when a take_over block completes"
     ends = f"ends in {_format_whole_seconds(lease.remaining_ms)} unless it is renewed"

@@ -267,7 +267,11 @@ def _format_notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[s
 def _format_overdue_cleanups(rows: list[shapes.Fields]) -> Iterator[str]:
     for each in rows[:NOTICES_SHOWN_MAX]:
         age = format_remaining(each["age_ms"])
-        yield f"overdue: in namespace {each['namespace']}, the oldest cleanup has been due for {age} ({each['reason']})"
+        if each["reason"] == Wait.ERASURE:
+            what = f"the oldest erasure has waited for {age}"
+        else:
+            what = f"the oldest cleanup has been due for {age} ({each['reason']})"
+        yield f"overdue: in namespace {each['namespace']}, {what}"
     if len(rows) > NOTICES_SHOWN_MAX:
         yield f"overdue: -o json shows {len(rows) - NOTICES_SHOWN_MAX} more"
 

@@ -37,11 +37,12 @@ NEEDS_CONFIRMATION = (
     "cleanup retry",
     "cleanup now",
     "cleanup close-breaker",
+    "erase --cancel",
     "handler accept",
     "handler approve",
 )
 """The suggested commands that may ask for confirmation."""
-NAMESPACED = ("lease", "session", "resource", "cleanup", "watch")
+NAMESPACED = ("lease", "session", "resource", "cleanup", "watch", "erase")
 """The commands that act within one namespace, and so may need -n."""
 NAMESPACE_FLAGS = ("-n", "-A", "--all-namespaces")
 NEEDS_RESOURCE: dict[str, Words] = {
@@ -50,6 +51,7 @@ NEEDS_RESOURCE: dict[str, Words] = {
     "cleanup retry": (),
     "cleanup discard": (),
     "cleanup history": (),
+    "erase --cancel": (),
     "cleanup now": ("--reason", "not in use"),
 }
 """The commands that the cluster may advise and that take a resource's name, with the flags that they require."""

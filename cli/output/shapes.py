@@ -94,7 +94,7 @@ SHAPES: Mapping[type, Shape] = {
     client.LeaseSummary: Shape(
         renamed={"session_id": "session"},
         null_if_empty="session end_reason ended_ms created_ms renewed_ms kind",
-        only_if_set="similar_resource",
+        only_if_set="similar_resource set_aside",
         left_out="kept contains_kept generation created_at ended_at",  # only `acquire` or `explain` has these
     ),
     client.SessionRecord: Shape(renamed={"lease_count": "leases"}, null_if_empty="end_reason ended_ms"),
@@ -241,7 +241,9 @@ def describe_expected_end(row: Mapping[str, Any]) -> str:
     if (end := row["expected_end"]) is None:
         return ""
     when = _describe_start_of_cleanup(end)
-    return f"{when}, if {end['asks_first']} agrees" if "asks_first" in end and end["in_ms"] is not None else when
+    if "asks_first" in end and end["in_ms"] is not None:
+        when += f", if {end['asks_first']} agrees"
+    return f"{when}; {row['erasure']}" if "erasure" in row else when
 
 
 def _describe_start_of_cleanup(end: Mapping[str, Any]) -> str:

@@ -40,6 +40,8 @@ export interface LeaseRecord {
   state: LeaseState;
   /** Empty from a node before version 0.5, and for some leases that ended under one. */
   kind: "heartbeat" | "timer" | "ticket" | "";
+  /** Its resource is being erased, and the erasure does not wait for this ticket or long timer. */
+  setAside: boolean;
   /** Such as "expired", "released", "kept", "session_expired", "session_closed" or "erased". */
   endReason: string;
   labels: Labels;

@@ -233,6 +233,8 @@ class LeaseSummary:
 
     It is "" for some leases that ended before version 0.5.
     """
+    set_aside: bool = False
+    """True if the resource is being erased, and the erasure does not wait for this ticket or long timer."""
 
 
 @dataclass(frozen=True, slots=True)

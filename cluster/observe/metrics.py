@@ -31,6 +31,7 @@ from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.model import EventType, MemberRole
 from garbagetruck.cluster.machine.outcomes import Reason
 from garbagetruck.cluster.machine.queries import EventsGone
+from garbagetruck.cluster.observe.event_log import log_restored_graces
 from garbagetruck.cluster.raft.log import LogStatus
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.status import ArchiveFacts, HistoryFacts, NodeRole, NodeStatus
@@ -765,6 +766,8 @@ class LogMetrics(ApplyListener):
                 continue
             for kind, count in collections.Counter([each.type for each in events]).items():
                 self._events[kind].inc(count)
+                if kind is EventType.GRACE_RESTORED:  # A listener of its own would have to read all events again.
+                    log_restored_graces(events)
             self._events_seen = events[-1].index
 
     @override

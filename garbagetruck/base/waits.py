@@ -72,6 +72,8 @@ class Wait(StrEnum):
     APPROVAL = "approval", EndedBy.PERSON, "waits for an approval"
     KEPT = "kept", EndedBy.PERSON, "never: it is kept"
     CONTAINS_KEPT = "contains_kept", EndedBy.PERSON, "contains something kept"
+    ERASURE = "erasure", EndedBy.PERSON, "is being erased"
+    """Only notices and overdue rows have this reason. It stands for an erasure, whatever that waits for."""
     NO_CLEANUP = "no_cleanup", EndedBy.HOLDER, "has no cleanup"
 
 
@@ -101,6 +103,8 @@ a backup that is older than the programs' calls of `keep()`.
 KEEP_LEASES = "lease release --own --keep-resource"
 """The command that releases the leases which `LEASE_TO_KEEP` prints, and makes their resources permanent."""
 CLOSE_IF_SILENT = "session close --if-silent"
+ERASING = "erasing"
+"""The value of `resource list --state` that selects the resources which are being erased, whatever their state."""
 
 # These texts warn how a suggested command can harm a running program. They are shown with the suggestion, and again by
 # the command itself, even with --yes.

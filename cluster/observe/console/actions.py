@@ -240,9 +240,13 @@ async def plan_decision_on_cleanups(verdict: int, detail: str, visit: Visit) -> 
 
     effects = [effect, f"This concerns {counted(len(unchanged), 'resource')}. {detail}"]
     if verdict == cleanup_pb2.VERDICT_NOW:
-        locked = (each.resource for each in unchanged if each.locked)
+        locked = (each.resource for each in unchanged if each.locked and not each.erasure)
         effects += (f"A running program has locked {name}. This overrules that lock." for name in locked)
         effects += _describe_questions(unchanged)
+    if verdict != cleanup_pb2.VERDICT_RETRY:
+        effects += (
+            f"This does not apply to {each.resource}: it is {each.erasure}." for each in unchanged if each.erasure
+        )
     if changed := len(matches) - len(unchanged):
         effects.append(f"{changed} of the selected cleanups changed in the meantime, and will be skipped.")
     return Plan(title, effects, run_action, "/cleanups", cleanups=unchanged, is_dangerous=is_dangerous)

@@ -17,7 +17,12 @@ from garbagetruck.cluster.access.expiry import Urgency, Validity
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
-from garbagetruck.cluster.observe.console.rendering import build_url, format_enum_constant, format_timestamp
+from garbagetruck.cluster.observe.console.rendering import (
+    build_resource_url,
+    build_url,
+    format_enum_constant,
+    format_timestamp,
+)
 from garbagetruck.cluster.observe.console.visit import (
     ANSWER_WAIT_S,
     GLANCE_ROWS_MAX,
@@ -79,6 +84,7 @@ NOTICES = {
     Wait.PLACE: ("Cleanups wait in a place", ""),
     Wait.APPROVAL: ("Many rows were deleted", "Their files stay until somebody approves."),
     Wait.NOT_YET: ("Some cleanups are postponed", ""),
+    Wait.ERASURE: ("Erasures are waiting", "Their things are not erased yet, and nobody can lease or keep them."),
     "finds_nothing": (
         "Cleanups find nothing to delete",
         "Check the cleanups' targets: if they are wrong, the real data is piling up elsewhere.",
@@ -92,6 +98,8 @@ ALSO_WARNINGS = (Wait.UNKNOWN_HANDLER, Wait.HANDLER_DISABLED)
 """The kinds of cleanup notice that the cluster's status also reports as warnings."""
 ACTIONS = {Wait.PAUSED: ("resume", "Resume"), Wait.BREAKER: ("close-breaker", "Close the breaker")}
 ACTIONS |= dict.fromkeys(BRAKE_WAITS, ("release-brake", "Release the brake"))
+ACTIONS_UNDER_ERASURE = ("retry", "keep-for", "hold")
+"""The actions for a resource that is being erased. The cluster refuses the others, or they change nothing."""
 LEVELS = {"critical": "bad", "warning": "warn", "info": "note"}
 """The CSS class for each severity, from the most severe to the least."""
 VIEWS: dict[str, str] = {Wait.DEAD_LETTER: "dead letter", Wait.CLAIM: "claimed", Wait.BACKOFF: "failed"}
@@ -233,6 +241,8 @@ def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
             button = build_url("/do/close-silent", ns=each.namespace, sessions=session_ids), "End the wait…"
         elif each.kind in HANDLER_WAITS or each.kind in PLACE_WAITS:
             button = build_url("/handlers", name=each.handler), "Show the handler"
+        elif each.kind == Wait.ERASURE:
+            button = _build_erasure_button(each)
         elif each.kind == "finds_nothing":
             button = build_url("/history", ns=each.namespace), "Show the targets"
         else:
@@ -244,6 +254,14 @@ def list_cleanup_problems(status: Any, namespace: str = "") -> list[Problem]:
         commands = tuple(_iter_notice_commands(each))
         found.append(Problem(_severity_css_class(each), title, each.description, *button, meaning, each.kind, commands))
     return sorted(found, key=_severity_sort_key)
+
+
+def _build_erasure_button(notice: Any) -> tuple[str, str]:
+    """Return the URL and the label that lead to the oldest erasure of a notice, if the visitor may see its name."""
+    words = decode_words(notice.look)
+    if "explain" in words[:2]:
+        return build_resource_url(notice.namespace, words[-1]), "Show the oldest"
+    return _build_waiting_cleanups_url(notice.namespace, notice.kind), "Show the resources"
 
 
 def _iter_notice_commands(notice: Any) -> Iterator[tuple[str, str]]:
@@ -283,6 +301,8 @@ def list_overdue_cleanups(status: Any, namespace: str = "") -> list[Overdue]:
 
 def _build_waiting_cleanups_url(namespace: str, reason: str) -> str:
     """Return the URL of the page that lists the cleanups waiting for this reason."""
+    if reason == Wait.ERASURE:  # A resource that is being erased may still be in use, and then has no cleanup yet.
+        return build_url("/resources", ns=namespace)
     return build_url("/cleanups", ns=namespace, view=VIEWS.get(reason, "due"))
 
 
@@ -367,7 +387,10 @@ async def cleanups(visit: Visit) -> Context:
         # Sort by the expected end, and put the cleanups without one last.
         rows.sort(key=lambda row: (not row.expected_end.at_ms, row.expected_end.at_ms))
         has_failed = any(row.last_error for row in rows)
-        listings[key] = found, rows, list_allowed_actions(section.state, has_failed=has_failed)
+        actions = list_allowed_actions(section.state, has_failed=has_failed)
+        if rows and all(row.erasure for row in rows):
+            actions = tuple(each for each in actions if each in ACTIONS_UNDER_ERASURE)
+        listings[key] = found, rows, actions
     status = (await visit.call("ClusterService.GetStatus")).status
     return {
         "view": view,
@@ -459,6 +482,8 @@ async def resource(visit: Visit) -> Context:
         is_held=bool(record.holds),
         goes_on=record.cleanup_outcome == event_pb2.CLEANUP_OUTCOME_GOES_ON,
     )
+    if record.erasure:
+        actions = tuple(each for each in actions if each in ACTIONS_UNDER_ERASURE)
     endings = await _fetch_history_rows(visit, story) if state in ("", "cleaned") else []
     return {"story": story, "state": state, "contains_kept": contains_kept, "actions": actions, "endings": endings}
 

@@ -99,6 +99,7 @@ class Lease(_message.Message):
     GENERATION_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     GRACE_WARNING_FIELD_NUMBER: _builtins.int
+    SET_ASIDE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unguessable; made by the cluster. 1 to 64 bytes of printable ASCII."""
     namespace: _builtins.str
@@ -159,6 +160,10 @@ class Lease(_message.Message):
     """Only in the answer to an acquire whose `grace_ms` has no effect, because the namespace's is longer: a sentence that
     says so. A client logs each such sentence once.
     """
+    set_aside: _builtins.bool
+    """Its resource is being erased, and the erasure does not wait for this ticket or long timer. It protects again if the
+    erasure is cancelled. Set by GetLease, ListLeases and the reads of resources. Since version 0.8.
+    """
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The labels that the holder gave it."""
@@ -188,10 +193,11 @@ class Lease(_message.Message):
         generation: _builtins.int = ...,
         kind: _builtins.str = ...,
         grace_warning: _builtins.str = ...,
+        set_aside: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_warning", b"grace_warning", "holder", b"holder", "id", b"id", "kept", b"kept", "kind", b"kind", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contains_kept", b"contains_kept", "created_ms", b"created_ms", "created_wall_ms", b"created_wall_ms", "end_reason", b"end_reason", "ended_ms", b"ended_ms", "ended_wall_ms", b"ended_wall_ms", "fencing_token", b"fencing_token", "generation", b"generation", "grace_warning", b"grace_warning", "holder", b"holder", "id", b"id", "kept", b"kept", "kind", b"kind", "labels", b"labels", "namespace", b"namespace", "remaining_ms", b"remaining_ms", "renewed_ms", b"renewed_ms", "resource", b"resource", "session_id", b"session_id", "set_aside", b"set_aside", "similar_resource", b"similar_resource", "state", b"state", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
