@@ -15,6 +15,7 @@ import msgspec
 from google.protobuf.message import Message
 
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import CleanupSpec, MemberRecord
@@ -191,6 +192,14 @@ class CleanupResolver(Protocol):
         if is_there is None:
             return Presence.UNKNOWN
         return Presence.FILE if is_there else Presence.ABSENT
+
+    async def find_traces(self, handler: str, parameters: Mapping[str, str], namespace: str) -> Traces | None:
+        """Return what the handler's store and trash have of the target, or None if the handler cannot search them.
+
+        Raises `ObservationError` if the handler is disabled, or its store does not answer. The caller sets a timeout.
+        """
+        del handler, parameters, namespace
+        return None
 
 
 class WorkerRefused(Exception):

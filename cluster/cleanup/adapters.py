@@ -27,6 +27,7 @@ from typing_extensions import override
 from garbagetruck.base.printing import printable, truncate_message
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.space import Space
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.api.errors import handler_disabled, invalid_parameters, unknown_handler
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger, NotProposedError, ProposalUnknownError
 from garbagetruck.cluster.cleanup.registry import (
@@ -44,6 +45,7 @@ from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import CleanupResolver, Presence
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
+from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.file import Markers
 from garbagetruck.cluster.handlers.file.walk import is_folder_identity
 from garbagetruck.cluster.handlers.interface import (
@@ -179,6 +181,21 @@ class RegistryResolver(CleanupResolver):
                     return Presence.ABSENT
                 return Presence.FOLDER if is_folder_identity(identity) else Presence.FILE
         return Presence.UNKNOWN
+
+    @override
+    async def find_traces(self, handler: str, parameters: Mapping[str, str], namespace: str) -> Traces | None:
+        registered = self._registry.find(handler)
+        if registered is None or not registered.built_in:
+            return None
+        wrapper = registered.handler
+        if not isinstance(wrapper, Retirable) or not isinstance(wrapper.inner, TraceFinder):
+            return None
+        if reason := self._registry.disabled.get(handler):
+            raise ObservationError(f"the handler {handler!r} is disabled on this node: {reason}")
+        try:
+            return await wrapper.find_traces(parameters, namespace)
+        except (InvalidParametersError, WrongStore) as error:  # The store has changed since the target was derived.
+            raise ObservationError(str(error)) from error
 
 
 def collect_disk_usage(registry: HandlerRegistry) -> tuple[Space, ...]:

@@ -25,8 +25,10 @@ import structlog
 from typing_extensions import override
 
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, clean_all, observe_all
+from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Space, Store
 
 CALLS_LEFT_MAX = 16
@@ -335,6 +337,11 @@ class Retirable(_Wrapper, BatchHandler):
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
         with self._use_current_handler() as handler:
             await clean_all([handler] * len(calls), calls, answer)
+
+    async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces | None:
+        """Search the store as a `TraceFinder` does, or return None if the handler is not one."""
+        with self._use_current_handler() as handler:
+            return await handler.find_traces(parameters, namespace) if isinstance(handler, TraceFinder) else None
 
     @contextlib.contextmanager
     def _use_current_handler(self) -> Iterator[Handler]:

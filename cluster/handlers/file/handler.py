@@ -10,7 +10,7 @@ Invariants:
 - Waiting for a root's lock that another process holds happens on the event loop, not in a thread.
 - A root whose file system hangs occupies only a few threads. It delays neither other roots nor the node's shutdown.
 
-This module does not deal with how a file is removed (see removal.py).
+This module does not deal with how a file is removed (see removal.py) or erased (see erasure.py).
 """
 
 import asyncio
@@ -31,6 +31,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.durations import DurationError, parse_duration_ms
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import TemporaryRoot
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, open_call_task_group
 from garbagetruck.cluster.handlers.blocking import (
     CALLS_PER_HOP_MAX,
@@ -41,6 +42,7 @@ from garbagetruck.cluster.handlers.blocking import (
     RunBlocking,
 )
 from garbagetruck.cluster.handlers.file.batch import Batch
+from garbagetruck.cluster.handlers.file.erasure import find_traces, finish_erasure
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, LockHeldError, require_unlocked
 from garbagetruck.cluster.handlers.file.floor import Floor, parse_free_space_minimum
 from garbagetruck.cluster.handlers.file.links import OwnChanges
@@ -51,6 +53,7 @@ from garbagetruck.cluster.handlers.file.rehearsal import spelling_problem
 from garbagetruck.cluster.handlers.file.removal import Removal, is_target_specific, observe
 from garbagetruck.cluster.handlers.file.roots import Markers, RootState, check_root, examine_root, find_root_problem
 from garbagetruck.cluster.handlers.file.trash import TRASH
+from garbagetruck.cluster.handlers.file.trash_index import TrashIndex
 from garbagetruck.cluster.handlers.file.uses import (
     LongWalkError,
     may_be_reused_from_nfs_cache,
@@ -198,6 +201,7 @@ class FileHandler(BatchHandler):
         self._trash_ms = trash_ms
         self._floor = floor
         self._purgers = {root.name: Purger(trash_ms) for root in roots}
+        self._trash_indexes = {root.name: TrashIndex(None) for root in roots}
         self._own_changes = {root.name: OwnChanges() for root in roots}
         self._markers = markers
         self._examine = partial(examine_root, markers=markers, with_trash=trash_ms > 0)
@@ -218,6 +222,7 @@ class FileHandler(BatchHandler):
         self._observations: dict[str, GatheredCalls[Batch]] = {}
         self._removals: dict[str, GatheredCalls[Batch]] = {}
         self._emptyings: dict[str, GatheredCalls[Batch]] = {}
+        self._erasures: dict[str, GatheredCalls[Batch]] = {}
         self._walks: dict[str, GatheredCalls[Batch]] = {}
         """For each root name, the queue of calls that scan a folder for recent writes.
 
@@ -316,6 +321,18 @@ class FileHandler(BatchHandler):
         except RootChangedError as error:
             return CleanupResult.failed(str(error), retryable=error.retryable, of_target=error.of_target)
 
+    async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:
+        """Return what the root and its trash have of the target. See `TraceFinder`."""
+
+        def find(place: Place) -> Awaitable[Traces]:
+            queue = self._get_or_create_queue(self._erasures, place.root, 1)
+            return find_traces(place, namespace, self._trash_indexes[place.root.name], queue)
+
+        try:
+            return await self._run_with_root_refresh(parameters, find)
+        except WrongStore as error:
+            raise ObservationError(str(error)) from error
+
     @override
     async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
         """Inspect a batch of targets before their claims, with several targets sharing each thread.
@@ -372,6 +389,8 @@ class FileHandler(BatchHandler):
 
         Otherwise return None, which means that the call has to go through the method `clean`.
         """
+        if call.is_final:
+            return None
         try:
             removal = self._create_removal(call, locate(call.parameters, self._roots))
         except (InvalidParametersError, RootChangedError):
@@ -450,7 +469,18 @@ class FileHandler(BatchHandler):
         return observe_in_thread
 
     def _clean(self, call: CleanupCall, place: Place) -> Awaitable[CleanupResult]:
+        if call.is_final:
+            return self._erase(call, place)
         return self._remove_with_retries(self._create_removal(call, place), self._states[place.root.name])
+
+    async def _erase(self, call: CleanupCall, place: Place) -> CleanupResult:
+        name = place.root.name
+        removal = self._create_removal(call, place)
+        # These are taken first, so that the trash is that of the same folder, even if the root changes meanwhile.
+        index = self._trash_indexes[name]
+        queue = self._get_or_create_queue(self._erasures, place.root, 1)
+        result = await self._remove_with_retries(removal, self._states[name])
+        return await finish_erasure(place, call, result, index, queue)
 
     def _create_removal(self, call: CleanupCall, place: Place) -> Removal:
         device, _ = self._get_root_identity(place.root.name)
@@ -547,6 +577,7 @@ class FileHandler(BatchHandler):
             state = self._states[name]
             purger = self._purgers[name]
             pause_s = PAUSE_S_MIN
+            self._trash_indexes[name].forget_if_idle()
             if state.identity is None:
                 continue
             folders = Folders(state.root, state.identity)
@@ -650,6 +681,8 @@ class FileHandler(BatchHandler):
         self._removals.pop(name, None)
         self._emptyings.pop(name, None)
         self._walks.pop(name, None)
+        self._erasures.pop(name, None)
+        self._trash_indexes[name] = TrashIndex(state.owner)
         self._purgers[name] = Purger(self._trash_ms, state.owner, self._floor, self._purgers[name].space)
         try:
             self._register_usable_roots()

@@ -208,7 +208,7 @@ class Removal:
         self._own_changes = own_changes or OwnChanges()
         self._purger = purger
         self._owner = purger.owner
-        self._trash_ms = 0 if call.erase else purger.period_ms
+        self._trash_ms = 0 if call.erase or call.is_final else purger.period_ms
         self._until_ms = 0
         """When the target will be purged from the trash, or 0 if it is not in the trash."""
         self._deleted_bytes = 0
@@ -720,6 +720,8 @@ class Removal:
         If the parent folder was opened from the cache, a result of True is not final, and the caller has to check
         again.
         """
+        if self.call.is_final:  # erasure.py purges the trash afterwards, and a restored file is not spared.
+            return False
         key = self.call.idempotency_key
         folders = batch.folders
         if not batch.has_trash() or not has_note(folders.root(), key, self._owner):
