@@ -59,6 +59,7 @@ from garbagetruck.cluster.handlers.interface import (
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.handler import SqlHandler
 from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.erasure_tables import Erasure
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
@@ -363,6 +364,10 @@ class NodeLedger(Ledger, ApplyListener):
     @override
     def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
         return self._machine.may_commit_row_batch(key, token)
+
+    @override
+    def erasure(self, resource: Resource) -> Erasure | None:
+        return self._machine.erasure(resource)
 
     @override
     def has_guests(self, resource: Resource) -> bool:

@@ -16,6 +16,7 @@ Invariants:
 - A kept target is never claimed (I14), and its step is skipped. But some handlers can decide to keep the whole
   resource. Such a handler is asked first, because the later steps would delete what it wants to keep. It can change its
   decision as long as the kept target exists, so the later steps wait during that time.
+- A resource that is marked for erasure is never kept. If its handler would keep it, it is postponed (I20).
 - After a restore, a target that differs from what earlier attempts left behind is deleted only if an operator decides
   so (I9). If a resource's first step runs again because of the restore, it only observes its target. The exception is a
   step whose handler can decide to keep the resource.
@@ -66,6 +67,7 @@ from garbagetruck.cluster.cleanup.reports import (
 from garbagetruck.cluster.cleanup.row_batches import BEFORE_BATCHES, add_batch_counts, count_batches_to_reserve
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
+from garbagetruck.cluster.handlers.file.walk import is_folder_identity
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
@@ -101,6 +103,9 @@ STILL_UNDECIDED = (
     " with --unkeep"
 )
 MAY_BE_IN_USE = f"{MADE_AGAIN}, so it stays; if nobody needs it, run `cleanup retry`, and otherwise `cleanup discard`"
+FOLDER_NOT_ERASED = (
+    "it is a folder that has no resource and was not kept, so it is not erased; cancel this erasure, and name its files"
+)
 SHORT_ATTEMPT_MS_MAX = Bounds().claim_ms_max - MARGIN_MS
 BEFORE_LONG_CLAIMS = (
     "an attempt_timeout of 15 minutes or more needs version 0.4 on every member; "
@@ -178,7 +183,10 @@ class Attempt:
         self.observe_parameters = self.parameters
         """The parameters that are passed to the handler's `observe`."""
         if (quiet_ms := context.ledger.quiet_ms(resource)) is not None:
-            self.observe_parameters = Doubted(self.parameters, quiet_ms, context.ledger.orphaned_for_ms(resource))
+            orphaned_for_ms = context.ledger.orphaned_for_ms(resource)
+            self.observe_parameters = Doubted(
+                self.parameters, quiet_ms, orphaned_for_ms, is_erasure=resource.erasure_id > 0
+            )
         self.batch_key = (resource.namespace, id(registered.settings))
         """The batching key: only attempts with equal keys share a batch.
 
@@ -268,6 +276,8 @@ class Attempt:
             case WrongStore():
                 self._context.registry.poll_now(self._spec.handler)
                 return False
+            case Keep() if self._resource.erasure_id:
+                self._postpone_cleanup(NotYet(_describe_held_erasure(error)))
             case Keep() if ledger.features().remembered_keeps:
                 self.operation = build_keep_operation(self._resource, error)
             case Keep() | NotYet():
@@ -306,6 +316,8 @@ class Attempt:
         if not self._is_kept:
             if self._may_be_recreated(found):
                 found = CleanupResult.failed(MAY_BE_IN_USE, retryable=False, of_target=True)
+            elif self._resource.erasure_id and self._is_unnamed_folder(found):
+                found = CleanupResult.failed(FOLDER_NOT_ERASED, retryable=False, of_target=True)
             if isinstance(found, str) and self._is_check_only_step():
                 self.operation = build_keep_operation(self._resource)
             else:
@@ -329,6 +341,13 @@ class Attempt:
             return False
         first = resource.first_identity
         return resource.interrupted is not None or (was_target_found(first) and found != first)
+
+    def _is_unnamed_folder(self, found: str | CleanupResult) -> bool:
+        """Return True if an erasure has found a folder that had no resource, and was not kept."""
+        erasure = self._context.ledger.erasure(self._resource)
+        return (
+            erasure is not None and not erasure.may_be_folder and isinstance(found, str) and is_folder_identity(found)
+        )
 
     def _is_check_only_step(self) -> bool:
         """Return True if this cleanup step runs again after a restore only to observe its target, and must delete
@@ -495,9 +514,10 @@ class Attempt:
             still_leading=self._may_still_delete,
             first_identity=resource.first_identity,
             overdue_s=max(0, clock_ms - resource.orphaned_ms - resource.grace_ms) / 1_000,
-            erase=resource.grace_ended,
+            erase=resource.grace_ended or resource.erasure_id > 0,
             within_kept=within_kept,
             founded_ms=founded_ms,
+            is_final=resource.erasure_id > 0,
         )
 
     def _may_still_delete(self) -> bool:
@@ -526,6 +546,8 @@ class Attempt:
             is_unanswered = error is TIMED_OUT or isinstance(error, Unanswered)
             report = build_report(key, token, CleanupResult.failed(self._describe_failure(result, error)))
             report = replace(report, unanswered=is_unanswered and self._context.ledger.features().lost_reports)
+        elif self._resource.erasure_id:
+            report = build_keep_report(key, token, Keep(_describe_held_erasure(error)))
         elif self._context.ledger.features().remembered_keeps:
             report = build_keep_report(key, token, error)
         else:
@@ -651,7 +673,9 @@ class Attempt:
             context.watch.record_attempt(self._spec.handler, report)
 
     def _log_keep(self, state: ResourceState, because: str, *, whole: bool) -> None:
-        if state is ResourceState.DEAD_LETTER:
+        if self._resource.erasure_id:
+            _log.info("cleanup_not_yet", **self._resource_log_fields(), because=because)
+        elif state is ResourceState.DEAD_LETTER:
             _log.warning("cleanup_kept_too_late", **self._resource_log_fields(), because=because, state=state.value)
         elif whole or self._is_kept:
             _log.info("cleanup_kept", **self._resource_log_fields(), because=because or None, whole=whole)
@@ -668,6 +692,10 @@ class Attempt:
             "handler": self._spec.handler,
             "last_holder": self._resource.last_holder,
         }
+
+
+def _describe_held_erasure(keep: Keep) -> str:
+    return f"the application still wants to keep it ({keep}); it is erased once that has changed"
 
 
 def _is_valid_identity(identity: str) -> bool:

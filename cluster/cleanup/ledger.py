@@ -9,6 +9,7 @@ This module does not deal with handlers, or with how proposals are replicated.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
+from garbagetruck.cluster.machine.erasure_tables import Erasure
 from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.model import AbsentHost, BatchProgress, HostKey, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import (
@@ -101,6 +102,9 @@ class Ledger(Protocol):
 
     def is_kept(self, target: str) -> bool:
         """Return True if the cluster remembers that this target was kept. A kept target cannot be claimed."""
+
+    def erasure(self, resource: Resource) -> Erasure | None:
+        """Return the erasure for which the resource is marked, if there is one."""
 
     def has_guests(self, resource: Resource) -> bool:
         """Return True if other resources protect a target of this one. It then cannot be claimed."""

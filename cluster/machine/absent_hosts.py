@@ -4,7 +4,8 @@ The state records when each host became absent, so that neither an election nor 
 maintains these records and proposes each discard: see `cleanup/workers/absences.py`.
 
 A discard deletes nothing, and the cleanup ends as *abandoned* (I13). Like `cleanup discard --host`, a discard ends
-timer and ticket leases. It skips resources that have a hold, are still being renewed, or also have a cleanup elsewhere.
+timer and ticket leases. It skips resources that have a hold, are being erased, are still being renewed, or also have a
+cleanup elsewhere.
 
 No operator has checked the host before such an automatic discard. So anything that stops a namespace's cleanups also
 delays the discard: for example a pause, a brake, or the need for an operator's approval after a restore.
@@ -70,7 +71,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
     host = common_handler_and_host(resource)
     if host is None or host not in state.absent_hosts:
         return False
-    if resource.holds or resource.claim is not None or not state.will_be_cleaned(resource):
+    if resource.holds or resource.erasure_id or resource.claim is not None or not state.will_be_cleaned(resource):
         return False
     if any(kinds.kind_of(state, state.leases[each]) is HEARTBEAT for each in resource.leases):
         return False

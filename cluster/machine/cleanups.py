@@ -15,6 +15,7 @@ Invariants (I1, I4, I5):
 - A resource with a hold can be neither finished nor forgotten by an operator. The hold must be removed first.
 - A kept (permanent) target is never claimed (I14). If any step of a resource was skipped because of a keep, the
   resource finally ends as forgotten, and never as cleaned.
+- A resource that is marked for erasure is claimed although it is kept, and waits where another would be kept (I20).
 - If a target is found to be gone, the outcome depends on what is known about earlier attempts (I13): see
   `_record_possible_deletion`.
 - The size of a cleanup is the sum of the bytes that its attempts reported. If a report is missing, it is the size that
@@ -30,6 +31,8 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import (
     breakers,
     endings,
+    erasure_ends,
+    erasure_marks,
     keeps,
     leases,
     obstacles,
@@ -42,6 +45,7 @@ from garbagetruck.cluster.machine import (
     transitions,
 )
 from garbagetruck.cluster.machine.endings import End, Ending
+from garbagetruck.cluster.machine.erasure_tables import ErasureEnd
 from garbagetruck.cluster.machine.model import (
     AGAIN_MS_MAX,
     ALREADY_GONE,
@@ -204,6 +208,8 @@ def _apply_report_without_deletion(
         resource = _record_possible_deletion(
             state, resource, current_claim, operation.removed_bytes, unanswered=operation.unanswered
         )
+    if result is ReportResult.KEEP and resource.erasure_id:
+        return _put_off_erasure(state, resource, error, is_untouched=untouched or is_keep_without_batches)
     if result is ReportResult.KEEP:
         # The handler has decided to keep the resource. That overrides any operator's decision ("done" or "abandoned")
         # that was waiting for this attempt to end.
@@ -319,7 +325,11 @@ def _apply_target_gone_report(
     until_ms = min(operation.trash_until_ms, TRASH_UNTIL_MS_MAX) if is_trashed else 0
     earlier_trash_until_ms = resource.trash[-1] if len(resource.trash) > resource.step else 0
     must_erase = resource.grace_ended and state.features.waiting_erasures and resource.key not in state.pending_verdicts
-    if must_erase and until_ms and not earlier_trash_until_ms:
+    if erasure_ends.is_made_for_erasure(resource, current_claim):
+        if unfinished := _apply_erasure_report(state, resource, current_claim, outcome, is_trashed=is_trashed):
+            return unfinished
+        earlier_trash_until_ms = 0
+    elif must_erase and until_ms and not earlier_trash_until_ms:
         return _schedule_erase_from_trash(state, resource, until_ms)
     if outcome is ALREADY_GONE:
         removed_bytes = None if earlier_trash_until_ms else 0
@@ -516,6 +526,8 @@ def _store_handler_answer(
         return is_first_answer, state.clock_ms
     settings = state.namespaces[resource.namespace].cleanup
     wait_ms = again_in_ms or min(state.clock_ms - since_ms, settings.retry_delay_ms_max)
+    if resource.erasure_id and not again_in_ms:
+        wait_ms = erasure_marks.ask_again_in_ms(state, state.clock_ms - since_ms)
     return is_first_answer, state.clock_ms + max(wait_ms, settings.retry_delay_ms_min)
 
 
@@ -614,7 +626,7 @@ def _record_target_gone(
         resource,
         state.clock_ms,
         End.from_outcome(outcome),
-        endings.cause_of_cleanup(resource),
+        erasure_ends.describe_cause(state, resource) if resource.erasure_id else endings.cause_of_cleanup(resource),
         trash_until_ms,
         size_bytes,
     )
@@ -719,7 +731,8 @@ def _complete_current_cleanup(
         claims = max(1, resource.claims)
         steps = replace(steps, done=steps.done + 1, claims_before=claims if later else 0)
         detail = sentences.append_step_number(detail, steps.done, len(steps.cleanups))
-    is_cleaned = not later and KEPT not in outcomes
+    must_repeat = not later and resource.erasure_id > 0 and not erasure_ends.is_complete(state, resource)
+    is_cleaned = not (later or must_repeat) and KEPT not in outcomes
     if outcome is not KEPT:
         kind = EventType.CLEANUP_DONE if is_cleaned else EventType.CLEANUP_STEP_DONE
         all_outcomes = outcomes if is_cleaned else ()
@@ -740,9 +753,14 @@ def _complete_current_cleanup(
         if tombstone.number and is_listed:
             state.deletions.put_and_evict(tombstone.number, tombstone, tombstones_max)
         if is_cleaned:
+            if resource.erasure_id:
+                erasure_ends.end_with_leases(state, resource, ErasureEnd.ERASED)
             transitions.remove(state, "cleaned", resource)
             state.tombstones.put_and_evict(resource.key, tombstone, tombstones_max)
             return None
+    if must_repeat:
+        state.answers.discard(resource.key)
+        return transitions.repeat_cleanups(state, resource)
     if steps is None or not later:
         resources.forget(state, resource, sentences.describe_target_kept(), outcomes=outcomes, trash=trash)
         return None
@@ -777,6 +795,7 @@ def _build_tombstone(
         steps=steps,
         outcomes=outcomes,
         trash=trash,
+        erasure_id=resource.erasure_id if done_event.type is EventType.CLEANUP_DONE else 0,
     )
 
 
@@ -853,12 +872,15 @@ def skip_kept_cleanup(state: State, operation: KeepCleanup, resource: Resource) 
     if refusal := _refuse_if_resource_changed(state, operation, resource) or _refuse_if_held(resource):
         return refusal
     assert resource.cleanup is not None, "a resource that is due must have a cleanup"
+    if resource.erasure_id and (operation.is_referenced or operation.whole):
+        seen = (resource.generation, resource.revision)
+        return postpone(state, PostponeCleanup(*resource.key, *seen, operation.because, 0), resource)
     if operation.is_referenced:
         return _leave_to_rows(state, resource, _truncate_error(operation.because))
     if operation.whole:
         return _keep_whole_resource(state, resource, _truncate_error(operation.because))
     if resource.interrupted is None:
-        if not keeps.is_kept(state, resource.cleanup.target):
+        if resource.erasure_id or not keeps.is_kept(state, resource.cleanup.target):
             return Refused(
                 Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is not kept, so its cleanup cannot be skipped"
             )
@@ -919,6 +941,41 @@ def _leave_to_rows(state: State, resource: Resource, because: str) -> CleanupRep
     return _NO_CLEANUP_LEFT
 
 
+# -- Erasures (I20) ----------------------------------------------------------------------------------------------------
+
+
+def _apply_erasure_report(
+    state: State, resource: Resource, current_claim: Claim, outcome: CleanupOutcome, *, is_trashed: bool
+) -> CleanupReported | None:
+    """Count a successful attempt for an erasure. Return None if its cleanup is done, and else what became of it."""
+    if is_trashed:
+        resource = transitions.mark_possibly_deleted(state, resource, CleanupOutcome.DELETED)
+        return CleanupReported(_make_dead_letter(state, resource, sentences.describe_trashed_not_erased()).state, 0)
+    if outcome is ALREADY_GONE and erasure_ends.has_found_nothing(state, resource, current_claim):
+        erasure_ends.end_with_leases(state, resource, ErasureEnd.NOT_FOUND)
+        resources.forget(state, resource, sentences.describe_nothing_to_erase())
+        return _NO_CLEANUP_LEFT
+    if not erasure_ends.remove_keeps_if_last_step(state, resource):
+        because = sentences.describe_keeps_left()
+        has_deleted = outcome is CleanupOutcome.DELETED
+        return _schedule_unfinished_cleanup(state, resource, ReportResult.GOES_ON, because, 0, begun=has_deleted)
+    erasure_ends.count_step(state, resource)
+    return None
+
+
+def _put_off_erasure(state: State, resource: Resource, because: Sentence, *, is_untouched: bool) -> CleanupReported:
+    """End the claim of a marked resource that a row or its handler holds, and ask again later."""
+    if is_untouched:
+        resource = transitions.mark_nothing_deleted(state, resource)
+    is_first_answer, due_ms = _store_handler_answer(state, resource, AnswerKind.NOT_YET, because, 0)
+    changed = transitions.retry_later(
+        state, resource, due_ms=due_ms, failures=resource.failures, error=sentences.NOTHING
+    )
+    if is_first_answer:
+        state.emit_and_store_resource_event(EventType.CLEANUP_POSTPONED, resource, because)
+    return CleanupReported(changed.state, due_ms)
+
+
 # -- After a restore (I9) ----------------------------------------------------------------------------------------------
 # After the backup was taken, the old cluster may have finished cleaning a resource, and a holder may have created a
 # new resource with the same name. If the restored resource's cleanup had already begun, that holder cannot lease it. So
@@ -974,6 +1031,8 @@ def apply_operator_decision(state: State, operation: SettleCleanup, resource: Re
             "resource",
             metadata=(("generation", str(resource.generation)), ("revision", str(resource.revision))),
         )
+    if resource.erasure_id and operation.verdict not in (OperatorVerdict.RETRY, OperatorVerdict.NOW):
+        return erasure_marks.build_cancel_first_refusal(resource)
     if operation.target is not None:
         return _retry_with_new_target(state, operation, resource, operation.target)
     match operation.verdict:
@@ -1021,6 +1080,8 @@ def _retry_with_new_target(
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", max(1, late_until_ms - state.clock_ms))
     if refusal := _check_operator_may_remove(state, resource) or resources.check_target_available(state, target):
         return refusal
+    if resource.erasure_id and keeps.is_kept(state, target):
+        return erasure_marks.build_cancel_first_refusal(resource)
     if keeps.contains_kept(state, target):
         why = f"the new target {target!r} contains something that was kept; discard the cleanup instead"
         return Refused(Reason.CLEANUP_CONFLICT, why, "resource")
@@ -1043,13 +1104,20 @@ def _retry_now(state: State, resource: Resource, actor: str, reason: str) -> Res
     """
     if not _can_retry(state, resource):
         return _build_not_dead_letter_refusal(resource)
-    if resource.restored and sentences.is_recreated_error(resource.last_error):
-        resource = transitions.mark_restored(state, resource, restored=False)
-    changed = _recheck_first_step_if_restored(state, transitions.retry_now(state, resource))
+    if resource.erasure_id and resource.was_renamed_to_keep:
+        return erasure_marks.build_cancel_first_refusal(resource)
+    changed = make_due_now(state, resource)
     state.emit_and_store_resource_event(
         EventType.CLEANUP_RETRIED, resource, sentences.from_operation(reason), holder=actor
     )
     return ResourceChanged(changed.revision, changed.state)
+
+
+def make_due_now(state: State, resource: Resource) -> Resource:
+    """Make a dead letter or a waiting cleanup due at once, because an operator wants it to run."""
+    if resource.restored and sentences.is_recreated_error(resource.last_error):
+        resource = transitions.mark_restored(state, resource, restored=False)
+    return _recheck_first_step_if_restored(state, transitions.retry_now(state, resource))
 
 
 def _build_not_dead_letter_refusal(resource: Resource) -> Refused:
@@ -1195,6 +1263,8 @@ def _check_resource_may_be_forgotten(state: State, operation: ForgetResource, re
             "generation",
             metadata=(("generation", str(resource.generation)),),
         )
+    if resource.erasure_id:
+        return erasure_marks.build_cancel_first_refusal(resource)
     if resource.claim is not None:
         return Refused(
             Reason.RESOURCE_BEING_CLEANED,

@@ -5,8 +5,11 @@ from enum import StrEnum
 
 from typing_extensions import override
 
-from garbagetruck.cluster.machine.model import Kept, Record, ResourceKey
+from garbagetruck.cluster.machine.model import Kept, LeaseEnds, Record, ResourceKey, Why
 from garbagetruck.cluster.machine.tables import DigestSum, Table
+
+PLACE_ENDED_HOLD = "place-ended"
+"""FORMAT: the id of the hold that stops an erasure when the rows that may refer to its file can no longer be asked."""
 
 
 class Erasure(Record, frozen=True):
@@ -29,6 +32,10 @@ class Erasure(Record, frozen=True):
     """The hashes under which keeps know the targets. Empty if nothing of them is kept."""
     set_aside: tuple[str, ...] = ()
     """The ids of the tickets and long timers that are still active, but no longer among `Resource.leases`."""
+    aside_ends: LeaseEnds | None = None
+    """How the leases ended that were set aside. The next two fields are of the last such lease."""
+    aside_why: Why | None = None
+    aside_ended_ms: int = 0
     has_given_cleanups: bool = False
     """True if the resource had no cleanup, or did not exist."""
     kept: Kept | None = None
@@ -36,6 +43,8 @@ class Erasure(Record, frozen=True):
     only_protected: bool = False
     erased_in: int = 0
     """The value that `Resource.erased_in` had."""
+    earlier_deletion: int = 0
+    """The number of the tombstone that the resource has replaced, or 0."""
 
     @property
     def key(self) -> ResourceKey:

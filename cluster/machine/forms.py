@@ -162,6 +162,9 @@ FORMS = (
     Form(166, 13, op.EndPlace, "target"),
     Form(167, 13, op.OrphanDropped, "cleanup"),
     Form(169, 13, op.RenamePlace, "name"),
+    # Erasures
+    Form(170, 13, op.EraseResource, "must_find"),
+    Form(171, 13, op.CancelErasure, "erasure_id"),
     # Pauses, brakes and settings
     Form(44, 1, op.PauseCleanups, "reason"),
     Form(45, 1, op.ResumeCleanups, "release_brake"),

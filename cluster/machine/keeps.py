@@ -16,7 +16,7 @@ Two large jobs are done a part at a time, in the expiry passes that run before e
 contents of a large folder, and evicting keeps after the budget is lowered.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
@@ -266,8 +266,8 @@ def stays_kept(state: State, owner: Resource, target: str) -> bool:
 
 
 def _namespace_if_unkeep_pending(state: State, resource: Resource) -> str:
-    """Return the resource's namespace if the resource's targets are still being made temporary again, otherwise ""."""
-    return resource.namespace if resource.key in state.unkeepings.rows else ""
+    """Return the resource's namespace if its targets are being erased or made temporary again, otherwise ""."""
+    return resource.namespace if resource.erasure_id or resource.key in state.unkeepings.rows else ""
 
 
 def blocks_cleanup(state: State, orphan: Resource) -> bool:
@@ -276,7 +276,7 @@ def blocks_cleanup(state: State, orphan: Resource) -> bool:
     This is the case while a target contains something permanent, or while a target is still being made temporary again.
     If the orphan has several cleanups, one such target blocks all of them.
     """
-    if not state.keeps.rows or are_targets_certainly_not_kept(state, orphan.cleanups):
+    if not state.keeps.rows or orphan.erasure_id or are_targets_certainly_not_kept(state, orphan.cleanups):
         return False
     return orphan.key in state.unkeepings.rows or targets_contain_keeps(state, orphan)
 
@@ -424,13 +424,17 @@ def check_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[Clean
             why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
             return Refused(Reason.CLEANUP_CONFLICT, why, "unkeep")
         if any(_has_other_readers(state, fingerprint, own_reading) for fingerprint in fingerprints):
-            why = (
-                f"the target {each.target!r}, or something within it, was kept through another resource, and that"
-                " resource still has leases"
-            )
-            remedy = "unkeep it when those leases have ended"
-            return Refused(Reason.TARGET_IN_USE, f"{why}; {remedy}", "unkeep", metadata=(("target", each.target),))
+            return _build_readers_refusal(each.target, "unkeep", "unkeep")
     return None if operation.unkeep_all else _check_keeps_of_other_names(state, key, cleanups)
+
+
+def _build_readers_refusal(target: str, verb: str, field: str) -> Refused:
+    why = (
+        f"the target {target!r}, or something within it, was kept through another resource, and that"
+        " resource still has leases"
+    )
+    remedy = f"{verb} it when those leases have ended"
+    return Refused(Reason.TARGET_IN_USE, f"{why}; {remedy}", field, metadata=(("target", target),))
 
 
 def _has_other_readers(state: State, fingerprint: bytes, own_reading: Reading | None) -> bool:
@@ -490,6 +494,74 @@ def _remove_keeps(state: State, resource: Resource, limit: int) -> bool:
         if not limit:
             return False
     return True
+
+
+# -- Erasing -----------------------------------------------------------------------------------------------------------
+
+
+def check_erasure(
+    state: State, key: ResourceKey, cleanups: Iterable[CleanupSpec], *, of_any_name: bool
+) -> Refused | None:
+    """Return a refusal if the erasure of the resource `key` may not end the keeps of these targets, otherwise None.
+
+    The rules are those of `check_unkeep`, but a keep of another namespace is refused even beside one's own. With
+    `of_any_name`, a target may be kept under one name that is not the resource's.
+    """
+    own_reading = state.readings.get(key)
+    own_name = _name_fingerprint(state, *key)
+    for each in cleanups:
+        fingerprints = _target_fingerprints(state, each.target)
+        keepers = {name for fingerprint in fingerprints for name in _namespaces_with_fingerprint(state, fingerprint)}
+        if keepers - {key[0]}:
+            return build_other_namespace_refusal(each.target)
+        if any(_has_other_readers(state, fingerprint, own_reading) for fingerprint in fingerprints):
+            return _build_readers_refusal(each.target, "erase", "thing")
+        if is_kept(state, each.target) and _has_several_names(state, key[0], fingerprints, own_name, of_any_name):
+            why = f"{each.target!r}, or something within it, is kept under another name, whose user may still need it"
+            remedy = "if nobody does, first end all of its keeps with a lease that has `--unkeep-all`"
+            return Refused(Reason.KEPT_BY_OTHERS, f"{why}; {remedy}", "thing", metadata=(("target", each.target),))
+    return None
+
+
+def _has_several_names(state: State, namespace: str, target: Target, own_name: bytes, of_any_name: bool) -> bool:
+    """Return True if the keeps at or within the target have more than one name. `own_name` counts as one of them."""
+    names = set() if of_any_name else {_partly_unkept_fingerprint(own_name)}
+    for keep in state.keeps.find_within(namespace, *target):
+        names.add(_partly_unkept_fingerprint(keep.name))
+        if len(names) > 1:
+            return True
+    return False
+
+
+def build_other_namespace_refusal(target: str) -> Refused:
+    why = f"{target!r} was kept in another namespace, at least in part; an erasure never ends such a keep"
+    return Refused(Reason.CLEANUP_CONFLICT, why, "thing", metadata=(("target", target),))
+
+
+def list_kept_fingerprints(state: State, cleanups: Iterable[CleanupSpec]) -> tuple[bytes, ...]:
+    """Return the hashes under which keeps know these targets, or things within them."""
+    fingerprints = chain.from_iterable(_target_fingerprints(state, each.target) for each in cleanups)
+    return tuple(each for each in fingerprints if any(_namespaces_with_fingerprint(state, each)))
+
+
+def is_any_kept_under_name(state: State, key: ResourceKey, fingerprints: Container[bytes]) -> bool:
+    """Return True if something that was kept under this name has one of these hashes, or lies in a folder that has."""
+    if not state.keeps.rows:
+        return False
+    return any(
+        each in fingerprints for each in state.keeps.fingerprints_kept_under_name(_name_fingerprint(state, *key))
+    )
+
+
+def remove_some_for_erasure(state: State, resource: Resource) -> bool:
+    """Remove a limited number of the keeps of a resource that is erased. Return True if none is left."""
+    if not state.keeps.rows:
+        return True
+    state.keeps.discard_by_name_and_target(_name_fingerprint(state, *resource.key), NOTHING)
+    return _remove_keeps(state, resource, state.bounds.expirations_per_batch_max)
+
+
+# -- The sweep ---------------------------------------------------------------------------------------------------------
 
 
 def has_sweep_work(state: State) -> bool:

@@ -26,6 +26,7 @@ from garbagetruck.cluster.machine import (
     comebacks,
     departures,
     endings,
+    erasure_marks,
     keeps,
     kinds,
     lockouts,
@@ -112,7 +113,12 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     is_admitted = not is_back and operation.ticket_id != "" and comebacks.is_admitted_by_ticket(state, operation)
     bypasses_limits = is_back or is_admitted
     quota_refusal = None if bypasses_limits else _check_lease_quotas(state, operation)
-    if refusal := quota_refusal or resources.check_acquire(state, operation, is_back=bypasses_limits):
+    erasure_refusal = erasure_marks.check_acquire(state, operation) if state.erasures.rows else None
+    if (
+        refusal := erasure_refusal
+        or quota_refusal
+        or resources.check_acquire(state, operation, is_back=bypasses_limits)
+    ):
         return refusal
     session = state.sessions.get(operation.session_id) if operation.session_id else None
     caller = operation.caller
@@ -230,9 +236,9 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
     already been removed. Such resources are forgotten even if the acquire is then refused (I12). They can be forgotten
     only while cleanups are still suspended after the restore.
 
-    A resource is not forgotten if it has been leased more recently, has a hold, or is in another namespace. If a
-    resource that stays has a different name than the requested one, the holder's lease cannot protect its target. That
-    resource therefore gets a hold.
+    A resource is not forgotten if it has been leased or marked for erasure more recently, has a hold, or is in another
+    namespace. If a resource that stays has a different name than the requested one, the holder's lease cannot protect
+    its target. That resource therefore gets a hold.
 
     A lease that only protects may have been a guest's, so it proves nothing about the owner of its target. And an
     owner that only protects deletes nothing, so it stays, and becomes a guest.
@@ -244,13 +250,16 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
     owners = [owner.key for target in targets for owner in resources.find_overlapping_owners(state, target)]
     for each_key in dict.fromkeys((key, *owners)):
         if (other := state.resources.get(each_key)) is not None:
-            was_leased_since = other.fencing_token >= generation
-            if other.namespace != operation.namespace or was_leased_since or other.holds:
+            is_newer = max(other.fencing_token, other.erasure_id) >= generation
+            is_erased_since = other.erasure_id and other.erased_in == state.incarnation
+            if other.namespace != operation.namespace or is_newer or is_erased_since or other.holds:
                 if each_key != key:
                     lockouts.place_hold_for_displaced_holder(state, other)
                 continue
-            for lease_id in other.leases:
+            for lease_id in erasure_marks.list_leases(state, other):
                 remove_lease(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)
+            if other.erasure_id:  # It had ended before the newer generation began, but the backup does not say how.
+                state.erasures.pop(each_key)
             resources.forget(state, other, sentences.describe_replaced_generation(generation))
         state.embargoes.discard(each_key)
 
@@ -295,6 +304,7 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     renewers = brakes.known_renewing_holders(state, namespace)
     caller = operation.caller
     lockout_records = state.lockouts.rows
+    erased = erasure_marks.check_renewals(state, operation) if state.erasures.rows else {}
     has_kinds = state.features.lease_kinds
     certificate_expiry_ms = caller.expires_unix_ms if caller is not None and caller.expires_unix_ms else None
     latest_ttl_ms = 0
@@ -302,8 +312,8 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     holder = ""
     for position, lease_id in enumerate(operation.lease_ids):
         lease = leases.get(lease_id)
-        if lease is None or lease.namespace != namespace or lease.session_id:
-            answer = _renew_through_session(state, lease_id, namespace, caller)
+        if lease is None or lease.namespace != namespace or lease.session_id or lease_id in erased:
+            answer = erased.get(lease_id) or _renew_through_session(state, lease_id, namespace, caller)
             if isinstance(answer, Refused):
                 refusals.append((position, answer))
                 answer = -1
@@ -385,12 +395,14 @@ def _release_by_id(state: State, lease_id: str, operation: ReleaseLeases) -> Ref
             # Releasing is idempotent, unless the repeated request adds `keep_resource`.
             return _check_repeated_release(state, ended, keep=operation.keep_resource)
         return build_ended_lease_refusal(state, lease_id, operation.namespace)
+    if operation.keep_resource and state.erasures.rows and (refusal := erasure_marks.check_lease(state, lease)):
+        return refusal
     if operation.keep_resource and not state.features.keep_while_in_use:
         if refusal := _check_keep_at_old_feature_level(state, lease):
             return refusal
         for each in _other_leases_of_ended_sessions(state, lease):
             end_lease_of_ended_session(state, each)
-    if operation.moved_away:
+    if operation.moved_away and not erasure_marks.is_set_aside(state, lease):
         transitions.mark_moved(state, state.resources[lease.namespace, lease.resource], kept_as=operation.kept_as)
     reason = EndReason.KEPT if operation.keep_resource and state.features.lease_history else EndReason.RELEASED
     _end_as_released(state, lease, operation, reason, keep=operation.keep_resource)

@@ -23,6 +23,7 @@ from garbagetruck.cluster.machine import (
     comebacks,
     departures,
     dropped_rows,
+    erasures,
     features,
     forms,
     keeps,
@@ -43,6 +44,7 @@ from garbagetruck.cluster.machine import (
     validation,
 )
 from garbagetruck.cluster.machine.endings import Ending
+from garbagetruck.cluster.machine.erasure_queries import ErasureQueries
 from garbagetruck.cluster.machine.indexes import parent_paths
 from garbagetruck.cluster.machine.model import (
     DEFAULT_NAMESPACE,
@@ -84,7 +86,7 @@ SKIPPED_MAX = 64
 """How many skipped log entries `State.skipped` lists. The oldest are dropped first."""
 
 
-class Machine(Queries):
+class Machine(Queries, ErasureQueries):
     """The state machine of one replica. It is not thread-safe: apply entries and run queries on the same event loop.
 
     `level` is the highest feature level (version of the log's operations) that this node can read: see `features`.
@@ -326,6 +328,8 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.PostponeCleanup: _wrap_with_resource_lookup(cleanups.postpone),
     operations.KeepCleanup: _wrap_with_resource_lookup(cleanups.skip_kept_cleanup),
     operations.SettleCleanup: _wrap_with_resource_lookup(cleanups.apply_operator_decision),
+    operations.EraseResource: erasures.erase,
+    operations.CancelErasure: erasures.cancel,
     operations.NoteAbsentHost: absent_hosts.record_host_absence,
     operations.DiscardAbsent: _wrap_with_resource_lookup(absent_hosts.discard),
     operations.RecordPlace: places.record_place,

@@ -900,10 +900,15 @@ class Resource(Record, frozen=True):
     is_guest: bool = False
     """True if the resource protects its target without owning it, because another resource had it: see `protections`.
 
-    Only a lease that a restore has lost changes it. Added in feature level 13 (a version of the cluster's data format).
+    Only an erasure, or a lease that a restore has lost, changes it. Added in feature level 13.
     """
     erasure_id: int = 0
     """The id of the erasure for which the resource is marked, or 0: see `erasures`. Added in feature level 13."""
+    in_use_until_ms: int | None = None
+    """`ends.relied_until_ms`, but without tickets and long timers. None if that was not recorded.
+
+    Read it through `relied_on_by_program_until_ms`. Added in feature level 13.
+    """
 
     @override
     def fields_to_write(self) -> Sequence[object]:
@@ -978,6 +983,25 @@ class Resource(Record, frozen=True):
     def lost_a_renewed_lease(self) -> bool:
         """True if a renewed lease has expired. If `lapse` was not recorded, any lease of a renewing holder counts."""
         return self.lapse is Lapse.RENEWED if self.lapse else bool(self.lost_by)
+
+    @property
+    def relied_on_by_program_until_ms(self) -> int:
+        """Until when a running program may rely on a lease that somebody else has released, or 0."""
+        if self.in_use_until_ms is not None:
+            return self.in_use_until_ms
+        return 0 if self.ends is None else self.ends.relied_until_ms
+
+    @property
+    def relied_until_ms(self) -> int:
+        """Until when leases that somebody else has released delay the cleanup, or 0."""
+        if self.erasure_id:
+            return self.relied_on_by_program_until_ms
+        return 0 if self.ends is None else self.ends.relied_until_ms
+
+    @property
+    def was_renamed_to_keep(self) -> bool:
+        """True if the target lives on under another path, which `keep_as` has given it."""
+        return self.moved_away and self.kept_as
 
     @property
     def last_holder(self) -> str:

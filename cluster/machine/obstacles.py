@@ -4,7 +4,7 @@ Claims, the leader's choice of the next cleanups, previews and `explain` all use
 first of these reasons that applies:
 1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 2. The resource has a hold.
-3. The cleanup's target is kept, or contains something that is kept.
+3. The cleanup's target is kept, or contains something that is kept, and the resource is not marked for erasure.
 4. A *stop* applies, which is an obstacle that concerns a whole namespace. The stops are a pause, a brake that is
    engaged or may be about to engage, the wait after a restore, a keep that a restore may have lost, and a root that an
    earlier cluster has used. See `_find_namespace_wait_reasons`.
@@ -132,7 +132,8 @@ def refuse_if_not_claimable(
     if resource.holds:
         return Refused(Reason.HOLD_CONFLICT, f"resource {resource.name!r} is held: {resource.holds[0].reason}")
     target = resource.cleanup.target
-    if state.keeps.rows and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
+    may_be_kept = state.keeps.rows and not resource.erasure_id
+    if may_be_kept and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
         return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
     if stops := find_stops(state, resource):
         return _build_blocked_claim_refusal(state, resource, stops)
@@ -297,7 +298,7 @@ def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obsta
     kept = state.kept.get(resource.key)
     if kept is not None:
         yield Obstacle(Wait.KEPT, f"{kept.holder} made it permanent: it is never cleaned")
-    elif state.keeps.rows or state.blocked.rows:
+    elif (state.keeps.rows or state.blocked.rows) and not resource.erasure_id:
         yield from _find_keep_obstacles(state, resource)
     for hold in resource.holds:
         yield _build_hold_obstacle(state, resource, hold)
@@ -406,9 +407,9 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
         yield Obstacle(Wait.NO_CLEANUP, "no cleanup is registered")
     elif resource.only_protects:
         yield Obstacle(Wait.NO_CLEANUP, "its leases only protect it, and rows decide when it is deleted")
-    if resource.ends is not None and resource.ends.relied_until_ms >= max(1, state.clock_ms):
+    if resource.relied_until_ms >= max(1, state.clock_ms):
         why = "somebody else released a lease on which its holder may still rely"
-        yield Obstacle(Wait.RELEASED, why, resource.ends.relied_until_ms)
+        yield Obstacle(Wait.RELEASED, why, resource.relied_until_ms)
     match resource.state:
         case ResourceState.LIVE:
             yield _build_lease_obstacle(state, [state.leases[each] for each in resource.leases])
@@ -455,7 +456,7 @@ def list_dead_letter_advice(resource: Resource) -> tuple[str, ...]:
 
 def _build_grace_obstacle(state: State, resource: Resource) -> Obstacle:
     """Return the obstacle that describes the remaining grace period of an orphan."""
-    if resource.grace_ended:
+    if resource.grace_ended or resource.erasure_id:
         return Obstacle(Wait.GRACE, "an operator ended its grace", resource.due_ms)
     last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
     why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"
@@ -485,6 +486,8 @@ def _build_retry_obstacle(state: State, resource: Resource) -> Obstacle:
         return Obstacle(
             Wait.BACKOFF, f"its last attempt failed, so it waits for a retry: {resource.last_error}", resource.due_ms
         )
+    if answer.is_locked and resource.erasure_id:
+        return Obstacle(Wait.NOT_YET, answer.because, resource.due_ms)
     if answer.is_locked:
         why = f"{answer.because}; `{CLEANUP_NOW_COMMAND}` deletes it anyway, {IN_USE_RISK}"
         return Obstacle(Wait.NOT_YET, why, resource.due_ms, (CLEANUP_NOW_COMMAND,))

@@ -640,6 +640,38 @@ class OrphanDropped(Entry, frozen=True):
     cleanup: CleanupSpec
 
 
+# -- Erasures ----------------------------------------------------------------------------------------------------------
+
+
+class EraseResource(OnResource, frozen=True):
+    """Mark a resource for a final erasure, and create the resource if it does not exist. This may be repeated."""
+
+    reason: str
+    thing: str
+    """The thing as the caller named it. A retry is recognised by this, because it may find another resource."""
+    generation: int
+    """The generation that the resource must be in, or 0 if it must not exist."""
+    cleanups: tuple[CleanupSpec, ...] = ()
+    """What to erase if the resource does not exist, or has no cleanup."""
+    is_by_path: bool = False
+    """True if the caller named the target. One keep of it is then ended, whatever name that keep was made under."""
+    is_listed: bool = False
+    """True if the caller found the resource in a listing. It is then refused if anything of it is kept, or may be."""
+    may_be_folder: bool = False
+    """True if one of the `cleanups` may delete a folder that is at its path, because that folder was kept."""
+    must_find: bool = False
+    """True if the node knows no trace of the thing, and cannot ask its store."""
+
+
+class CancelErasure(OnResource, frozen=True):
+    """Remove a resource's mark for erasure."""
+
+    reason: str
+    thing: str
+    """As in `EraseResource`."""
+    erasure_id: int
+
+
 # -- Pauses, brakes and settings ---------------------------------------------------------------------------------------
 
 
@@ -817,7 +849,7 @@ class DeleteNamespace(Entry, frozen=True):
 
 # -- Groups of operations, and the batch -------------------------------------------------------------------------------
 
-OfResource = PlaceHold | RemoveHold | ForgetResource | SettleCleanup
+OfResource = PlaceHold | RemoveHold | ForgetResource | SettleCleanup | EraseResource | CancelErasure
 """An operator's operations on one resource."""
 
 NamespaceOperation = (

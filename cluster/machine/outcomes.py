@@ -214,6 +214,13 @@ class PlaceEnded(Wire, frozen=True, tag=44):
     kept: int
 
 
+class ErasureChanged(Wire, frozen=True, tag=45):
+    """The outcome of `EraseResource` and `CancelErasure`: which erasure stands, or has ended."""
+
+    id: int
+    resource: str
+
+
 class Acknowledged(Wire, frozen=True, tag=50):
     """The outcome of an operation that succeeded. `revision` is that of the changed record, or 0 if it has none."""
 
@@ -241,6 +248,7 @@ Outcome = (
     | DroppedOrphaned
     | DroppedKept
     | PlaceEnded
+    | ErasureChanged
     | Acknowledged
     | MemberChanged
 )

@@ -5,7 +5,7 @@ The state knows where rows decide, but not which files they hold. The leader ask
 Invariants:
 - A record only protects: a leader that lacks the place's declaration cleans nothing there. Only an operator ends it.
 - When a place ends, no row can save its files any more. So every resource that would be cleaned there is kept,
-  unless another recorded place covers it.
+  unless another recorded place covers it. One that is being erased gets a hold instead.
 - A declaration that is moved or renamed goes on with the tables that were noted, and with the wait for rebuilt ones.
 - A file that rows hold leaves no record behind, so the number of such files has no limit.
 """
@@ -14,9 +14,13 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import endings, keeps, resources, sentences, stopgaps, stores, transitions, validation
 from garbagetruck.cluster.machine.endings import End
+from garbagetruck.cluster.machine.erasure_tables import PLACE_ENDED_HOLD
 from garbagetruck.cluster.machine.model import (
     ALREADY_GONE,
     Cause,
+    EventType,
+    Hold,
+    Kept,
     RecordedPlace,
     Resource,
     ResourceKey,
@@ -132,10 +136,27 @@ def end_place(state: State, operation: EndPlace) -> PlaceEnded:
         return PlaceEnded(0)
     endangered = _list_endangered_resources(state, operation.target)
     for each in endangered:
+        if each.erasure_id:
+            _hold_erasure(state, each, operation.actor or UNKNOWN_ACTOR)
+            continue
         resources.mark_permanent(state, each, operation.actor or UNKNOWN_ACTOR)
         if each.claim is None:  # A running attempt cannot be stopped: see `finish_keep_after_claim`.
             _finish_keep(state, each)
     return PlaceEnded(len(endangered))
+
+
+def _hold_erasure(state: State, resource: Resource, actor: str) -> None:
+    """Stop an erasure for which no row can be asked any more. If it is cancelled, the resource is kept like others."""
+    erasure = state.erasures[resource.key]
+    if not (erasure.has_given_cleanups or erasure.only_protected):
+        keeps.remember(state, resource)
+        kept = erasure.kept or Kept(*resource.key, actor, state.clock_ms)
+        state.erasures.put(resource.key, replace(erasure, kept=kept))
+    if all(each.id != PLACE_ENDED_HOLD for each in resource.holds):
+        why = sentences.describe_place_ended_under_erasure()
+        transitions.change_holds(state, resource, (*resource.holds, Hold(PLACE_ENDED_HOLD, why, actor, state.clock_ms)))
+        detail = sentences.describe_hold_placed(PLACE_ENDED_HOLD, why)
+        state.emit_and_store_resource_event(EventType.HOLD_PLACED, resource, detail, holder=actor)
 
 
 def _list_endangered_resources(state: State, target: str) -> list[Resource]:

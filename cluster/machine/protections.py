@@ -13,13 +13,14 @@ Invariants:
 - While a target has a guest, no cleanup that overlaps it is claimed, and no resource takes a target that overlaps it.
 - The one exception is a writer whose lease a restore has lost. It takes its own target back, and the resources that
   only protect that target are its guests from then on.
+- An erasure ignores the tickets and long timers of guests in its own namespace.
 - A guest never has a cleanup that runs. No guest comes once a cleanup may have deleted the target.
 """
 
 from collections.abc import Collection
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine import sentences, transitions
+from garbagetruck.cluster.machine import erasure_marks, sentences, transitions
 from garbagetruck.cluster.machine.model import ORPHANED, CleanupSpec, EventType, Lapse, LeaseEnds, Resource
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.machine.standings import find_ownership
@@ -49,7 +50,22 @@ def _find_owner(state: State, target: str) -> Resource | None:
 
 def has_guests(state: State, resource: Resource) -> bool:
     """Return True if a guest protects something that the resource's remaining cleanups would delete."""
-    return any(state.overlaps_guest(each.target) for each in resource.cleanups_left)
+    targets = (each.target for each in resource.cleanups_left if state.overlaps_guest(each.target))
+    if not resource.erasure_id:
+        return any(targets)
+    return any(
+        target not in state.guests or any(_delays_erasure(state, each, resource) for each in list_guests(state, target))
+        for target in targets
+    )
+
+
+def _delays_erasure(state: State, guest: Resource, marked: Resource) -> bool:
+    """Return False only for a guest in the erasure's namespace that has nothing but tickets and long timers."""
+    if guest.namespace != marked.namespace or guest.holds or not guest.leases:
+        return True
+    if guest.relied_on_by_program_until_ms > state.clock_ms:
+        return True
+    return any(erasure_marks.finishes_first(state, state.leases[each]) for each in guest.leases)
 
 
 def list_guests(state: State, target: str) -> list[Resource]:
@@ -110,11 +126,15 @@ def choose_new_cleanups(state: State, operation: AcquireLease, resource: Resourc
 
 def end_last_lease(state: State, resource: Resource, ends: LeaseEnds | None, grace_ends_ms: int) -> None:
     """End the last lease of a resource that only protects, and forget the resource unless it is still needed."""
-    is_relied_on = ends is not None and ends.relied_until_ms > state.clock_ms
-    may_be_read = is_relied_on or resource.lapse > Lapse.TIMER
-    due_ms = grace_ends_ms if may_be_read else 0
+    due_ms = grace_ends_ms if may_still_be_read(state, resource, ends) else 0
     orphan = transitions.end_last_lease(state, resource, ends, None, grace_ms=resource.grace_ms, due_ms=due_ms)
     forget_if_unused(state, orphan)
+
+
+def may_still_be_read(state: State, resource: Resource, ends: LeaseEnds | None) -> bool:
+    """Return True if a holder whose lease has ended in one of these ways may be reading the file all the same."""
+    is_relied_on = ends is not None and ends.relied_until_ms > state.clock_ms
+    return is_relied_on or resource.lapse > Lapse.TIMER
 
 
 def end_grace(state: State, orphan: Resource, stops: Collection[Wait]) -> None:

@@ -25,6 +25,7 @@ from garbagetruck.cluster.machine import (
     cuts,
     departures,
     doubts,
+    erasure_marks,
     expectations,
     features,
     idle_holders,
@@ -686,7 +687,7 @@ class Queries:
         resource = state.resources.get((wanted.namespace, wanted.resource))
         holder = (wanted.namespace, wanted.holder)
         if wanted.resource:
-            ids = iter(resource.leases if resource is not None else ())
+            ids = iter(erasure_marks.list_leases(state, resource) if resource is not None else ())
         elif wanted.session_id and state.leases_by_session.count(wanted.session_id) <= SCANNED_ROWS_MAX:
             ids = state.leases_by_session.values(wanted.session_id)
         elif wanted.holder and state.leases_by_holder.count(holder) <= SCANNED_ROWS_MAX:
@@ -867,8 +868,11 @@ class Queries:
         return "" if kept is None else kept.holder
 
     def is_kept(self, target: str) -> bool:
-        """Return True if the cluster remembers that this target was kept."""
-        return keeps.is_kept(self._state, target)
+        """Return True if the cluster remembers that this target was kept, and no erasure is about to end that keep."""
+        state = self._state
+        if state.erasures.rows and erasure_marks.find_marked_owner(state, target) is not None:
+            return False
+        return keeps.is_kept(state, target)
 
     def overlapping_resources(self, target: str) -> list[Resource]:
         """Return the resources that own this target, a folder that contains it, or targets inside it.
@@ -958,8 +962,11 @@ class Queries:
     def is_only_protection(self, resource: Resource, lease_id: str) -> bool:
         """Return True if this lease is all that protects the resource from its cleanup.
 
-        The resource must have no other lease, no hold, no keep, and no earlier holder that may still come back for it.
+        The resource must have no other lease, no hold, no keep, no mark for erasure, and no earlier holder that may
+        still come back for it.
         """
+        if resource.erasure_id:
+            return False
         is_alone = resource.leases == (lease_id,) and not resource.holds and self.will_be_cleaned(resource)
         return is_alone and not any(each.may_return for each in self._state.absences.iter_for_resource(resource.key))
 
@@ -1000,7 +1007,7 @@ class Queries:
         found_obstacles: tuple[Obstacle, ...] = ()
         kept_targets: tuple[str, ...] = ()
         if isinstance(record, Resource):
-            lease_ids = record.leases[-LEASES_MAX:]
+            lease_ids = erasure_marks.list_leases(state, record)[-LEASES_MAX:]
             active_leases = tuple(view_lease(state, state.leases[each], clock_ms) for each in lease_ids)
             found_obstacles = tuple(
                 obstacles.explain_obstacles(state, record, sweep_behind=sweep.blocks_all_claims(state))

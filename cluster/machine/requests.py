@@ -21,9 +21,11 @@ from garbagetruck.cluster.machine import comebacks, forms, leases
 from garbagetruck.cluster.machine.model import RequestKey, RequestRecord
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
+    CancelErasure,
     ClientOperation,
     DeleteNamespace,
     EndPlace,
+    EraseResource,
     ForgetResource,
     Mutation,
     OpenSession,
@@ -69,6 +71,8 @@ PROTECTION_REMOVING_OPERATIONS = (
     TrustTables,
     RenamePlace,
     EndPlace,
+    EraseResource,
+    CancelErasure,
 )
 """The operations that can remove a protection against deletion, and so must not be applied after a long delay.
 
@@ -151,6 +155,10 @@ def payload_hash(operation: Repeatable) -> int:
         operation = replace(
             operation, entered_ms=0, session_id="", caller=None, resumes=False, only_comeback=False, ticket_id=""
         )
+    elif isinstance(operation, EraseResource):
+        operation = EraseResource(0, operation.namespace, "", "", "", operation.reason, operation.thing, 0)
+    elif isinstance(operation, CancelErasure):
+        operation = replace(operation, entered_ms=0, resource="", erasure_id=0)
     elif isinstance(operation, PlaceHold | RemoveHold):
         operation = replace(operation, entered_ms=0, caller=None)
     else:
@@ -188,6 +196,14 @@ def _removes_protection(operation: ClientOperation) -> bool:
         isinstance(operation, SettleCleanup) and operation.short and operation.verdict is OperatorVerdict.RETRY
     )
     return isinstance(operation, PROTECTION_REMOVING_OPERATIONS) and not is_short_retry
+
+
+def find_first_outcome(state: State, operation: EraseResource | CancelErasure) -> Outcome | None:
+    """Return the outcome that this request has had already, or None if it is new. This changes nothing."""
+    record = state.requests.get((operation.namespace, operation.actor, operation.request_id))
+    if record is None or record.payload_hash != payload_hash(operation) or not record.subject.startswith(OUTCOME):
+        return None
+    return _build_outcome_for_retry(state, operation, record)
 
 
 def find_first_attempt(state: State, key: RequestKey, payload: int, kind: str) -> RequestRecord | Refused | None:

@@ -18,6 +18,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import (
     doubts,
     endings,
+    erasure_marks,
     keeps,
     lockouts,
     overdue,
@@ -243,6 +244,14 @@ def check_target_available(state: State, target: str) -> Refused | None:
     return _check_target_embargo(state, target) if state.embargoes.rows else None
 
 
+def check_target_unowned(state: State, target: str) -> Refused | None:
+    """Return a refusal if the target overlaps the target of a resource. Guests and embargoes do not count."""
+    if state.targets.owner(target) is not None:
+        return check_target_available(state, target)
+    overlap = state.targets.overlap(target)
+    return None if overlap is None else _build_overlap_refusal(state, target, overlap)
+
+
 def find_overlapping_owners(state: State, target: str) -> list[Resource]:
     """Return the resource that owns this target or a folder above it, or else the resources that own targets inside it.
 
@@ -276,6 +285,8 @@ def _build_overlap_refusal(state: State, target: str, overlap: Overlap) -> Refus
 
 def being_cleaned_refusal(state: State, resource: Resource) -> Refused:
     """Return the refusal for a request on a resource whose cleanup has begun or is a dead letter."""
+    if resource.erasure_id:
+        return erasure_marks.build_refusal(state, resource)
     if resource.state is ResourceState.DEAD_LETTER:
         return Refused(
             Reason.RESOURCE_BEING_CLEANED,
@@ -335,7 +346,10 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
     """
     key = resource.key
     requested = _requested_cleanups(operation)
-    if operation.only_protects or resource.only_protects:
+    if resource.erasure_id:
+        erasure_marks.note_returning_holder(state, operation)
+        requested = ()
+    elif operation.only_protects or resource.only_protects:
         requested = protections.choose_new_cleanups(state, operation, resource, requested)
     elif key in state.kept.rows and (
         operation.unkeep or not all(keeps.is_kept(state, each.target) for each in requested)
@@ -348,10 +362,14 @@ def _attach_to_existing(state: State, operation: AcquireLease, resource: Resourc
     joined = transitions.acquire(state, resource, lease, requested, operation, reads=reads or operation.only_protects)
     if requested and (operation.only_protects or resource.only_protects):
         joined = transitions.set_only_protects(state, joined, only_protects=operation.only_protects)
+    if resource.grace_ended and not joined.grace_ended and state.features.erasures:
+        state.emit_and_store_resource_event(
+            EventType.GRACE_RESTORED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token
+        )
     if resource.state is not LIVE:
         for table in state.answers, state.blocked:
             table.discard(key)
-        if resource.claims:
+        if resource.claims and not resource.erasure_id:
             state.embargoes.discard(key)  # No embargo is needed: nothing was deleted, and no delete is in flight.
         state.emit_and_store_resource_event(
             EventType.RESOURCE_ADOPTED, resource, lease_id=lease.id, holder=lease.holder, token=lease.token
@@ -366,6 +384,13 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     """
     key = (lease.namespace, lease.resource)
     resource = state.resources[key]
+    if resource.erasure_id and erasure_marks.is_set_aside(state, lease):
+        aside_ends = _merge_lease_end(state, state.erasures[key].aside_ends, end)
+        erasure_marks.note_end_of_set_aside(state, lease, aside_ends, why)
+        return
+    if end.relied_until_ms and state.features.erasures:
+        relied_ms = end.relied_until_ms if erasure_marks.finishes_first(state, lease) else 0
+        resource = replace(resource, in_use_until_ms=max(resource.relied_on_by_program_until_ms, relied_ms))
     if keep and resource.only_protects:
         resource = transitions.set_only_protects(state, resource, only_protects=False)
     if keep and resource.holds and state.features.lockouts:
@@ -373,7 +398,7 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     if end.expired:
         resource = scale_ins.copy_with_expiry_recorded(state, resource, lease)
     is_last = resource.leases == (lease.id,)
-    ends = _merge_lease_end(state, resource, end)
+    ends = _merge_lease_end(state, resource.ends, end)
     if keep:
         keeps.remember(state, resource)
     if keep and (resource.holds or not is_last):
@@ -388,15 +413,14 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     elif resource.cleanup is None and not resource.holds:
         forget(state, resource, sentences.describe_no_cleanup())
     elif resource.only_protects:
-        due_ms = _compute_due_ms(state.clock_ms, state.grace_ms(resource), ends)
+        due_ms = _compute_due_ms(state.clock_ms, state.grace_ms(resource), ends.relied_until_ms if ends else 0)
         protections.end_last_lease(state, resource, ends, due_ms)
     else:
         _make_orphan(state, resource, ends, why)
 
 
-def _merge_lease_end(state: State, resource: Resource, end: LeaseEnds) -> LeaseEnds | None:
-    """Return `resource.ends`, the summary of the resource's ended leases, updated with one more ended lease."""
-    before = resource.ends
+def _merge_lease_end(state: State, before: LeaseEnds | None, end: LeaseEnds) -> LeaseEnds | None:
+    """Return the summary of a resource's ended leases, updated with one more ended lease."""
     if before is None:
         # If someone other than the holder ended the lease, record the end even while the feature `lease_ends` is off.
         # This very operation may be the one that turns the feature on.
@@ -422,7 +446,12 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
         grace_ms = state.grace_ms(replace(resource, leases=(), ends=ends))
     elif state.features.grace_at_last_lease:
         grace_ms = max(grace_ms, state.namespaces.rows[resource.namespace].cleanup.grace_ms_min)
-    due_ms = _compute_due_ms(state.clock_ms, 0 if resource.grace_ended else grace_ms, ends)
+    if resource.erasure_id:
+        due_ms = grace_ends_ms(state, replace(resource, ends=ends), state.clock_ms)
+    else:
+        due_ms = _compute_due_ms(
+            state.clock_ms, 0 if resource.grace_ended else grace_ms, ends.relied_until_ms if ends else 0
+        )
     orphan = transitions.end_last_lease(
         state,
         resource,
@@ -452,6 +481,10 @@ def make_orphan_due(state: State, orphan: Resource) -> None:
     is_unrelated = orphan.lost_by is not None and scale_ins.is_unrelated_to_missing_holders(state, orphan)
     transitions.mark_due(state, orphan, is_unrelated=is_unrelated)
     state.emit(EventType.CLEANUP_DUE, orphan.namespace, orphan.name)
+    if orphan.erasure_id and orphan.was_renamed_to_keep:  # Its cleanup would find nothing, and call that erased.
+        error = sentences.describe_renamed_before_erasure()
+        transitions.make_dead_letter(state, state.resources[orphan.key], error)
+        state.emit_and_store_resource_event(EventType.CLEANUP_DEAD_LETTER, orphan, error)
 
 
 def forget(
@@ -665,7 +698,7 @@ def not_found_refusal(namespace: str, resource: str) -> Refused:
 # brakes before the cleanup can be claimed.
 
 
-def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int:
+def _compute_due_ms(since_ms: int, grace_ms: int, relied_until_ms: int) -> int:
     """Return the time at which a grace of `grace_ms` ends if it begins at `since_ms`.
 
     The result can be later if someone other than its holder ended a lease, because such a lease still protects the
@@ -675,22 +708,24 @@ def _compute_due_ms(since_ms: int, grace_ms: int, ends: LeaseEnds | None) -> int
     due_ms = since_ms + grace_ms + 1 if grace_ms else since_ms
     # If someone other than its holder ended a lease, the holder may still rely on it. So the lease protects the
     # resource until its original deadline.
-    if ends is not None and ends.relied_until_ms:
-        return max(due_ms, ends.relied_until_ms + 1 + grace_ms)
+    if relied_until_ms:
+        return max(due_ms, relied_until_ms + 1 + grace_ms)
     return due_ms
 
 
 def grace_ends_ms(state: State, resource: Resource, since_ms: int) -> int:
     """Return the time at which the resource's grace ends if it begins at `since_ms`."""
     grace_ms = 0 if resource.grace_ended else state.grace_ms(resource)
-    return _compute_due_ms(since_ms, grace_ms, resource.ends)
+    return _compute_due_ms(since_ms, grace_ms, resource.relied_until_ms)
 
 
 def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> ResourceChanged | Refused:
     """Apply an operator's `cleanup now`, which ends the resource's grace or its wait for a retry.
 
-    The command does not restart a dead letter.
+    The command does not restart a dead letter. It leaves an erasure as it is, which has no grace anyway.
     """
+    if resource.erasure_id and not resource.leases:
+        return ResourceChanged(resource.revision, resource.state)
     if resource.leases:
         why = f"resource {resource.name!r} has {counted(len(resource.leases), 'lease')}, so it is still in use"
         values = {"leases": str(len(resource.leases))}
@@ -714,7 +749,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
     if why:
         metadata = (("state", resource.state.value), ("advice", advice))
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
-    due_ms = _compute_due_ms(state.clock_ms, 0, resource.ends)
+    due_ms = _compute_due_ms(state.clock_ms, 0, resource.relied_until_ms)
     erased = Why(Cause.ERASED, operation.actor, operation.reason) if state.features.causes else None
     resource = doubts.approve_cleanup_if_in_doubt(state, resource)
     if resource.state is not ORPHANED:
@@ -780,13 +815,24 @@ def extend_embargo(state: State, resource: Resource, until_ms: int, token: int =
 
     `token` identifies the claim that caused this extension, so that `lift_embargo` can undo it.
     """
-    first, *more = (each.target for each in resource.cleanups)
-    key = resource.key
-    present = state.embargoes.get(key)
-    if present is None or present.until_ms < until_ms:
-        before_ms = present.until_ms if present is not None and token else 0
-        state.embargoes.put(key, Embargo(*key, first, until_ms, tuple(more), token, before_ms))
-        state.timers.schedule(until_ms, TimerKind.EMBARGO, key, resource.namespace)
+    targets = tuple(each.target for each in resource.cleanups)
+    present = state.embargoes.get(resource.key)
+    if present is None:
+        _put_embargo(state, resource.key, targets, until_ms, token, 0)
+        return
+    # Only an erasure takes a name that is under embargo, and it may have other targets.
+    targets = tuple(dict.fromkeys((*present.targets, *targets)))
+    if present.until_ms < until_ms:
+        _put_embargo(state, resource.key, targets, until_ms, token, present.until_ms if token else 0)
+    elif targets != present.targets:
+        _put_embargo(state, resource.key, targets, present.until_ms, 0, 0)
+
+
+def _put_embargo(
+    state: State, key: ResourceKey, targets: tuple[str, ...], until_ms: int, token: int, before_ms: int
+) -> None:
+    state.embargoes.put(key, Embargo(*key, targets[0], until_ms, targets[1:], token, before_ms))
+    state.timers.schedule(until_ms, TimerKind.EMBARGO, key, key[0])
 
 
 def lift_embargo(state: State, resource: Resource, token: int) -> None:
@@ -795,7 +841,7 @@ def lift_embargo(state: State, resource: Resource, token: int) -> None:
     if embargo is not None and embargo.token == token:
         state.embargoes.pop(resource.key)
         if embargo.before_ms > state.clock_ms:
-            extend_embargo(state, resource, embargo.before_ms)
+            _put_embargo(state, resource.key, embargo.targets, embargo.before_ms, 0, 0)
 
 
 def _check_name_embargo(state: State, namespace: str, name: str) -> Refused | None:

@@ -228,6 +228,30 @@ def describe_trashed_before_erasure() -> Sentence:
     return Sentence("it went to the trash, and is erased there next")
 
 
+def describe_trashed_not_erased() -> Sentence:
+    return Sentence("its handler has moved it to a trash instead of erasing it; purge it there, and erase it again")
+
+
+def describe_keeps_left() -> Sentence:
+    return Sentence("it is gone, and the keeps of what it contained are still being removed")
+
+
+def describe_nothing_to_erase() -> Sentence:
+    return Sentence("the erasure has found no trace of it")
+
+
+def describe_renamed_before_erasure() -> Sentence:
+    return Sentence("its program has given it another path with keep_as; erase that path, and cancel this erasure")
+
+
+def describe_erasure_cancelled_late() -> Sentence:
+    return Sentence("its erasure was cancelled after the deletion had begun, so all or a part of it may be gone")
+
+
+def describe_place_ended_under_erasure() -> Sentence:
+    return Sentence("its place is no longer declared, so nobody asks whether a row still refers to it")
+
+
 def describe_automatic_retry() -> Sentence:
     """Describe the automatic retry of a dead letter whose handler works again."""
     return Sentence("its handler works")

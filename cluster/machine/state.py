@@ -21,6 +21,7 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.comeback_tables import AbsenceTable, Admission, ReturningTable
 from garbagetruck.cluster.machine.endings import Ending, were_all_leases_released
+from garbagetruck.cluster.machine.erasure_tables import EndedErasure, ErasureTable
 from garbagetruck.cluster.machine.indexes import (
     Delay,
     DelayIndex,
@@ -149,22 +150,45 @@ class EmbargoTable(Table[ResourceKey, Embargo]):
         """
         self._removed_names: dict[str, set[str]] = {}
         """For each namespace, the embargoed names whose resource has been removed."""
+        self._shared: dict[str, list[int]] = {}
+        """The ends of all embargoes of each target that has several. An erasure does not wait for an earlier one."""
 
     @override
     def put(self, key: ResourceKey, record: Embargo) -> None:
+        if key in self.rows:
+            self._unindex(self.rows[key])
         for target in record.targets:
-            if key in self:
-                self.targets.free(target)
-            self.targets.take(target, record.until_ms)
+            other_ms = self.targets.owner(target)
+            if other_ms is None:
+                self.targets.take(target, record.until_ms)
+            else:
+                self._index_shared(target, [*self._shared.get(target, [other_ms]), record.until_ms])
         super().put(key, record)
 
     @override
     def pop(self, key: ResourceKey) -> Embargo:
         record = super().pop(key)
-        for target in record.targets:
-            self.targets.free(target)
-        self._removed_names.get(record.namespace, set()).discard(record.name)
+        self._unindex(record)
+        self.mark_resource_added(*key)
         return record
+
+    def _unindex(self, record: Embargo) -> None:
+        for target in record.targets:
+            if ends_ms := self._shared.pop(target, None):
+                ends_ms.remove(record.until_ms)
+                self._index_shared(target, ends_ms)
+            else:
+                self.targets.free(target)
+
+    def _index_shared(self, target: str, ends_ms: list[int]) -> None:
+        self.targets.free(target)
+        self.targets.take(target, max(ends_ms))
+        if len(ends_ms) > 1:
+            self._shared[target] = ends_ms
+
+    def mark_resource_added(self, namespace: str, name: str) -> None:
+        """Stop counting the name as one that is under embargo without a resource."""
+        self._removed_names.get(namespace, set()).discard(name)
 
     def mark_resource_removed(self, namespace: str, name: str) -> None:
         """Record that a resource was removed while its name is under embargo. Do nothing if the name has no embargo."""
@@ -494,6 +518,8 @@ class State:
         self.brake_reviews = Table(digest, 124, BrakeReview, lambda each: each.scope)
         self.absent_hosts = Table(digest, 135, AbsentHost, lambda each: (each.handler, each.host))
         self.places = PlaceTable(digest, 136)
+        self.erasures = ErasureTable(digest, 137)
+        self.ended_erasures = HistoryTable(digest, 138, EndedErasure, lambda each: each.id)
 
     def tables(self) -> dict[str, BaseTable]:
         """Return all tables by attribute name, in the order in which they were declared."""
@@ -850,6 +876,7 @@ class State:
             or resource.revival is not old.revival
             or resource.steps is not old.steps
             or resource.erased_in != old.erased_in
+            or resource.erasure_id != old.erasure_id
         ):
             if not old.leases:
                 self._unschedule_resource(old)
@@ -901,8 +928,10 @@ class State:
         minimum.
 
         A lower minimum can apply to a temporary file or object that only its creator has leased, once the creator has
-        released it.
+        released it. A resource that is marked for erasure has no grace.
         """
+        if resource.erasure_id:
+            return 0
         if not self.features.retiming:
             return resource.grace_ms
         namespace = self.namespaces.rows[resource.namespace]
@@ -1000,9 +1029,8 @@ class State:
         was_postponed = answer is not None and answer.since_ms < due_ms
         if resource.state in (DUE, CLAIMED) and not was_attempted and not was_postponed:
             return due_ms
-        relied_ms = resource.ends.relied_until_ms if resource.ends is not None else 0
         grace_ms = 0 if resource.grace_ended else self.grace_ms(resource)
-        began_ms = max(resource.orphaned_ms, resource.held_until_ms, relied_ms)
+        began_ms = max(resource.orphaned_ms, resource.held_until_ms, resource.relied_until_ms)
         ends_ms = began_ms + grace_ms + 1 if grace_ms else began_ms
         return min(ends_ms, due_ms or self.clock_ms)
 

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import xxhash
 from msgspec.structs import replace
 
+from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine import (
     brakes,
     cleanups,
@@ -81,6 +82,8 @@ def sweep(state: State) -> bool:
     brakes.evaluate_fleet_brake(state, alarmed=bool(namespaces_to_check) or fell_due)
     if state.stories_ms_max:
         _evict_history_by_age(state)
+    if state.ended_erasures.rows:
+        _evict_ended_erasures(state)
     if state.features.history_by_weight:
         _evict_history_by_size(state)
     state.timers.compact(
@@ -215,6 +218,10 @@ HISTORY_BYTES_MAX = {"ended_leases": 16 << 20, "chronicles": 16 << 20, "tombston
 
 The tables `tombstones` and `deletions` share the same record objects.
 """
+ENDED_ERASURES_BYTES_MAX = 64 << 20
+"""The memory limit for how erasures ended. A caller that still waits for an evicted one hears that it is unknown."""
+ENDED_ERASURE_MS = DAY_MS
+"""How long the end of an erasure is remembered. Only a caller that is still waiting for it needs the record."""
 SIZE_EVICTIONS_PER_BATCH_MAX = 5_000
 """The most rows that are evicted, before each batch of operations, from a history table that is over its memory limit.
 
@@ -256,6 +263,13 @@ def _evict_history_by_size(state: State) -> None:
         table: HistoryTable[Any, Any] = getattr(state, name)
         if table.size_bytes > (bytes_max := _history_table_bytes_max(state, name)):
             table.shrink(bytes_max, SIZE_EVICTIONS_PER_BATCH_MAX)
+
+
+def _evict_ended_erasures(state: State) -> None:
+    age_ms = min(ENDED_ERASURE_MS, state.stories_ms_max or ENDED_ERASURE_MS)
+    _evict_expired_rows(state, state.ended_erasures, lambda each: each.ended_ms + age_ms)
+    if state.ended_erasures.size_bytes > ENDED_ERASURES_BYTES_MAX:
+        state.ended_erasures.shrink(ENDED_ERASURES_BYTES_MAX, SIZE_EVICTIONS_PER_BATCH_MAX)
 
 
 def _evict_history_by_age(state: State) -> None:

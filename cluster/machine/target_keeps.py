@@ -12,7 +12,7 @@ Invariants:
 - Each keep gets a fencing token, with which the caller can later check whether a restore has lost the keep.
 """
 
-from garbagetruck.cluster.machine import endings, keeps, lockouts, quarantine, resources, stores
+from garbagetruck.cluster.machine import endings, erasure_marks, keeps, lockouts, quarantine, resources, stores
 from garbagetruck.cluster.machine.endings import End, Ending
 from garbagetruck.cluster.machine.model import (
     TOKEN_COUNTER_BITS,
@@ -40,7 +40,8 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     target = operation.cleanup.target
     found = find_ownership(state, target)
     owner = found.owner
-    can_keep_owner = not found.is_part and not found.is_going
+    is_erased = owner is not None and owner.erasure_id > 0
+    can_keep_owner = not (found.is_part or found.is_going or is_erased)
     if owner is not None and owner.generation == operation.generation and can_keep_owner:
         return TargetKept(_keep_owning_resource(state, operation, owner))
     if operation.is_repeat and quarantine.is_restore_recent(state):
@@ -48,6 +49,8 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
             is_from_before_restore = each.generation >> TOKEN_COUNTER_BITS < state.incarnation
             if not found.contains_owned or is_from_before_restore:
                 lockouts.place_hold_for_displaced_holder(state, each)
+    if owner is not None and is_erased:
+        return erasure_marks.build_target_refusal(owner, target)
     if owner is not None and found.is_going:
         return resources.being_cleaned_refusal(state, owner)
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))

@@ -77,6 +77,12 @@ Cause = Literal[
     "restart_at_first_step",
     "advance_to_next_step",
     "cancel_cleanups",
+    "mark_for_erasure",
+    "set_last_leases_aside",
+    "give_leases_back",
+    "cancel_erasure",
+    "cancel_begun_erasure",
+    "repeat_cleanups",
     "cleaned",
     "forget",
 ]
@@ -102,6 +108,9 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "set_guest": LIVE,
         "end_doubt": LIVE,
         "change_holds": LIVE,
+        "mark_for_erasure": LIVE,
+        "set_last_leases_aside": ORPHANED,
+        "give_leases_back": LIVE,
         "forget": GONE,
     },
     ORPHANED: {
@@ -115,6 +124,10 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "set_guest": ORPHANED,
         "mark_due": DUE,
         "cancel_cleanups": ORPHANED,
+        "mark_for_erasure": ORPHANED,
+        "give_leases_back": LIVE,
+        "cancel_erasure": ORPHANED,
+        "cancel_begun_erasure": DEAD_LETTER,
         "forget": GONE,
     },
     DUE: {
@@ -131,12 +144,18 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "mark_restored": DUE,
         "restart_at_first_step": DUE,
         "cancel_cleanups": ORPHANED,
+        "mark_for_erasure": DUE,
+        "give_leases_back": LIVE,
+        "cancel_erasure": ORPHANED,
+        "cancel_begun_erasure": DEAD_LETTER,
         "advance_to_next_step": DUE,
         "cleaned": GONE,
         "forget": GONE,
     },
     CLAIMED: {
-        "change_holds": CLAIMED,  # A new hold is allowed only while the cleanup deletes rows in batches.
+        "change_holds": CLAIMED,  # An operator's new hold is allowed only while the cleanup deletes rows in batches.
+        "mark_for_erasure": CLAIMED,
+        "repeat_cleanups": DUE,
         "end_grace": CLAIMED,
         "mark_nothing_deleted": CLAIMED,
         "mark_possibly_deleted": CLAIMED,
@@ -158,6 +177,10 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "retry_now": DUE,
         "retarget": DEAD_LETTER,
         "mark_restored": DEAD_LETTER,
+        "mark_for_erasure": DEAD_LETTER,
+        "give_leases_back": LIVE,
+        "cancel_erasure": ORPHANED,
+        "cancel_begun_erasure": DEAD_LETTER,
         "cancel_cleanups": ORPHANED,
         "advance_to_next_step": DUE,
         "cleaned": GONE,
@@ -166,7 +189,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
 }
 """The valid transitions, as current state -> transition name -> next state.
 
-A new resource begins as `LIVE`, or as `ORPHANED` if a row has dropped its file.
+A new resource begins as `LIVE`, or as `ORPHANED` if a row has dropped its file, or an erasure needs it.
 """
 
 
@@ -200,6 +223,7 @@ def _apply_reschedule(
 def remove(state: State, cause: Literal["cleaned", "forget"], resource: Resource) -> None:
     """Remove a cleaned or forgotten resource from the state."""
     assert cause in TRANSITIONS[resource.state], f"a resource that is {resource.state} has no transition {cause}"
+    assert not resource.erasure_id or resource.key not in state.erasures, "an erasure must end before its resource"
     state.drop_resource(resource)
 
 
@@ -234,15 +258,21 @@ def create(
 
 def create_orphan(state: State, key: ResourceKey, cleanup: CleanupSpec, why: Why, due_ms: int) -> Resource:
     """Create a new generation of a resource that has never had a lease, and whose grace ends at `due_ms`."""
+    orphan = replace(build_orphan(state, key, (cleanup,), state.issue_fencing_token()), due_ms=due_ms, why=why)
+    state.add_resource(orphan)
+    return orphan
+
+
+def build_orphan(state: State, key: ResourceKey, cleanups: tuple[CleanupSpec, ...], generation: int) -> Resource:
+    """Return the record of a resource that has never had a lease, without storing it."""
     namespace, name = key
-    generation = state.issue_fencing_token()
-    orphan = Resource(
+    return Resource(
         namespace=namespace,
         name=name,
         generation=generation,
         state=ORPHANED,
         revision=1,
-        cleanup=cleanup,
+        cleanup=cleanups[0] if cleanups else None,
         grace_ms=0,
         labels=(),
         leases=(),
@@ -250,12 +280,9 @@ def create_orphan(state: State, key: ResourceKey, cleanup: CleanupSpec, why: Why
         fencing_token=generation,
         created_ms=state.clock_ms,
         orphaned_ms=state.clock_ms,
-        due_ms=due_ms,
         ends=LeaseEnds(),  # None would mean that a lease may have expired.
-        why=why,
+        steps=_make_steps(cleanups),
     )
-    state.add_resource(orphan)
-    return orphan
 
 
 def acquire(
@@ -578,6 +605,67 @@ def cancel_cleanups(state: State, resource: Resource) -> None:
     """Turn a resource that has just been kept into an orphan that never becomes due, and stays only for its holds."""
     changed = replace(resource, due_ms=0, first_due_ms=0, revival=Revival.NONE)
     _apply_transition(state, "cancel_cleanups", resource, changed)
+
+
+# -- Erasures ----------------------------------------------------------------------------------------------------------
+
+
+def create_for_erasure(state: State, key: ResourceKey) -> Resource:
+    """Create a resource without leases or cleanups, which must be marked next. Its name may be under embargo."""
+    orphan = build_orphan(state, key, (), state.issue_fencing_token())
+    state.add_resource(orphan)
+    state.embargoes.mark_resource_added(*key)
+    return orphan
+
+
+def mark_for_erasure(
+    state: State,
+    resource: Resource,
+    erasure_id: int,
+    cleanups: tuple[CleanupSpec, ...],
+    leases: tuple[str, ...],
+    due_ms: int,
+) -> Resource:
+    """Mark the resource, and leave it only `leases`. Non-empty `cleanups` replace the resource's cleanups.
+
+    `due_ms` is the end of the wait if the resource is an orphan, or becomes one.
+    """
+    changed = replace(resource, erasure_id=erasure_id, only_protects=False, leases=leases)
+    if cleanups:
+        changed = replace(changed, cleanup=cleanups[0], steps=_make_steps(cleanups))
+    if resource.state is LIVE and not leases:
+        changed = replace(changed, ends=resource.ends or LeaseEnds(), orphaned_ms=state.clock_ms, due_ms=due_ms)
+        return _apply_transition(state, "set_last_leases_aside", resource, changed)
+    if resource.state is ORPHANED:
+        changed = replace(changed, due_ms=due_ms, first_due_ms=0)
+    return _apply_transition(state, "mark_for_erasure", resource, changed)
+
+
+def cancel_erasure(state: State, resource: Resource, unmarked: Resource) -> Resource:
+    """Replace an intact, marked resource with `unmarked`. Its attempts have deleted nothing, so they are forgotten."""
+    assert resource.is_intact, "a resource must be intact to become what it was"
+    changed = replace(_clear_attempt_results(unmarked), claims=0, untouched_claims=0, restored=False, first_due_ms=0)
+    return _apply_transition(state, "give_leases_back" if changed.leases else "cancel_erasure", resource, changed)
+
+
+def cancel_begun_erasure(state: State, resource: Resource, error: Sentence) -> Resource:
+    """Unmark a resource that may be partly deleted, and make it a dead letter that only an operator retries."""
+    changed = replace(resource, erasure_id=0, due_ms=0, last_error=error, revival=Revival.SPENT)
+    return _apply_reschedule(state, "cancel_begun_erasure", resource, changed)
+
+
+def repeat_cleanups(state: State, resource: Resource) -> Resource:
+    """End the claim on a marked resource's last cleanup, and make its first one due again."""
+    steps = None if resource.steps is None else Steps(resource.cleanups, claims_before=resource.claims)
+    changed = replace(
+        _clear_attempt_results(resource),
+        cleanup=resource.cleanups[0],
+        steps=steps,
+        outcomes=(),
+        trash=(),
+        due_ms=state.clock_ms,
+    )
+    return _apply_reschedule(state, "repeat_cleanups", resource, changed)
 
 
 # -- After a restore ---------------------------------------------------------------------------------------------------

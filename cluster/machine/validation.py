@@ -26,10 +26,12 @@ from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     AddMember,
     BoundStories,
+    CancelErasure,
     ClientOperation,
     CloseBreaker,
     CloseSession,
     EndPlace,
+    EraseResource,
     ForgetResource,
     KeepTarget,
     Mutation,
@@ -248,6 +250,8 @@ def _check_mutation(operation: Mutation, _: Bounds) -> None:
     if isinstance(operation, RenamePlace):
         _check_text("handler", operation.handler, HANDLER_BYTES_MAX)
         _check_text("name", operation.name, RESOURCE_BYTES_MAX)
+    if isinstance(operation, EraseResource | CancelErasure):
+        _check_erasure(operation)
     _check_mutation_arguments(operation)
     if isinstance(operation, PlaceHold | ForgetResource | PauseCleanups | ResumeCleanups | CloseBreaker):
         _check_text("reason", operation.reason, REASON_BYTES_MAX, empty=True)
@@ -294,6 +298,14 @@ def _check_verdict(operation: SettleCleanup) -> None:
         _check_target(operation.target)
         if operation.verdict is not OperatorVerdict.RETRY:
             raise _InvalidArgument("retarget", "is allowed only with a retry")
+
+
+def _check_erasure(operation: EraseResource | CancelErasure) -> None:
+    _check_text("thing", operation.thing, TARGET_BYTES_MAX)
+    _check_text("reason", operation.reason, REASON_BYTES_MAX, empty=isinstance(operation, CancelErasure))
+    if isinstance(operation, EraseResource):
+        _check_range("generation", operation.generation, 0, TOKEN_LIMIT)
+        _check_cleanups(operation.cleanups)
 
 
 def _check_member(member: MemberRecord) -> None:

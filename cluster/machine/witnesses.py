@@ -5,6 +5,7 @@ file last changed. A check can only postpone a cleanup.
 
 Both checks are skipped once an operator has ordered the cleanup. Revoking a holder's lease normally counts as such an
 order. It does not count if another holder's lease has expired, because that other holder may still be working.
+An erasure never skips them.
 """
 
 from msgspec.structs import replace
@@ -69,7 +70,8 @@ def required_unchanged_ms(state: State, resource: Resource) -> int | None:
     why = resource.why
     # The actor is empty if the holder itself ended the lease.
     is_revoked = why is not None and why.cause is Cause.REVOKED and why.actor != ""
-    if resource.grace_ended or (is_revoked and not resource.lost_a_lease):
+    is_ordered = resource.grace_ended or (is_revoked and not resource.lost_a_lease)
+    if is_ordered and not resource.erasure_id:
         return None
     if resource.quiet_ms and _may_postpone_for_writes(state, resource):
         return resource.quiet_ms

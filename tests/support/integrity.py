@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from garbagetruck.cluster.machine import doubts, indexes, keep_table, mass_losses, snapshot, sweep
+from garbagetruck.cluster.machine import doubts, erasure_marks, indexes, keep_table, mass_losses, snapshot, sweep
 from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
@@ -36,6 +36,7 @@ def check(machine: Machine) -> None:
     check_timers(state)
     check_keeps(state)
     check_protections(state)
+    check_erasures(state)
     check_bounds(state)
 
 
@@ -63,7 +64,7 @@ def check_records(state: State) -> None:
     for key, resource in state.resources.items():
         assert key == (resource.namespace, resource.name)
         assert key not in state.tombstones
-        assert list(resource.leases) == by_resource.pop(key, [])
+        assert list(erasure_marks.list_leases(state, resource)) == by_resource.pop(key, [])
         live = resource.state is ResourceState.LIVE
         assert live == bool(resource.leases)
         assert not (live and resource.claims), "a claimed generation is never adopted"
@@ -126,6 +127,20 @@ def check_protections(state: State) -> None:
             assert each.state in (ResourceState.LIVE, ResourceState.ORPHANED), "I19: what only protects became due"
             assert each.leases or each.holds or each.due_ms, "nobody has it any more"
             assert (len(each.cleanups), each.claims, each.key in state.kept) == (1, 0, False)
+
+
+def check_erasures(state: State) -> None:
+    marked = {key: each.erasure_id for key, each in state.resources.items() if each.erasure_id}
+    assert marked == {key: each.id for key, each in state.erasures.items()}
+    for key, erasure in state.erasures.items():
+        resource = state.resources[key]
+        assert state.will_be_cleaned(resource), "I20: nothing would erase it"
+        assert key not in state.blocked
+        assert key not in state.pending_verdicts
+        assert all(erasure_marks.finishes_first(state, state.leases[each]) for each in resource.leases)
+        assert not any(erasure_marks.finishes_first(state, state.leases[each]) for each in erasure.set_aside), "I1"
+    fingerprints = Counter(one for each in state.erasures.values() for one in each.kept_fingerprints)
+    assert dict(state.erasures.kept_fingerprints) == fingerprints
 
 
 def check_doubts(state: State) -> None:
@@ -212,7 +227,8 @@ def check_resource_indexes(state: State) -> None:
     counted = Counter(state.targets._below)
     counted.update(dict.fromkeys(state.targets._around[1], state.targets._gained))
     assert _counted(counted) == {indexes._hash(container): count for container, count in below.items()}
-    embargoed = {target: each.until_ms for each in state.embargoes.values() for target in each.targets}
+    by_end = sorted(state.embargoes.values(), key=lambda each: each.until_ms)
+    embargoed = {target: each.until_ms for each in by_end for target in each.targets}
     assert dict(state.embargoes.targets._owners.items()) == {indexes._hash(each): ms for each, ms in embargoed.items()}
     outliving = Counter(namespace for namespace, name in state.embargoes if (namespace, name) not in state.resources)
     assert outliving == Counter(

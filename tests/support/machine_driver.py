@@ -33,11 +33,13 @@ from garbagetruck.cluster.machine.operations import (
     AdoptLevel,
     Batch,
     BoundStories,
+    CancelErasure,
     ClaimCleanup,
     CloseSession,
     CreateCluster,
     EndPlace,
     EnterEpoch,
+    EraseResource,
     ForgetResource,
     KeepChronicles,
     KeepCleanup,
@@ -68,6 +70,7 @@ from garbagetruck.cluster.machine.operations import (
 from garbagetruck.cluster.machine.outcomes import (
     Acknowledged,
     CleanupClaimed,
+    ErasureChanged,
     LeaseGranted,
     LeasesReleased,
     LeasesRenewed,
@@ -394,6 +397,22 @@ class MachineDriver:
         self, namespace: str = "", request_id: str = "", *, release_brake: bool = False, end_wait: bool = False
     ) -> ResumeCleanups:
         return ResumeCleanups(self.at_ms, namespace, request_id, "operator", "looked", release_brake, end_wait)
+
+    # -- erasures -------------------------------------------------------------------------------------------------
+
+    def erasing(self, name: str = "r", *cleanups: CleanupSpec, request_id: str = "", **flags: bool) -> EraseResource:
+        """Of the resource's present generation, or of a new one with `cleanups`."""
+        seen = self.machine.resource(self.namespace, name)
+        generation = seen.generation if isinstance(seen, Resource) else 0
+        asked = (self.at_ms, self.namespace, request_id, "operator", name, "request 4711", name)
+        return EraseResource(*asked, generation, cleanups, **flags)
+
+    def erase(self, name: str = "r", *cleanups: CleanupSpec, **flags: bool) -> int:
+        return accepted(self.one(self.erasing(name, *cleanups, **flags)), ErasureChanged).id
+
+    def cancelling(self, name: str = "r", request_id: str = "") -> CancelErasure:
+        asked = (self.at_ms, self.namespace, request_id, "operator", name, "a mistake", name)
+        return CancelErasure(*asked, self.resource(name).erasure_id)
 
     # -- places -----------------------------------------------------------------------------------------------
 

@@ -95,6 +95,9 @@ class MachineLedger(Ledger):
         return self.driver.machine.may_commit_row_batch(key, token)
 
     @override
+    def erasure(self, resource: Resource):
+        return self.driver.machine.erasure(resource)
+
     def has_guests(self, resource: Resource) -> bool:
         return self.driver.machine.has_guests(resource)
 

@@ -188,6 +188,9 @@ class FakeLedger(Ledger):
         return False
 
     @override
+    def erasure(self, resource: Resource):
+        return None
+
     def has_guests(self, resource: Resource) -> bool:
         return False
 

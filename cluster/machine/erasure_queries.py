@@ -1,0 +1,51 @@
+"""The read-only queries about erasures, which `Machine` offers."""
+
+from collections.abc import Iterator
+
+from garbagetruck.cluster.machine import erasure_marks, erasures, requests
+from garbagetruck.cluster.machine.erasure_tables import EndedErasure, Erasure
+from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.obstacles import Obstacle
+from garbagetruck.cluster.machine.operations import CancelErasure, EraseResource
+from garbagetruck.cluster.machine.outcomes import Outcome, Refused
+from garbagetruck.cluster.machine.state import State
+
+
+class ErasureQueries:
+    _state: State
+
+    def erasure(self, resource: Resource) -> Erasure | None:
+        """Return the erasure for which the resource is marked, if there is one."""
+        return self._state.erasures.get(resource.key) if resource.erasure_id else None
+
+    def ended_erasure(self, erasure_id: int) -> EndedErasure | None:
+        """Return how this erasure has ended, or None if it still stands or is not known."""
+        return self._state.ended_erasures.get(erasure_id)
+
+    def list_erasures(self, namespace: str = "") -> Iterator[Erasure]:
+        """Iterate over the erasures that stand, in one namespace or in all, oldest first."""
+        return (each for each in self._state.erasures.values() if namespace in ("", each.namespace))
+
+    def find_marked_owner(self, target: str) -> Resource | None:
+        """Return the resource whose erasure will delete this target, or a folder around it."""
+        return erasure_marks.find_marked_owner(self._state, target) if self._state.erasures.rows else None
+
+    def leases_on(self, resource: Resource) -> tuple[str, ...]:
+        """Return the ids of the resource's leases, including those that an erasure has set aside, oldest first."""
+        return erasure_marks.list_leases(self._state, resource)
+
+    def check_erasure(self, operation: EraseResource) -> Refused | None:
+        """Return the refusal that this valid operation would get now, or None."""
+        return erasures.check_erasure(self._state, operation)
+
+    def check_cancellation(self, operation: CancelErasure) -> Refused | None:
+        """Return the refusal that this valid operation would get now, or None."""
+        return erasures.check_cancellation(self._state, operation)
+
+    def foresee_erasure(self, operation: EraseResource) -> list[Obstacle]:
+        """Return what an erasure that `check_erasure` accepts would wait for, as far as the state knows."""
+        return erasures.foresee_obstacles(self._state, operation)
+
+    def find_first_outcome(self, operation: EraseResource | CancelErasure) -> Outcome | None:
+        """Return the outcome of an earlier request with this namespace, actor, id, thing and reason, or None."""
+        return requests.find_first_outcome(self._state, operation)
