@@ -1,8 +1,9 @@
 """Runs the same `file` handler that nodes use inside a worker, on the worker's root and with all its safety checks."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, nullcontext, suppress
+import os
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -16,11 +17,21 @@ from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
 from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory
 from garbagetruck.cluster.handlers.file.batch import Batch
+from garbagetruck.cluster.handlers.file.erasure import finish_erasure
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
 from garbagetruck.cluster.handlers.file.paths import Root, locate
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
+from garbagetruck.cluster.handlers.file.trash import TRASH
+from garbagetruck.cluster.handlers.file.trash_index import TrashIndex
 from garbagetruck.cluster.handlers.file.uses import require_no_write_after_release, require_unused
-from garbagetruck.cluster.handlers.file.walk import Folders, ForbiddenError, RootChangedError
+from garbagetruck.cluster.handlers.file.walk import (
+    Folders,
+    ForbiddenError,
+    RootChangedError,
+    identity,
+    is_folder_identity,
+    read_root_device_and_inode,
+)
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import (
     NOT_OBSERVED,
@@ -33,7 +44,7 @@ from garbagetruck.cluster.handlers.interface import (
     Verdict,
 )
 from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
-from garbagetruck.v1.worker_pb2 import TASK_OUTCOME_DONE, TaskAnswer
+from garbagetruck.v1.worker_pb2 import TASK_OUTCOME_ALREADY_GONE, TASK_OUTCOME_DONE, TaskAnswer
 
 
 class FileCleaner:
@@ -62,16 +73,28 @@ class FileCleaner:
 
     async def clean(self, task: Task) -> None:
         """Delete the task's path with the `file` handler, and record the outcome in the task."""
-        parameters = {"path": task.path}
-        ended = asyncio.Event()
-        call = CleanupCall(
+        target = self._handler.canonical_target({"path": task.path})
+        within_kept = task.within_kept and self._handler.canonical_target({"path": task.within_kept})
+        with _open_call(task, target, within_kept) as call:
+            try:
+                _set_task_outcome(task, await self._handler.clean(call))
+            except Keep as keep:
+                task.keep(str(keep))
+
+
+@contextmanager
+def _open_call(task: Task, target: str, within_kept: str = "") -> Iterator[CleanupCall]:
+    """Yield the task as a call of the `file` handler, which may proceed until the block ends."""
+    ended = asyncio.Event()
+    try:
+        yield CleanupCall(
             cluster_id=task.cluster_id,
             founded_ms=task.founded_ms,
             namespace=task.namespace,
             resource=task.resource,
             generation=task.generation,
-            parameters=parameters,
-            target=self._handler.canonical_target(parameters),
+            parameters={"path": task.path},
+            target=target,
             fencing_token=task.fencing_token,
             idempotency_key=task.idempotency_key,
             identity=task.identity or "",
@@ -79,14 +102,11 @@ class FileCleaner:
             remaining_s=lambda: task.remaining,
             still_leading=lambda: not ended.is_set(),
             erase=task.erase,
-            within_kept=task.within_kept and self._handler.canonical_target({"path": task.within_kept}),
+            is_final=task.is_final,
+            within_kept=within_kept,
         )
-        try:
-            _set_task_outcome(task, await self._handler.clean(call))
-        except Keep as keep:
-            task.keep(str(keep))
-        finally:
-            ended.set()  # this stops the handler's thread, which cancelling the coroutine does not do
+    finally:
+        ended.set()  # this stops the handler's thread, which cancelling the coroutine does not do
 
 
 def postpone_if_in_use(root: HostRoot, task: Task) -> str:
@@ -94,6 +114,8 @@ def postpone_if_in_use(root: HostRoot, task: Task) -> str:
 
     A worker that deletes by running a command calls this to inspect the path first. Other errors are ignored, because
     the command may be able to delete what the `file` handler would refuse.
+
+    The result is `NOT_OBSERVED`, unless an erasure finds a folder. The leader must know that, as it may refuse folders.
     """
     try:
         if task.quiet_ms is not None:
@@ -106,7 +128,42 @@ def postpone_if_in_use(root: HostRoot, task: Task) -> str:
                         require_no_write_after_release(batch, place, status.st_dev, task.orphaned_for_ms / 1_000)
     except NotYet as answer:
         _postpone_task(task, answer)
+    if task.is_final:
+        with suppress(OSError):
+            if is_folder_identity(found := identity(Path(root.real, task.path).lstat())):
+                return found
     return NOT_OBSERVED
+
+
+class LeftoverTrash:
+    """Completes the erasures of a worker that runs a command, in a root that still has a trash from before."""
+
+    def __init__(self, root: HostRoot, clean: Callable[[Task], Awaitable[None]]) -> None:
+        self._root = Root("", root.real, root.real)
+        self._clean = clean
+        self._index = TrashIndex(None)
+        self._run = GatheredCalls(asyncio.to_thread, self._open_root, calls_per_hop=1)
+
+    async def clean(self, task: Task) -> None:
+        """Run the command. If it has succeeded for an erasure, purge the path's copies."""
+        self._index.forget_if_idle()
+        await self._clean(task)
+        outcome = TASK_OUTCOME_DONE if task.answer is None else task.answer.outcome
+        if not task.is_final or outcome not in (TASK_OUTCOME_DONE, TASK_OUTCOME_ALREADY_GONE):
+            return
+        if not await asyncio.to_thread(os.path.lexists, f"{self._root.real}/{TRASH}"):
+            return
+        try:
+            place = locate({"path": task.path}, [self._root])
+        except InvalidParametersError:
+            return  # No file can have had this path.
+        removal = CleanupResult.done() if outcome == TASK_OUTCOME_DONE else CleanupResult.already_gone()
+        task.answer = None
+        with _open_call(task, place.target) as call:
+            _set_task_outcome(task, await finish_erasure(place, call, removal, self._index, self._run))
+
+    def _open_root(self) -> Batch:
+        return Batch(Folders(self._root, read_root_device_and_inode(self._root.real)))
 
 
 def _postpone_task(task: Task, answer: NotYet) -> None:
@@ -126,6 +183,8 @@ def _set_task_outcome(task: Task, result: CleanupResult) -> None:
         task.trashed(result.trash_until_s)
     elif result.verdict is Verdict.DONE and result.error:
         task.answer = TaskAnswer(outcome=TASK_OUTCOME_DONE, reason=result.error)
+    elif result.verdict is Verdict.ACCEPTED and result.untouched:  # The trash is still being searched.
+        task.not_yet(result.error, result.again_in_s or 0)
     elif result.verdict is not Verdict.DONE:
         task.failed(result.error, retry=result.retryable, of_target=result.of_target, untouched=result.untouched)
 

@@ -409,7 +409,7 @@ export interface Task {
   /** Counted from 1. 0 in `observe`. */
   readonly attempt: number;
   readonly clusterId: string;
-  /** Whether an operator ran `cleanup now`. A function that has a trash must bypass it. */
+  /** Whether an operator ran `cleanup now` or `erase`. A function that has a trash must leave no copy in it. */
   readonly erase: boolean;
   /** The nearest kept path around the target, where a function that removes empty folders must stop. Or empty. */
   readonly withinKept: string;

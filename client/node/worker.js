@@ -69,12 +69,12 @@ class Worker {
   async work(offer, signal) {
     this.#host = this.#root && ensureHostId(this.#root);
     const place = this.#root && { host: this.#host, machine: machineOf(this.#root) };
-    const observesNothing = !this.#observe;
+    const abilities = { observesNothing: !this.#observe, knowsErasures: true };
     this.#slots = new Slots(offer.concurrency);
     const leave = () => this.leave();
     signal?.addEventListener("abort", leave);
     this.#thread.workers.set(this.#key, this);
-    const polling = this.#thread.run("poll", [this.#key, { ...offer, ...place, observesNothing }]);
+    const polling = this.#thread.run("poll", [this.#key, { ...offer, ...place, ...abilities }]);
     await polling.catch((error) => this.#fail(error));
     await Promise.all(this.#holding);
     this.#thread.post("dropPoller", [this.#key]);

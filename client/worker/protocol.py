@@ -383,6 +383,7 @@ class _Worker:
             machine=self._machine,
             fences=self._offer.fences,
             observes_nothing=self._offer.observe is None,
+            knows_erasures=True,
         )
         return await self._connection.poll(lambda stubs: stubs.worker.Poll, request, within_s=within_s)
 
@@ -509,6 +510,7 @@ class _Worker:
             clock=partial(self._seconds_until, deadline_ns),
             quiet_ms=message.quiet_ms if message.HasField("quiet_ms") else None,
             orphaned_for_ms=message.orphaned_for_ms,
+            is_final=message.is_final,
         )
 
     async def _send_task_result(self, message: worker_pb2.Task, answer: TaskAnswer) -> None:

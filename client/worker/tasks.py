@@ -107,9 +107,9 @@ class Task:
     The value is "" if the task is passed to the worker's `observe` function, which only identifies the target.
     """
     erase: bool = False
-    """True if an operator ran `cleanup now`.
+    """True if an operator ran `cleanup now` or `erase`.
 
-    The function must then delete the target for good, bypassing any trash.
+    The function must then delete the target for good, with any copies in its trash.
     """
     within_kept: str = ""
     """The path of the nearest permanent folder or prefix that contains the target, or "" if there is none.
@@ -140,6 +140,8 @@ class Task:
     If the target is a folder that has changed within that time, the worker's `observe` function (which inspects the
     target before the cleanup) should call `not_yet`. A value of 0 means that this check is not needed.
     """
+    is_final: bool = field(default=False, repr=False)
+    """True if the task belongs to an erasure, and not only to `cleanup now`. For internal use."""
 
     @property
     def remaining(self) -> float:

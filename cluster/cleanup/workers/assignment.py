@@ -6,6 +6,7 @@ Invariants:
   worker that is gone. The request is skipped only if the worker does not inspect targets and attempts are queued for
   it. Such a worker has just finished other attempts.
 - The worker that observes also cleans, so whether it fences is known before the claim.
+- An erasure waits while its worker is too old to purge earlier copies from the trash of its root (I20).
 - A task can count as deleted only if the worker called Begin for it (I13). If no result follows Begin, the attempt
   fails only once the task's deadline has passed, however late that is: a disconnected worker may still be deleting.
 
@@ -59,6 +60,7 @@ DRIFT_SHARE = 0.001
 The margin is needed because a worker's clock may fall seconds behind over several hours.
 """
 BYTES_MAX = 2**53 - 1
+TOO_OLD_TO_ERASE = "it is too old to erase, and could leave copies in the trash of its root; upgrade this worker"
 
 
 class StandIn(Handler):
@@ -121,6 +123,8 @@ class Assignment(StandIn):
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
         worker = self._worker
+        if self._resource.erasure_id and _may_leave_copies(worker.offer):
+            raise NotYet(self._format_reason(worker_pb2.TaskAnswer(reason=TOO_OLD_TO_ERASE)))
         if worker.offer.observes_nothing and worker.free_capacity < 0 and worker.queue_limit:
             return NOT_OBSERVED
         task = self._build_task(worker_pb2.TASK_KIND_OBSERVE, parameters)
@@ -194,6 +198,7 @@ class Assignment(StandIn):
             namespace=resource.namespace,
             resource=resource.name,
             generation=resource.generation,
+            is_final=resource.erasure_id > 0,
         )
         return WorkerTask(message, resource.cleanup.target)
 
@@ -233,6 +238,14 @@ class Assignment(StandIn):
 
     def _not_started_error(self) -> NotStarted:
         return NotStarted(f"worker {self._worker.offer.name} did not begin the cleanup")
+
+
+def _may_leave_copies(offer: worker_pb2.PollRequest) -> bool:
+    """Return True if the worker may be a `garbagetruck worker --root` from before erasures. Those always observe.
+
+    Other workers have always had to empty their own trash of a target whose task has the flag `erase`.
+    """
+    return bool(offer.host) and not offer.observes_nothing and not offer.knows_erasures
 
 
 def claim_task_id(generation: int, token: int, idempotency_key: str) -> str:

@@ -15,7 +15,7 @@ _sym_db = _symbol_database.Default()
 from garbagetruck.v1 import header_pb2 as garbagetruck_dot_v1_dot_header__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cgarbagetruck/v1/worker.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\"\xab\x01\n\x0bPollRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0f\n\x07handler\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x13\n\x0b\x63oncurrency\x18\x04 \x01(\x05\x12\x0c\n\x04held\x18\x05 \x03(\t\x12\x0c\n\x04host\x18\x06 \x01(\t\x12\x0f\n\x07machine\x18\x07 \x01(\t\x12\x0e\n\x06\x66\x65nces\x18\x08 \x01(\x08\x12\x18\n\x10observes_nothing\x18\t \x01(\x08\"e\n\x0cPollResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12$\n\x05tasks\x18\x02 \x03(\x0b\x32\x15.garbagetruck.v1.Task\"\xf2\x02\n\x04Task\x12\n\n\x02id\x18\x01 \x01(\t\x12\'\n\x04kind\x18\x02 \x01(\x0e\x32\x19.garbagetruck.v1.TaskKind\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12\x10\n\x08resource\x18\x05 \x01(\t\x12\x12\n\ngeneration\x18\x06 \x01(\x03\x12\x12\n\ntimeout_ms\x18\x07 \x01(\x03\x12\x10\n\x08identity\x18\x08 \x01(\t\x12\x15\n\rfencing_token\x18\t \x01(\x03\x12\x17\n\x0fidempotency_key\x18\n \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x0b \x01(\x05\x12\x12\n\ncluster_id\x18\x0c \x01(\t\x12\r\n\x05\x65rase\x18\r \x01(\x08\x12\x13\n\x0bwithin_kept\x18\x0e \x01(\t\x12\x15\n\x08quiet_ms\x18\x0f \x01(\x03H\x00\x88\x01\x01\x12\x12\n\nfounded_ms\x18\x10 \x01(\x03\x12\x17\n\x0forphaned_for_ms\x18\x11 \x01(\x03\x42\x0b\n\t_quiet_ms\"3\n\x0c\x42\x65ginRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x10\n\x08task_ids\x18\x02 \x03(\t\"V\n\rBeginResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x14\n\x0cremaining_ms\x18\x02 \x03(\x03\"\xda\x02\n\nTaskAnswer\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12-\n\x07outcome\x18\x02 \x01(\x0e\x32\x1c.garbagetruck.v1.TaskOutcome\x12\x10\n\x08identity\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x16\n\x0eretry_after_ms\x18\x05 \x01(\x03\x12\x11\n\tof_target\x18\x06 \x01(\x08\x12\x11\n\tuntouched\x18\x07 \x01(\x08\x12\x1b\n\x13trash_until_wall_ms\x18\x08 \x01(\x03\x12\x13\n\x0b\x64uration_us\x18\t \x01(\x03\x12\x1a\n\rremoved_bytes\x18\n \x01(\x03H\x00\x88\x01\x01\x12\x17\n\nsize_bytes\x18\x0b \x01(\x03H\x01\x88\x01\x01\x12\x11\n\tis_locked\x18\x0c \x01(\x08\x12\x11\n\tis_cached\x18\r \x01(\x08\x42\x10\n\x0e_removed_bytesB\r\n\x0b_size_bytes\"P\n\rAnswerRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12,\n\x07\x61nswers\x18\x02 \x03(\x0b\x32\x1b.garbagetruck.v1.TaskAnswer\"A\n\x0e\x41nswerResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader*Q\n\x08TaskKind\x12\x19\n\x15TASK_KIND_UNSPECIFIED\x10\x00\x12\x15\n\x11TASK_KIND_OBSERVE\x10\x01\x12\x13\n\x0fTASK_KIND_CLEAN\x10\x02*\xbe\x02\n\x0bTaskOutcome\x12\x1c\n\x18TASK_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n\x15TASK_OUTCOME_OBSERVED\x10\x01\x12\x15\n\x11TASK_OUTCOME_DONE\x10\x02\x12\x1d\n\x19TASK_OUTCOME_ALREADY_GONE\x10\x03\x12\x18\n\x14TASK_OUTCOME_GOES_ON\x10\x04\x12\x19\n\x15TASK_OUTCOME_ACCEPTED\x10\x05\x12\x17\n\x13TASK_OUTCOME_FAILED\x10\x06\x12#\n\x1fTASK_OUTCOME_FAILED_PERMANENTLY\x10\x07\x12\x18\n\x14TASK_OUTCOME_NOT_YET\x10\x08\x12\x15\n\x11TASK_OUTCOME_KEEP\x10\t\x12\x1c\n\x18TASK_OUTCOME_NOT_STARTED\x10\n2\xe7\x01\n\rWorkerService\x12\x43\n\x04Poll\x12\x1c.garbagetruck.v1.PollRequest\x1a\x1d.garbagetruck.v1.PollResponse\x12\x46\n\x05\x42\x65gin\x12\x1d.garbagetruck.v1.BeginRequest\x1a\x1e.garbagetruck.v1.BeginResponse\x12I\n\x06\x41nswer\x12\x1e.garbagetruck.v1.AnswerRequest\x1a\x1f.garbagetruck.v1.AnswerResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cgarbagetruck/v1/worker.proto\x12\x0fgarbagetruck.v1\x1a\x1cgarbagetruck/v1/header.proto\"\xc3\x01\n\x0bPollRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x0f\n\x07handler\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x13\n\x0b\x63oncurrency\x18\x04 \x01(\x05\x12\x0c\n\x04held\x18\x05 \x03(\t\x12\x0c\n\x04host\x18\x06 \x01(\t\x12\x0f\n\x07machine\x18\x07 \x01(\t\x12\x0e\n\x06\x66\x65nces\x18\x08 \x01(\x08\x12\x18\n\x10observes_nothing\x18\t \x01(\x08\x12\x16\n\x0eknows_erasures\x18\n \x01(\x08\"e\n\x0cPollResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12$\n\x05tasks\x18\x02 \x03(\x0b\x32\x15.garbagetruck.v1.Task\"\x84\x03\n\x04Task\x12\n\n\x02id\x18\x01 \x01(\t\x12\'\n\x04kind\x18\x02 \x01(\x0e\x32\x19.garbagetruck.v1.TaskKind\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\x11\n\tnamespace\x18\x04 \x01(\t\x12\x10\n\x08resource\x18\x05 \x01(\t\x12\x12\n\ngeneration\x18\x06 \x01(\x03\x12\x12\n\ntimeout_ms\x18\x07 \x01(\x03\x12\x10\n\x08identity\x18\x08 \x01(\t\x12\x15\n\rfencing_token\x18\t \x01(\x03\x12\x17\n\x0fidempotency_key\x18\n \x01(\t\x12\x0f\n\x07\x61ttempt\x18\x0b \x01(\x05\x12\x12\n\ncluster_id\x18\x0c \x01(\t\x12\r\n\x05\x65rase\x18\r \x01(\x08\x12\x13\n\x0bwithin_kept\x18\x0e \x01(\t\x12\x15\n\x08quiet_ms\x18\x0f \x01(\x03H\x00\x88\x01\x01\x12\x12\n\nfounded_ms\x18\x10 \x01(\x03\x12\x17\n\x0forphaned_for_ms\x18\x11 \x01(\x03\x12\x10\n\x08is_final\x18\x12 \x01(\x08\x42\x0b\n\t_quiet_ms\"3\n\x0c\x42\x65ginRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12\x10\n\x08task_ids\x18\x02 \x03(\t\"V\n\rBeginResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader\x12\x14\n\x0cremaining_ms\x18\x02 \x03(\x03\"\xda\x02\n\nTaskAnswer\x12\x0f\n\x07task_id\x18\x01 \x01(\t\x12-\n\x07outcome\x18\x02 \x01(\x0e\x32\x1c.garbagetruck.v1.TaskOutcome\x12\x10\n\x08identity\x18\x03 \x01(\t\x12\x0e\n\x06reason\x18\x04 \x01(\t\x12\x16\n\x0eretry_after_ms\x18\x05 \x01(\x03\x12\x11\n\tof_target\x18\x06 \x01(\x08\x12\x11\n\tuntouched\x18\x07 \x01(\x08\x12\x1b\n\x13trash_until_wall_ms\x18\x08 \x01(\x03\x12\x13\n\x0b\x64uration_us\x18\t \x01(\x03\x12\x1a\n\rremoved_bytes\x18\n \x01(\x03H\x00\x88\x01\x01\x12\x17\n\nsize_bytes\x18\x0b \x01(\x03H\x01\x88\x01\x01\x12\x11\n\tis_locked\x18\x0c \x01(\x08\x12\x11\n\tis_cached\x18\r \x01(\x08\x42\x10\n\x0e_removed_bytesB\r\n\x0b_size_bytes\"P\n\rAnswerRequest\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12,\n\x07\x61nswers\x18\x02 \x03(\x0b\x32\x1b.garbagetruck.v1.TaskAnswer\"A\n\x0e\x41nswerResponse\x12/\n\x06header\x18\x01 \x01(\x0b\x32\x1f.garbagetruck.v1.ResponseHeader*Q\n\x08TaskKind\x12\x19\n\x15TASK_KIND_UNSPECIFIED\x10\x00\x12\x15\n\x11TASK_KIND_OBSERVE\x10\x01\x12\x13\n\x0fTASK_KIND_CLEAN\x10\x02*\xbe\x02\n\x0bTaskOutcome\x12\x1c\n\x18TASK_OUTCOME_UNSPECIFIED\x10\x00\x12\x19\n\x15TASK_OUTCOME_OBSERVED\x10\x01\x12\x15\n\x11TASK_OUTCOME_DONE\x10\x02\x12\x1d\n\x19TASK_OUTCOME_ALREADY_GONE\x10\x03\x12\x18\n\x14TASK_OUTCOME_GOES_ON\x10\x04\x12\x19\n\x15TASK_OUTCOME_ACCEPTED\x10\x05\x12\x17\n\x13TASK_OUTCOME_FAILED\x10\x06\x12#\n\x1fTASK_OUTCOME_FAILED_PERMANENTLY\x10\x07\x12\x18\n\x14TASK_OUTCOME_NOT_YET\x10\x08\x12\x15\n\x11TASK_OUTCOME_KEEP\x10\t\x12\x1c\n\x18TASK_OUTCOME_NOT_STARTED\x10\n2\xe7\x01\n\rWorkerService\x12\x43\n\x04Poll\x12\x1c.garbagetruck.v1.PollRequest\x1a\x1d.garbagetruck.v1.PollResponse\x12\x46\n\x05\x42\x65gin\x12\x1d.garbagetruck.v1.BeginRequest\x1a\x1e.garbagetruck.v1.BeginResponse\x12I\n\x06\x41nswer\x12\x1e.garbagetruck.v1.AnswerRequest\x1a\x1f.garbagetruck.v1.AnswerResponseB1\n\x0fgarbagetruck.v1Z\x1egarbagetruck/v1;garbagetruckv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -23,26 +23,26 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'garbagetruck.v1.worker_pb2'
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\017garbagetruck.v1Z\036garbagetruck/v1;garbagetruckv1'
-  _globals['_TASKKIND']._serialized_start=1368
-  _globals['_TASKKIND']._serialized_end=1449
-  _globals['_TASKOUTCOME']._serialized_start=1452
-  _globals['_TASKOUTCOME']._serialized_end=1770
+  _globals['_TASKKIND']._serialized_start=1410
+  _globals['_TASKKIND']._serialized_end=1491
+  _globals['_TASKOUTCOME']._serialized_start=1494
+  _globals['_TASKOUTCOME']._serialized_end=1812
   _globals['_POLLREQUEST']._serialized_start=80
-  _globals['_POLLREQUEST']._serialized_end=251
-  _globals['_POLLRESPONSE']._serialized_start=253
-  _globals['_POLLRESPONSE']._serialized_end=354
-  _globals['_TASK']._serialized_start=357
-  _globals['_TASK']._serialized_end=727
-  _globals['_BEGINREQUEST']._serialized_start=729
-  _globals['_BEGINREQUEST']._serialized_end=780
-  _globals['_BEGINRESPONSE']._serialized_start=782
-  _globals['_BEGINRESPONSE']._serialized_end=868
-  _globals['_TASKANSWER']._serialized_start=871
-  _globals['_TASKANSWER']._serialized_end=1217
-  _globals['_ANSWERREQUEST']._serialized_start=1219
-  _globals['_ANSWERREQUEST']._serialized_end=1299
-  _globals['_ANSWERRESPONSE']._serialized_start=1301
-  _globals['_ANSWERRESPONSE']._serialized_end=1366
-  _globals['_WORKERSERVICE']._serialized_start=1773
-  _globals['_WORKERSERVICE']._serialized_end=2004
+  _globals['_POLLREQUEST']._serialized_end=275
+  _globals['_POLLRESPONSE']._serialized_start=277
+  _globals['_POLLRESPONSE']._serialized_end=378
+  _globals['_TASK']._serialized_start=381
+  _globals['_TASK']._serialized_end=769
+  _globals['_BEGINREQUEST']._serialized_start=771
+  _globals['_BEGINREQUEST']._serialized_end=822
+  _globals['_BEGINRESPONSE']._serialized_start=824
+  _globals['_BEGINRESPONSE']._serialized_end=910
+  _globals['_TASKANSWER']._serialized_start=913
+  _globals['_TASKANSWER']._serialized_end=1259
+  _globals['_ANSWERREQUEST']._serialized_start=1261
+  _globals['_ANSWERREQUEST']._serialized_end=1341
+  _globals['_ANSWERRESPONSE']._serialized_start=1343
+  _globals['_ANSWERRESPONSE']._serialized_end=1408
+  _globals['_WORKERSERVICE']._serialized_start=1815
+  _globals['_WORKERSERVICE']._serialized_end=2046
 # @@protoc_insertion_point(module_scope)

@@ -115,6 +115,7 @@ class PollRequest(_message.Message):
     MACHINE_FIELD_NUMBER: _builtins.int
     FENCES_FIELD_NUMBER: _builtins.int
     OBSERVES_NOTHING_FIELD_NUMBER: _builtins.int
+    KNOWS_ERASURES_FIELD_NUMBER: _builtins.int
     worker_id: _builtins.str
     """Drawn at random when the worker starts: 16 to 64 of `[0-9a-z]`."""
     handler: _builtins.str
@@ -135,6 +136,10 @@ class PollRequest(_message.Message):
     """Whether its cleanups spare a target that was re-created, however late they run. Otherwise the embargo applies."""
     observes_nothing: _builtins.bool
     """Whether it answers every OBSERVE task with "not-observed". Most are then left out while it is sent tasks ahead."""
+    knows_erasures: _builtins.bool
+    """Whether it honours `Task.is_final`. Without this, a worker with a `host` is given no erasure unless it
+    `observes_nothing`, because it may be an earlier version of `garbagetruck worker --root`, which leaves copies.
+    """
     @_builtins.property
     def held(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ids of all tasks that it holds, from whichever leader; at most 1,000. They count as its load. A task that was
@@ -153,10 +158,11 @@ class PollRequest(_message.Message):
         machine: _builtins.str = ...,
         fences: _builtins.bool = ...,
         observes_nothing: _builtins.bool = ...,
+        knows_erasures: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "fences", b"fences", "handler", b"handler", "held", b"held", "host", b"host", "machine", b"machine", "name", b"name", "observes_nothing", b"observes_nothing", "worker_id", b"worker_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concurrency", b"concurrency", "fences", b"fences", "handler", b"handler", "held", b"held", "host", b"host", "knows_erasures", b"knows_erasures", "machine", b"machine", "name", b"name", "observes_nothing", b"observes_nothing", "worker_id", b"worker_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -215,6 +221,7 @@ class Task(_message.Message):
     QUIET_MS_FIELD_NUMBER: _builtins.int
     FOUNDED_MS_FIELD_NUMBER: _builtins.int
     ORPHANED_FOR_MS_FIELD_NUMBER: _builtins.int
+    IS_FINAL_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """Unique among the tasks of all leaders; at most 64 bytes."""
     kind: Global___TaskKind.ValueType
@@ -242,7 +249,7 @@ class Task(_message.Message):
     cluster_id: _builtins.str
     """CLEAN: the cluster. Tokens of different clusters cannot be compared."""
     erase: _builtins.bool
-    """CLEAN: an operator ran `cleanup now`. A worker that has a trash must bypass it."""
+    """CLEAN: an operator ran `cleanup now` or `erase`. A worker that has a trash must bypass it."""
     within_kept: _builtins.str
     """CLEAN: the path of the nearest kept target that contains this one, if any. It must stay, even if it is left empty."""
     quiet_ms: _builtins.int
@@ -256,6 +263,10 @@ class Task(_message.Message):
     orphaned_for_ms: _builtins.int
     """OBSERVE: the last lease of this temporary thing ended so many milliseconds ago. If it is a folder that has changed
     since then, a worker should answer NOT_YET until the changes stop. 0: there is no need to look.
+    """
+    is_final: _builtins.bool
+    """The task belongs to an erasure. CLEAN: answer DONE or ALREADY_GONE only if the worker's trash has no copy of the
+    target left, even from an earlier generation.
     """
     def __init__(
         self,
@@ -277,10 +288,11 @@ class Task(_message.Message):
         quiet_ms: _builtins.int | None = ...,
         founded_ms: _builtins.int = ...,
         orphaned_for_ms: _builtins.int = ...,
+        is_final: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "quiet_ms", b"quiet_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "founded_ms", b"founded_ms", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "kind", b"kind", "namespace", b"namespace", "orphaned_for_ms", b"orphaned_for_ms", "path", b"path", "quiet_ms", b"quiet_ms", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms", "attempt", b"attempt", "cluster_id", b"cluster_id", "erase", b"erase", "fencing_token", b"fencing_token", "founded_ms", b"founded_ms", "generation", b"generation", "id", b"id", "idempotency_key", b"idempotency_key", "identity", b"identity", "is_final", b"is_final", "kind", b"kind", "namespace", b"namespace", "orphaned_for_ms", b"orphaned_for_ms", "path", b"path", "quiet_ms", b"quiet_ms", "resource", b"resource", "timeout_ms", b"timeout_ms", "within_kept", b"within_kept"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__quiet_ms: _TypeAlias = _typing.Literal["quiet_ms"]  # noqa: Y015
     _WhichOneofArgType__quiet_ms: _TypeAlias = _typing.Literal["_quiet_ms", b"_quiet_ms"]  # noqa: Y015

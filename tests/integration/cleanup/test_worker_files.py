@@ -1,14 +1,17 @@
-"""What a worker without a command takes from the `file` handler: sizes, and a floor of free space."""
+"""What a worker takes from the `file` handler: sizes, a floor of free space, and erasures."""
 
 import pytest
 import structlog
 from typer.testing import CliRunner
 
 from garbagetruck.cli.app import app
-from garbagetruck.cli.processes.worker_files import start_file_cleaner
+from garbagetruck.cli.processes.worker_files import LeftoverTrash, postpone_if_in_use, start_file_cleaner
 from garbagetruck.client import Task
+from garbagetruck.cluster.handlers.file.walk import is_folder_identity
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
-from tests.support.trash import write
+from garbagetruck.cluster.handlers.interface import NOT_OBSERVED
+from garbagetruck.v1 import worker_pb2
+from tests.support.trash import in_trash, throw_away, write
 
 
 @pytest.mark.parametrize("trash_ms", [0, 60_000])
@@ -27,3 +30,70 @@ async def test_a_worker_tells_the_size(tmp_path, monkeypatch, trash_ms):
 def test_a_floor_needs_a_unit_and_a_trash(tmp_path, flags):
     ran = CliRunner().invoke(app, ["worker", "scratch", "--root", str(tmp_path), *flags])
     assert (ran.exit_code, "--free-space-min" in ran.stderr, list(tmp_path.iterdir())) == (2, True, [])
+
+
+# -- Erasures ----------------------------------------------------------------------------------------------------------
+
+
+def erasing(path, namespace="default"):
+    key = "e" * 32
+    return Task(
+        path=path,
+        namespace=namespace,
+        idempotency_key=key,
+        fencing_token=9,
+        clock=lambda: 30.0,
+        erase=True,
+        is_final=True,
+    )
+
+
+@pytest.mark.parametrize("later_trash_ms", [0, 60_000])
+async def test_i20_a_worker_purges_earlier_copies(tmp_path, monkeypatch, later_trash_ms):
+    async def run(cleaner, task):
+        task.identity = await cleaner.observe(task)
+        await cleaner.clean(task)
+        return task.answer
+
+    monkeypatch.setattr(structlog, "configure", lambda **_settings: None)
+    (host := HostRoot(str(tmp_path), "scratch")).open()
+    async with start_file_cleaner(host, "scratch", 60_000) as cleaner:
+        for number, path in enumerate(["42", "42", "43"]):
+            write(tmp_path, path)
+            await run(
+                cleaner, Task(path=path, namespace="default", idempotency_key=f"{number:032x}", clock=lambda: 30.0)
+            )
+    async with start_file_cleaner(host, "scratch", later_trash_ms) as cleaner:
+        assert (await run(cleaner, erasing("42", "other"))).outcome == worker_pb2.TASK_OUTCOME_FAILED
+        assert await run(cleaner, erasing("42")) is None
+        assert (await run(cleaner, erasing("42"))).outcome == worker_pb2.TASK_OUTCOME_ALREADY_GONE
+    assert in_trash(tmp_path) == ["43"]
+
+
+@pytest.mark.parametrize(
+    ("command", "outcome", "left"),
+    [
+        (lambda _: None, None, []),
+        (Task.already_gone, None, []),
+        (lambda task: task.failed("no"), worker_pb2.TASK_OUTCOME_FAILED, ["42"]),
+    ],
+    ids=["deleted", "already-gone", "failed"],
+)
+async def test_i20_a_worker_with_a_command_purges_a_trash_from_before(tmp_path, command, outcome, left):
+    async def run_command(task):
+        command(task)
+
+    await throw_away(tmp_path, "42")
+    cleaner = LeftoverTrash(HostRoot(str(tmp_path), "scratch"), run_command)
+    await cleaner.clean(Task(path="42", namespace="default", clock=lambda: 30.0, erase=True))
+    assert in_trash(tmp_path) == ["42"], "only an erasure purges"
+    await cleaner.clean(task := erasing("42"))
+    assert (task.answer and task.answer.outcome, in_trash(tmp_path)) == (outcome, left)
+
+
+def test_a_worker_with_a_command_shows_a_folder_to_an_erasure(tmp_path):
+    write(tmp_path, "folder/file")
+    host = HostRoot(str(tmp_path), "scratch")
+    assert is_folder_identity(postpone_if_in_use(host, erasing("folder")))
+    for task in (Task(path="folder"), erasing("folder/file"), erasing("no file")):
+        assert postpone_if_in_use(host, task) == NOT_OBSERVED
