@@ -233,6 +233,8 @@ class Gate:
         """Add to a ruling to wait when to ask again: at a whole second that has room, so that batches form."""
         if ruling.course is not Course.WAIT or ruling.again_in_s is not None:
             return ruling
+        if resource.erasure_id:  # The machine chooses a shorter wait for it, and bounds that rate itself.
+            return ruling
         now_ms = self._ledger.clock_ms()
         waited_ms = now_ms - resource.orphaned_ms - resource.grace_ms
         wait_ms = min(max(WAIT_MS_MIN, round(waited_ms * WAIT_SHARE)), WAIT_MS_MAX)
