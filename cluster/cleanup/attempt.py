@@ -396,7 +396,7 @@ class Attempt:
         duration_ms = self.timeout_ms + MARGIN_MS
         if not isinstance(found, str):
             return ClaimCleanup(*common, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
-        embargo_ms = self._registered.embargo_ms(self.parameters, found)
+        embargo_ms = self._registered.embargo_ms(self.observe_parameters, found)
         if self._is_cached and self._registered.settings.embargo_ms is None:
             embargo_ms = max(embargo_ms, CACHED_MS_MAX)
         is_embargoed = embargo_ms and self._context.ledger.readable_features().embargoes

@@ -1,11 +1,14 @@
 """Machine, executor and the handlers of stores together: from the last lease's end to the row's, and the objects'."""
 
+import pytest
+
+from garbagetruck.cluster.machine.erasure_tables import ErasureEnd
 from garbagetruck.cluster.machine.model import CleanupSpec, ResourceState
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.outcomes import ErasureChanged, LeaseGranted, Reason
 from tests.integration.cleanup.databases import BARE, FENCED, OBSERVE, Database
 from tests.integration.cleanup.one_handler import cluster_with
-from tests.integration.cleanup.stores import CREDENTIALS, Bucket
-from tests.support.machine_driver import refused
+from tests.integration.cleanup.stores import CREDENTIALS, Bucket, account_without, bucket_of, lockable_bucket
+from tests.support.machine_driver import accepted, refused
 from tests.support.waiting import eventually
 
 
@@ -75,3 +78,52 @@ async def test_i4_prefix_is_fully_removed_in_batches(versioned: Bucket) -> None:
         # Cluster time stands still here, so a failure or a delay would keep it from ending.
         await eventually(lambda: cluster.state_of("jobs/7") is ResourceState.CLEANED)
         assert await versioned.keys() == {"jobs/70/0"}
+
+
+def of_bucket(bucket: Bucket, credentials=CREDENTIALS) -> dict[str, object]:
+    return {"buckets": {bucket.name: ["tmp/"]}, "fence": "none", "endpoint_url": bucket.url, "credentials": credentials}
+
+
+def mark(cluster, key: str) -> tuple[int, CleanupSpec]:
+    spec = cluster.registry.resolve_cleanup("store", {"key": key})
+    erasure_id = cluster.ledger.driver.erase(key, spec)
+    cluster.ledger.advance(1)
+    return erasure_id, spec
+
+
+@pytest.mark.parametrize("has_versions", [True, False])
+async def test_i5_i20_erased_key_is_embargoed_only_without_version_ids(minio_server, has_versions) -> None:
+    async with (
+        bucket_of(minio_server, versioned=has_versions) as bucket,
+        cluster_with("s3", **of_bucket(bucket), objects_max=2) as cluster,
+    ):
+        for _ in range(5):
+            await bucket.write("tmp/42")
+        erasure_id, spec = mark(cluster, "tmp/42")
+        ended = await eventually(lambda: cluster.ledger.driver.machine.ended_erasure(erasure_id))
+        assert (ended.end, await bucket.versions()) == (ErasureEnd.ERASED, [])
+        (outcome,) = cluster.ledger.apply(cluster.ledger.driver.acquiring("tmp/42", cleanup=spec))
+        assert isinstance(outcome, LeaseGranted) == has_versions, outcome
+
+
+@pytest.mark.parametrize("obstacle", ["s3:DeleteObjectVersion", "legal hold"])
+async def test_i20_refused_erasure_stands_and_can_be_cancelled(minio_server, obstacle) -> None:
+    async with bucket_of(minio_server, versioned=False) as other:
+        bucket = await lockable_bucket(other)
+        is_locked = obstacle == "legal hold"
+        hold = {"ObjectLockLegalHoldStatus": "ON"} if is_locked else {}
+        await bucket.client.put_object(Bucket=bucket.name, Key="tmp/42", Body=b"evidence", **hold)
+        credentials = CREDENTIALS if is_locked else account_without(bucket, obstacle)
+        async with cluster_with("s3", **of_bucket(bucket, credentials)) as cluster:
+            driver = cluster.ledger.driver
+            erasure_id, _ = mark(cluster, "tmp/42")
+
+            def told() -> str:
+                answer = driver.machine.handler_answer(driver.resource("tmp/42"))
+                return str(answer or cluster.error_of("tmp/42"))
+
+            assert obstacle in await eventually(told)
+            assert driver.machine.ended_erasure(erasure_id) is None
+            accepted(driver.one(driver.cancelling("tmp/42")), ErasureChanged)
+            ended = driver.machine.ended_erasure(erasure_id)
+        assert (ended.end, ended.had_begun, await bucket.keys()) == (ErasureEnd.CANCELLED, False, {"tmp/42"})
