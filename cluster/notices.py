@@ -6,7 +6,7 @@ the same severities.
 
 Invariants:
 
-- Apart from the orphans whose files are still locked, only a few resources of each namespace are read.
+- Apart from erasures and the orphans whose files are still locked, only a few resources of each namespace are read.
 - Each suggested command is complete, and the commands work in the listed order.
 
 This module does not deal with the gRPC messages or the HTML that carry the notices, or with how their reader connects
@@ -33,6 +33,7 @@ from garbagetruck.base.waits import (
     CLOSE_IF_SILENT,
     CLOSE_IF_SILENT_RISK,
     END_WAIT_RISK,
+    ERASING,
     IN_USE_RISK,
     RELEASE_BRAKE_RISK,
     UNHOLD_RISK,
@@ -41,6 +42,7 @@ from garbagetruck.base.waits import (
 )
 from garbagetruck.cluster.machine import reused_roots, sentences, stopgaps
 from garbagetruck.cluster.machine.brake_scopes import FLEET
+from garbagetruck.cluster.machine.erasure_tables import Erasure
 from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_by_node
@@ -88,6 +90,8 @@ SILENT_MS_MAX = 5 * MINUTE_MS
 CLOCK_SPEED_MIN = 0.9
 """The speed of cluster time, relative to real time, below which `status` warns."""
 OVERDUE_ROWS_MAX = 250
+ERASURE_QUIET_MS = MINUTE_MS
+"""How long an erasure may wait before a notice mentions it. It becomes a warning after `OVERDUE_MS_MAX`."""
 SILENCES_SHOWN_MAX = 5
 """The most machines with silent holders that get their own notice in one namespace.
 
@@ -160,9 +164,11 @@ class Overdue(NamedTuple):
 
 
 def list_overdue_cleanups(
-    machine: Queries, clock_ms: int, leader: NodeStatus | None, sees: Callable[[str], bool] = bool
+    machine: Machine, clock_ms: int, leader: NodeStatus | None, sees: Callable[[str], bool] = bool
 ) -> list[Overdue]:
     """Return how long the oldest due cleanup has waited, for each namespace and each reason for waiting.
+
+    The oldest erasure has a row of its own. Somebody relies on it, so it is late even if a lease or a hold delays it.
 
     Rows that deserve a warning come first, and then those with the longest wait. Rows beyond `OVERDUE_ROWS_MAX` are
     merged into one row for each reason, with an empty namespace.
@@ -185,9 +191,22 @@ def list_overdue_cleanups(
         if sees(name):
             stuck_ms = clock_ms - stuck_since_ms.get((name, reason), clock_ms)
             rows.append(Overdue(name, reason, max(0, clock_ms - since_ms), max(0, stuck_ms)))
+    for name, (oldest, *_) in _group_erasures(machine, clock_ms).items():
+        if sees(name):
+            age_ms = clock_ms - oldest.requested_ms
+            rows.append(Overdue(name, Wait.ERASURE, age_ms, age_ms))
     rows.sort(key=_sort_key_worst_first)
     rest = {each.reason: each._replace(namespace="") for each in reversed(rows[OVERDUE_ROWS_MAX:])}
     return [*rows[:OVERDUE_ROWS_MAX], *sorted(rest.values(), key=_sort_key_worst_first)]
+
+
+def _group_erasures(machine: Machine, clock_ms: int) -> dict[str, list[Erasure]]:
+    """Return the erasures that have waited for a while by namespace, the oldest first."""
+    groups = defaultdict(list)
+    for each in machine.list_erasures():
+        if clock_ms - each.requested_ms >= ERASURE_QUIET_MS:
+            groups[each.namespace].append(each)
+    return groups
 
 
 def _sort_key_worst_first(row: Overdue) -> tuple[bool, int, Overdue]:
@@ -195,7 +214,7 @@ def _sort_key_worst_first(row: Overdue) -> tuple[bool, int, Overdue]:
 
 
 def held_back_notices(
-    machine: Queries,
+    machine: Machine,
     clock_ms: int,
     unknown_handlers: Mapping[str, int],
     disabled_handlers: Iterable[tuple[str, str, str]],
@@ -236,6 +255,8 @@ def held_back_notices(
     for handler, number in absent_workers:
         yield _build_missing_worker_notice(handler, number, discards=handler in discarding)
     yield from of_places
+    for waiting in _group_erasures(machine, clock_ms).values():
+        yield _build_erasure_notice(waiting, clock_ms, may_name)
     yield from _build_unfinished_cleanup_notices(machine)
     # A blocked place postpones its cleanups too. Those do not go on by themselves, and no handler has put them off.
     if not any(each.kind == Wait.PLACE for each in of_places):
@@ -569,9 +590,9 @@ def _build_silent_machine_notice(sessions: list[Silence], clock_ms: int) -> Noti
 
 def _build_locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Callable[[str], bool]) -> Iterator[Notice]:
     """Yield a notice for each namespace with orphans whose files are still locked long after their last lease ended."""
-    for name, group in groupby(
-        sorted(machine.long_locked_orphans(), key=attrgetter("namespace")), attrgetter("namespace")
-    ):
+    # An erasure has a notice of its own, and `cleanup now` does not overrule a lock for it.
+    locked = (each for each in machine.long_locked_orphans() if not each.erasure_id)
+    for name, group in groupby(sorted(locked, key=attrgetter("namespace")), attrgetter("namespace")):
         oldest, *others = group
         is_named = may_name(name)
         subject = oldest.name if is_named else "a thing"
@@ -585,6 +606,23 @@ def _build_locked_orphan_notices(machine: Queries, clock_ms: int, may_name: Call
         if is_named:
             go_on = _command("cleanup now", "-n", name, "--reason", "not in use", *argument_words(oldest.name))
         yield Notice(Wait.NOT_YET, text, _command(LIST, "-n", name, "--outcome", "not_yet"), go_on, name)
+
+
+def _build_erasure_notice(waiting: list[Erasure], clock_ms: int, may_name: Callable[[str], bool]) -> Notice:
+    """Build the notice for the erasures of one namespace that have waited for a while. The oldest comes first."""
+    oldest = waiting[0]
+    name = oldest.namespace
+    age_ms = clock_ms - oldest.requested_ms
+    number = counted(len(waiting), "overdue erasure")
+    text = f"namespace {name} has {number}; the oldest has waited for {format_remaining(age_ms)}"
+    look = _command("resource list", "-n", name, "--state", ERASING)
+    if may_name(name):
+        text += f", and is that of {oldest.name}"
+        if len(waiting) > 1:
+            text += f"; `resource list --state {ERASING}` lists them all"
+        look = _command("resource explain", "-n", name, *argument_words(oldest.name))
+    severity = Severity.WARNING if age_ms > OVERDUE_MS_MAX else Severity.INFO
+    return Notice(Wait.ERASURE, text, look, namespace=name, severity=severity)
 
 
 def _build_brake_notices(machine: Queries, clock_ms: int) -> Iterator[Notice]:
@@ -722,7 +760,7 @@ def _build_dead_letter_notice(machine: Queries, name: str, number: int) -> Notic
         advice = "a target has moved; check that its data is at the new location, then retry"
         flag = "--retarget"
     go_on = _command("cleanup retry", "-n", name, flag)
-    folders = sum(sentences.is_folder_in_place_error(each.last_error) for each in oldest)
+    folders = sum(sentences.is_folder_in_place_error(each.last_error) for each in oldest if not each.erasure_id)
     discard = "a folder in or around a place is never deleted, so end its cleanup with `cleanup discard`"
     if folders == number:
         advice = discard

@@ -253,7 +253,7 @@ def _format_notice_lines(title: str, notices: list[shapes.Fields]) -> Iterator[s
     for each in notices[:NOTICES_SHOWN_MAX]:
         mark = CRITICAL if each["severity"] == "critical" else ""
         yield f"{title}: {mark}{each['description']}"
-        if each["severity"] == "info":
+        if each["severity"] == "info" and each["kind"] != Wait.ERASURE:  # that may wait for a row, or for a hold
             yield "  Nobody needs to act."
         yield f"  look:  {each['look']}"
         if "keep_all" in each:

@@ -447,8 +447,9 @@ async def list_leases(call: Call, request: lease_pb2.ListLeasesRequest) -> lease
         clock_ms=view.clock_ms,
         matches=lambda each: call.rights.may_see(each.namespace, each.resource, each.holder),
     )
+    build_message = partial(translate.listed_lease_message, machine=view.machine)
     leases, after = await pages.read_page(
-        call, call.namespace, find, translate.lease_message, lambda each: each.fencing_token, after=after, size=size
+        call, call.namespace, find, build_message, lambda each: each.fencing_token, after=after, size=size
     )
     return lease_pb2.ListLeasesResponse(leases=leases, next_page_token=pages.next_page_token(request, after))
 

@@ -2,6 +2,7 @@
 
 import dataclasses
 from collections.abc import Sequence
+from functools import partial
 
 import xxhash
 from msgspec.structs import replace
@@ -69,7 +70,7 @@ async def list_resources(call: Call, request: resource_pb2.ListResourcesRequest)
         return translate.resource_message(
             resource,
             view,
-            [translate.lease_message(each) for each in leases],
+            [translate.listed_lease_message(each, view.machine) for each in leases],
             _missing_handler_obstacle(resource, missing),
             find_question(call.node.cleanups, call.node.references, resource),
         )
@@ -311,9 +312,9 @@ def _generate_hold_id(call: Call, request: resource_pb2.HoldRequest) -> str:
 
 def _lease_messages(resource: Resource, view: ReadView) -> list[lease_pb2.Lease]:
     """Return as many of the resource's leases as fit into a response, in the order in which they were acquired."""
-    views = (view.machine.lease(lease_id, view.clock_ms) for lease_id in resource.leases)
+    views = (view.machine.lease(lease_id, view.clock_ms) for lease_id in view.machine.leases_on(resource))
     known = (lease for lease in views if lease is not None)
     messages, _ = pages.build_messages_within_size_limit(
-        known, translate.lease_message, lambda lease: lease.fencing_token, 0
+        known, partial(translate.listed_lease_message, machine=view.machine), lambda lease: lease.fencing_token, 0
     )
     return messages

@@ -5,7 +5,8 @@ skipped. In protobuf, assigning a field is faster than passing a keyword argumen
 much as setting any other.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from itertools import chain, repeat
 from typing import Any, TypeVar
 
@@ -21,7 +22,9 @@ from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.api.questions import Question
 from garbagetruck.cluster.gateway import ReadView
 from garbagetruck.cluster.machine import sentences
+from garbagetruck.cluster.machine.erasure_tables import Erasure
 from garbagetruck.cluster.machine.expectations import copy_as_if_released
+from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     KEPT,
     AnswerKind,
@@ -77,8 +80,8 @@ LEASE_STATES: Mapping[LeaseState, lease_pb2.LeaseState.ValueType] = {
 }
 
 
-def lease_message(view: LeaseView, machine: Queries | None = None) -> lease_pb2.Lease:
-    """Build a `Lease` message. If `machine` is given, include the wall-clock times."""
+def lease_message(view: LeaseView, machine: Machine | None = None) -> lease_pb2.Lease:
+    """Build a `Lease` message. If `machine` is given, include the wall-clock times, and whether it is set aside."""
     message = lease_pb2.Lease()
     message.id = view.id
     message.namespace = view.namespace
@@ -102,6 +105,15 @@ def lease_message(view: LeaseView, machine: Queries | None = None) -> lease_pb2.
     if machine is not None:
         message.created_wall_ms = machine.time_of_day(view.created_ms)
         message.ended_wall_ms = machine.time_of_day(view.ended_ms)
+        message.set_aside = machine.is_set_aside(view.id)
+    return message
+
+
+def listed_lease_message(view: LeaseView, machine: Machine) -> lease_pb2.Lease:
+    """Build a `Lease` message for a list, which has no wall-clock times."""
+    message = lease_message(view)
+    if machine.is_set_aside(view.id):
+        message.set_aside = True
     return message
 
 
@@ -412,7 +424,13 @@ def _set_common_fields(
         message.claim.CopyFrom(build_message(resource_pb2.Claim, resource.claim))
     if machine.is_in_doubt(resource):
         message.in_doubt = True
+    if erasure := machine.erasure(resource):
+        message.erasure = _describe_erasure(erasure)
     _set_step_fields(message, resource)
+
+
+def _describe_erasure(erasure: Erasure) -> str:
+    return f"being erased by {erasure.actor or 'an operator'} ({erasure.reason})"
 
 
 def _set_step_fields(message: resource_pb2.Resource | cleanup_pb2.Cleanup, record: Resource | Tombstone) -> None:
@@ -508,6 +526,8 @@ def build_explain_response(
     cleaned.
     """
     machine = view.machine
+    if isinstance(story.record, Resource) and story.record.erasure_id:
+        story = replace(story, kept_ms=None, kept_targets=())  # Its keeps are on record, but no longer protect it.
     leases = [lease_message(each, machine) for each in story.leases]
     summary = summarize_resource_status(story, view)
     is_permanent = any(each.kind in PERMANENT for each in story.obstacles)
@@ -545,6 +565,10 @@ def summarize_resource_status(story: Story, view: ReadView) -> str:
                 f" --unkeep`; before it was kept: {summary}"
             )
         summary += f"; another resource with this name was kept {ago} ago"
+    order = _find_last_order(story)
+    if order is not None and order.type is EventType.GRACE_RESTORED:
+        ago = _format_age(order.at_ms, view)
+        summary += f"; a lease of {order.holder} cancelled an operator's `cleanup now` {ago} ago"
     if record is None and story.events and (until_ms := story.events[-1].trash_until_ms):
         summary += f"; what was removed is {_format_trash_period(until_ms)}"
     if left_ms > 0 and not isinstance(record, Resource):
@@ -580,6 +604,8 @@ def _summarize_cleaned_resource(cleaned: Tombstone, story: Story, view: ReadView
         detail = details[-1] if details else "by an operator"
         return f"settled by hand {ago} ago ({detail}); no handler finished the cleanup"
     when = f"{ago} ago{_describe_why_use_ended(story, 'because')}"
+    if cleaned.erasure_id:
+        return f"erased {when}: {_describe_all_cleanup_outcomes(cleaned)}"
     if cleaned.outcomes:
         return f"all its cleanups were done {when}: {_describe_all_cleanup_outcomes(cleaned)}"
     ending = describe_cleanup_outcome(cleaned)
@@ -637,12 +663,33 @@ def _kept_at_ms(story: Story, view: ReadView) -> int:
     return max((each.at_ms for each in story.events if each.at_ms // 1_000 == last_ms // 1_000), default=last_ms)
 
 
+def _find_last_order(story: Story) -> Event | None:
+    """Return the last event in which an operator ordered the resource's deletion, or in which such an order was undone.
+
+    A cancelled erasure leaves no trace here, so an earlier `cleanup now` counts again.
+    """
+    last = before_erasure = None
+    for each in story.events:
+        if each.type in (EventType.GRACE_ENDED, EventType.GRACE_RESTORED):
+            last = each
+        elif each.type is EventType.ERASURE_REQUESTED:
+            before_erasure = last
+            last = each
+        elif each.type is EventType.ERASURE_CANCELLED:
+            last = before_erasure
+    return last
+
+
 def _describe_why_use_ended(story: Story, conjunction: str) -> str:
     """Return a clause, starting with `conjunction`, that says what ended the resource's use, or "" if that is
     unknown.
     """
     last = story.ended_leases[-1] if story.ended_leases else None
-    order = next((each for each in reversed(story.events) if each.type is EventType.GRACE_ENDED), None)
+    order = _find_last_order(story)
+    if order and order.type is EventType.ERASURE_REQUESTED:
+        return f", {conjunction} {order.holder or 'an operator'} asked for its erasure ({order.detail})"
+    if order and order.type is EventType.GRACE_RESTORED:
+        order = None
     ordered = order and f"{order.holder or 'an operator'} ordered its cleanup ({order.detail})"
     if order and order.at_ms >= (last.ended_ms if last else 0):
         return f", {conjunction} {ordered}"
@@ -694,14 +741,12 @@ def _describe_future_cleanup(resource: Resource, story: Story, machine: Queries)
 
 def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView) -> str:
     """Summarize the state of a resource that is still tracked, and what its cleanup is waiting for."""
-    clock_ms = view.clock_ms
+    if erasure := view.machine.erasure(resource):
+        return _summarize_erasure(erasure, resource, story, view)
     kept = f"; {story.kept_by} made it permanent, so it is never cleaned" if story.kept_by else ""
     if resource.state is ResourceState.LIVE:
-        names = list(dict.fromkeys(each.holder for each in story.leases))
-        more = ", ..." if len(names) > HOLDERS_NAMED_MAX or len(story.leases) < len(resource.leases) else ""
-        holders = ", ".join(names[:HOLDERS_NAMED_MAX]) + more
         after = kept or _describe_future_cleanup(resource, story, view.machine)
-        return f"in use: {counted(len(resource.leases), 'lease')} of {holders}{after}"
+        return f"in use: {_describe_leases(resource, story.leases)}{after}"
     since = f"an orphan for {_format_age(resource.orphaned_ms, view)}{_describe_why_use_ended(story, 'since')}"
     if kept:
         return since + kept
@@ -711,6 +756,33 @@ def _summarize_tracked_resource(resource: Resource, story: Story, view: ReadView
         since += ", because its row was deleted or changed, and the undo window is over"
     if resource.moved_away and resource.kept_as:
         since = f"keep_as has moved it away, and its old name has been {since}"
+    return _add_state_of_cleanup(since, resource, story, view)
+
+
+def _describe_leases(resource: Resource, sample: Sequence[LeaseView]) -> str:
+    """Say how many leases protect the resource, and name the holders of some."""
+    names = list(dict.fromkeys(each.holder for each in sample))
+    more = ", ..." if len(names) > HOLDERS_NAMED_MAX or len(sample) < len(resource.leases) else ""
+    return f"{counted(len(resource.leases), 'lease')} of {', '.join(names[:HOLDERS_NAMED_MAX])}{more}"
+
+
+def _summarize_erasure(erasure: Erasure, resource: Resource, story: Story, view: ReadView) -> str:
+    """Summarize who has marked the resource for erasure, and what the erasure waits for."""
+    since = f"{_describe_erasure(erasure)} for {_format_age(erasure.requested_ms, view)}"
+    if erasure.set_aside:
+        since += f", with {counted(len(erasure.set_aside), 'lease')} set aside"
+    if resource.state is not ResourceState.LIVE:
+        return _add_state_of_cleanup(since, resource, story, view)
+    protecting = frozenset(resource.leases)
+    leases = _describe_leases(resource, [each for each in story.leases if each.id in protecting])
+    other = next((each for each in story.obstacles if each.kind.ended_by is not EndedBy.HOLDER), None)
+    also = f", and also because {describe_obstacle(other)}" if other else ""
+    return f"{since}; not erased yet because it is in use: {leases}{also}"
+
+
+def _add_state_of_cleanup(since: str, resource: Resource, story: Story, view: ReadView) -> str:
+    """Continue the summary `since` of a resource without leases: how far its cleanup is, and what that waits for."""
+    clock_ms = view.clock_ms
     if resource.steps is not None and resource.steps.done:
         since += f", with {resource.steps.done} of {len(resource.steps.cleanups)} cleanups done"
     if resource.interrupted is not None:

@@ -34,6 +34,11 @@ class ErasureQueries:
         """Return the ids of the resource's leases, including those that an erasure has set aside, oldest first."""
         return erasure_marks.list_leases(self._state, resource)
 
+    def is_set_aside(self, lease_id: str) -> bool:
+        """Return True if this lease is active, but an erasure of its resource does not wait for it."""
+        lease = self._state.leases.get(lease_id) if self._state.erasures.rows else None
+        return lease is not None and erasure_marks.is_set_aside(self._state, lease)
+
     def check_erasure(self, operation: EraseResource) -> Refused | None:
         """Return the refusal that this valid operation would get now, or None."""
         return erasures.check_erasure(self._state, operation)

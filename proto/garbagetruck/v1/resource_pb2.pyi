@@ -185,7 +185,7 @@ class Resource(_message.Message):
     grace_ms: _builtins.int
     """How long after its last lease it is left alone, in milliseconds."""
     lease_count: _builtins.int
-    """How many active leases it has."""
+    """How many active leases it has, not counting those that are `set_aside`."""
     created_ms: _builtins.int
     """When it was created, in cluster time."""
     orphaned_ms: _builtins.int
