@@ -40,6 +40,7 @@ COMMAND_GROUPS = {
         "resource": "resource:app",
         "lease": "lease:app",
         "cleanup": "cleanup:app",
+        "erase": "erase:app",
         "trash": "trash:app",
         "scan": "scan:app",
         "worker": "worker:app",
@@ -93,6 +94,7 @@ SYNONYMS = {
     ),
     "delete del remove rm": (
         "lease release",
+        "erase",
         "cleanup now",
         "resource forget",
         "session close",

@@ -23,6 +23,7 @@ Everyday commands:
   resource   Show, explain, hold, forget and import resources.
   lease      Acquire, renew, release and show leases.
   cleanup    Show, pause, retry and discard cleanups.
+  erase      Delete files, objects or resources for good.
   trash      List, restore and purge the files in a root's trash.
   scan       Find files or objects that nothing refers to.
   worker     Run a handler's cleanups on this machine.

@@ -37,7 +37,6 @@ NEEDS_CONFIRMATION = (
     "cleanup retry",
     "cleanup now",
     "cleanup close-breaker",
-    "erase --cancel",
     "handler accept",
     "handler approve",
 )
@@ -140,7 +139,8 @@ def _iter_missing_flags(invocation: Invocation, words: Words) -> Iterator[str]:
     if name.startswith(NAMESPACED) and not has_namespace_flag and not is_default_namespace:
         yield from ("-n", invocation.namespace)
     yield from iter_connection_flags(invocation)
-    if name in NEEDS_CONFIRMATION and not can_prompt():
+    erases = words[:1] == ("erase",) and "--cancel" not in words
+    if (erases or name in NEEDS_CONFIRMATION) and not can_prompt():
         yield "--yes"
 
 

@@ -47,6 +47,8 @@ LAST_ANSWER_S = 0.25
 """The time that the last request leaves for its answer, so that a timeout can say what the erasure waits for."""
 CHECKED_ROOTS_MAX = 1_024
 TOO_OLD = "erase needs version 0.8 on every node; upgrade the cluster"
+UNANSWERED = "unanswered"
+"""The key in the metadata of `NotErased` that says why the last request for the state has failed."""
 ITS_TURN = "its turn, or for its deletion to finish"
 
 
@@ -64,6 +66,10 @@ class Deadline:
     @property
     def left_s(self) -> float:
         return max(0.0, (self.until_ns - self.world.boottime_ns()) / NS_PER_S)
+
+
+def _run_here(work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    return work
 
 
 class Erasing:
@@ -86,7 +92,7 @@ class Erasing:
         erasure = await self._locate_and_mark(thing, reason, deadline, connection.run)
         if (run_cleanups := connection.observer.run_cleanups) is not None:
             await asyncio.to_thread(run_cleanups, asyncio.get_running_loop())
-        return await connection.run(self.wait(erasure, deadline))
+        return await connection.run(self.wait(erasure, deadline, asks_once=run_cleanups is not None))
 
     def erase_blocking(self, thing: object, reason: str, timeout: Duration | None) -> Erasure:
         """Do what `Truck.erase` describes, on the calling thread."""
@@ -99,36 +105,40 @@ class Erasing:
         erasure = run_without_loop(self._locate_and_mark(thing, reason, deadline, block_for))
         if (run_cleanups := connection.observer.run_cleanups) is not None:
             run_cleanups(None)
-        return connection.run_blocking(self.wait(erasure, deadline))
+        return connection.run_blocking(self.wait(erasure, deadline, asks_once=run_cleanups is not None))
 
     async def _locate_and_mark(self, given: object, reason: object, deadline: Deadline, run: Run) -> Erasure:
         if not isinstance(reason, str) or not reason.strip():
             raise invalid("reason", f"is {reason!r}; say why the thing is erased, for the history")
         thing = await self.locate(given, deadline, run)
-        root = (thing.place.root, thing.place.root_id)
-        if thing.place.root_id and root not in self._checked_roots:
-            planned = await run(self.mark(thing, reason, deadline, dry_run=True))
-            if require_nodes_root(thing.place, planned) and len(self._checked_roots) < CHECKED_ROOTS_MAX:
-                self._checked_roots.add(root)
+        await self.check_root(thing, reason, deadline, run)
         erasure: Erasure = await run(self.mark(thing, reason, deadline))
         return erasure
 
     # -- Its steps -----------------------------------------------------------------------------------------------------
 
-    async def locate(self, given: object, deadline: Deadline, run: Run | None = None) -> Thing:
+    async def locate(self, given: object, deadline: Deadline, run: Run = _run_here) -> Thing:
         """Return what the caller may mean by `given`. This reads the disk, so call it on the program's thread."""
 
         async def find_owner(place: Place) -> FindOwnerResponse:
             asking = self._caller.read(
                 lambda stubs: stubs.temporary.FindOwner, deadline.left_s, FindOwnerRequest, place=place
             )
-            found: FindOwnerResponse = (await (run(asking) if run else asking)).message
+            found: FindOwnerResponse = (await run(asking)).message
             return found
 
         thing = parse_thing(given)
         if thing.HasField("place"):
             thing.place.CopyFrom(await places.rebase_on_outermost_root(thing.place, find_owner))
         return thing
+
+    async def check_root(self, thing: Thing, reason: str, deadline: Deadline, run: Run = _run_here) -> None:
+        """Raise `InvalidArgument` if the thing is in a copy of a root. This reads the disk, like `locate`."""
+        root = (thing.place.root, thing.place.root_id)
+        if thing.place.root_id and root not in self._checked_roots:
+            planned = await run(self.mark(thing, reason, deadline, dry_run=True))
+            if require_nodes_root(thing.place, planned) and len(self._checked_roots) < CHECKED_ROOTS_MAX:
+                self._checked_roots.add(root)
 
     async def mark(
         self, thing: Thing, reason: str, deadline: Deadline, *, dry_run: bool = False, request_id: str = ""
@@ -160,14 +170,15 @@ class Erasing:
             raise FeatureNotBuilt(TOO_OLD) from error
         return record_from_message(Erasure, reply.message.erasure)
 
-    async def wait(self, erasure: Erasure, deadline: Deadline) -> Erasure:
-        """Return the erasure once the thing is erased. Otherwise raise what `Truck.erase` lists."""
-        connection = self._caller.connection
-        is_time_frozen = connection.observer.run_cleanups is not None  # A test's cluster has done all that it can.
+    async def wait(self, erasure: Erasure, deadline: Deadline, *, asks_once: bool = False) -> Erasure:
+        """Return the erasure once the thing is erased. Otherwise raise what `Truck.erase` lists.
+
+        With `asks_once`, the first answer counts.
+        """
         backoff = CallBackoff(self._caller.world.random)
         failure: GarbageTruckError | None = None
         while erasure.state is ErasureState.WAITING and deadline.left_s >= LAST_ATTEMPT_S_MIN:
-            wait_s = 0.0 if is_time_frozen else min(POLL_S_MAX, max(0.0, deadline.left_s - LAST_ANSWER_S))
+            wait_s = 0.0 if asks_once else min(POLL_S_MAX, max(0.0, deadline.left_s - LAST_ANSWER_S))
             try:
                 erasure = await self._poll(erasure, wait_s, min(wait_s + ANSWER_S_MAX, deadline.left_s))
             except NotFound as error:
@@ -177,7 +188,7 @@ class Erasing:
                 await asyncio.sleep(min(backoff.next_delay_s(error.retry_after_s), deadline.left_s))
                 continue
             failure = None
-            if is_time_frozen:
+            if asks_once:
                 break
             if erasure.state is ErasureState.WAITING:
                 await asyncio.sleep(min(RETRY_DELAY_S_MIN, deadline.left_s))  # A node may answer at once.
@@ -228,7 +239,7 @@ def require_erased(erasure: Erasure, failure: GarbageTruckError | None = None) -
                 f" That may be out of date, because the last request failed: {failure.message}." if failure else ""
             )
             message = f"{name} is not erased yet, but its erasure stands. {waits}.{silence} To wait longer, call again"
-            raise NotErased(message, erasure=erasure, metadata={"unanswered": failure.message} if failure else {})
+            raise NotErased(message, erasure=erasure, metadata={UNANSWERED: failure.message} if failure else {})
         case _:
             raise OutcomeUnknown(f"the erasure of {name} has a state that this client does not know; upgrade it")
 

@@ -39,7 +39,10 @@ def parse_thing(thing: object) -> Thing:
         raise invalid("thing", f"is {thing!r}; give a path, a URL, or the name of a resource")
     if has_ticket(thing):
         raise invalid("thing", "is a ticket; give the path or URL of its file")
-    return _build_thing(text=thing, place=_find_place_of_text(thing))
+    parsed = _build_thing(text=thing)
+    if place := _find_place_of_text(thing):
+        parsed.place.CopyFrom(place)
+    return parsed
 
 
 def _parse_path_or_url(given: object) -> Thing:

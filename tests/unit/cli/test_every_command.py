@@ -13,6 +13,7 @@ from tests.unit.cli.commands import COMMANDS
 
 SHARED = {f"--{each}".replace("_", "-") for each in COMMON}
 MUTATIONS = {
+    "erase",
     "cleanup now",
     "namespace delete",
     "namespace limits",
@@ -51,6 +52,7 @@ LISTS = {
     "snapshot list",
 }
 DANGEROUS = {
+    "erase",
     "namespace limits",
     "cleanup now",
     "namespace delete",
@@ -123,7 +125,7 @@ def test_help_lists_every_command_in_one_group() -> None:
 
 
 def test_mistyped_command_gets_a_suggestion() -> None:
-    assert "Did you mean 'lease'?" in CliRunner().invoke(app, ["leese"]).stderr
+    assert "Did you mean 'lease'" in CliRunner().invoke(app, ["leese"]).stderr
     assert "Did you mean 'acquire'?" in CliRunner().invoke(app, ["lease", "aquire"]).stderr
 
 

@@ -1,0 +1,1 @@
+"""The parts of `garbagetruck erase`: `steps` makes the calls, `items` records results, and `report` prints them."""

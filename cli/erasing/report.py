@@ -1,0 +1,183 @@
+"""Prints what `garbagetruck erase` would do or has done: sentences for people, or an object for scripts."""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from garbagetruck.base.commands import flag_words
+from garbagetruck.base.plurals import counted
+from garbagetruck.base.printing import printable
+from garbagetruck.base.tickets import with_tickets_hidden
+from garbagetruck.cli.arguments.flags import Invocation, Output
+from garbagetruck.cli.erasing.items import Item
+from garbagetruck.cli.output import shapes
+from garbagetruck.cli.output.advice import add_full_commands, format_command, format_inline_command
+from garbagetruck.cli.output.errors import describe_error
+from garbagetruck.cli.output.render import print_data, print_note, print_record, print_rows
+from garbagetruck.client import Erasure, ErasureState, ErasureTarget, errors
+from garbagetruck.client.erasing.calls import UNANSWERED
+
+NO_ERASURE: shapes.Fields = {
+    "id": None,
+    "resource": None,
+    "targets": [],
+    "actor": None,
+    "reason": None,
+    "obstacles": [],
+    "has_begun": False,
+}
+"""The JSON of a thing about which the cluster has only sent an error."""
+ERASURE_SHAPE = shapes.Shape(null_if_empty="id actor reason")
+
+
+def print_report(invocation: Invocation, items: Sequence[Item], *, dry_run: bool, cancels: bool) -> None:
+    """Print each thing's result. With any output format, problems are also told on stderr."""
+    if invocation.output.is_structured:
+        fields = {"erasures": [_to_json(invocation, each) for each in items], "dry_run": dry_run}
+        print_record(invocation.output, fields, (), "")
+    elif invocation.output is Output.NAME:
+        rows = [_to_json(invocation, each) for each in items if each.error is None]
+        print_rows(invocation.output, rows, (), "resource")
+    for each in items:
+        if each.error is not None:
+            print_note(*describe_problem(invocation, each, cancels=cancels, dry_run=dry_run))
+        elif invocation.output in {Output.TABLE, Output.WIDE}:
+            lines = _describe_success(invocation, each, dry_run=dry_run, cancels=cancels)
+            print_data("\n".join(map(printable, lines)))
+    if len(items) > 1:
+        states = Counter(each.state.replace("_", " ") for each in items)
+        print_note(f"{counted(len(items), 'thing')}: {', '.join(f'{n:,} {state}' for state, n in states.items())}.")
+
+
+def _to_json(invocation: Invocation, item: Item) -> shapes.Fields:
+    erasure = shapes.to_json(item.erasure, ERASURE_SHAPE) if item.erasure else NO_ERASURE
+    error = item.error and {"reason": item.error.reason or None, "message": item.error.message}
+    named = {"thing": with_tickets_hidden(printable(item.given) if item.thing is None else item.given)}
+    return {**named, "namespace": invocation.namespace, **erasure, "state": item.state, "error": error}
+
+
+# -- Things that went well ---------------------------------------------------------------------------------------------
+
+
+def _describe_success(invocation: Invocation, item: Item, *, dry_run: bool, cancels: bool) -> Iterator[str]:
+    if item.erasure is None:
+        yield f"{item.given}: it is not known what has become of it."
+    elif cancels:
+        yield f"{item.given}: its erasure {'would be' if dry_run else 'is'} cancelled."
+    elif dry_run:
+        yield from describe_plan(invocation, item)
+    else:
+        others = [name for name in map(_name_target, item.erasure.targets) if name != item.given]
+        yield f"{item.given} is erased" + (f": {', '.join(others)}" if others else ".")
+
+
+def describe_plan(invocation: Invocation, item: Item) -> Iterator[str]:
+    """Yield the lines that say what the erasure of a thing would delete, and what it would wait for."""
+    planned = item.erasure
+    assert planned is not None, "the thing has been planned"
+    if planned.state is ErasureState.ERASED:
+        yield f"{item.given} is erased already."
+        return
+    if planned.state is ErasureState.WAITING:
+        yield f"{item.given} is being erased already, for {planned.actor} ({planned.reason}):"
+    else:
+        yield f"{item.given} would be erased:"
+    for each in planned.targets:
+        facts = ", ".join(_list_facts(each))
+        yield f"  {_name_target(each)}" + (f" ({facts})" if facts else "")
+    if planned.obstacles:
+        yield "  It would wait for:"
+        yield from (f"  {line}" for line in _describe_obstacles(invocation, planned))
+
+
+def _name_target(target: ErasureTarget) -> str:
+    return target.location or target.target
+
+
+def _list_facts(target: ErasureTarget) -> Iterator[str]:
+    if target.is_kept:
+        yield "kept"
+    if target.exists is False:
+        yield "deleted already"
+    if target.trash_copies:
+        yield f"{target.trash_copies:,} {'copy' if target.trash_copies == 1 else 'copies'} in the trash"
+    if target.versions:
+        yield f"{counted(target.versions, 'older version')}"
+    if target.exists is None:
+        yield "its store was not asked"
+    elif target.is_partial:
+        yield "there may be more copies"
+
+
+def _describe_obstacles(invocation: Invocation, erasure: Erasure) -> Iterator[str]:
+    there = replace(invocation, resource=erasure.resource)
+    for each in erasure.obstacles:
+        yield f"  {each.kind}: {add_full_commands(there, each.description, each.advice)}"
+
+
+# -- Problems ----------------------------------------------------------------------------------------------------------
+
+
+def describe_problem(invocation: Invocation, item: Item, *, cancels: bool = False, dry_run: bool = False) -> list[str]:
+    """Return the lines that say why the command has not done to this thing what it was asked to."""
+    error = item.error
+    assert error is not None, "the thing has a problem"
+    if isinstance(error, errors.NotErased) and error.erasure is not None:
+        if cancels:
+            return [_describe_late_cancellation(invocation, item, error.erasure, dry_run=dry_run)]
+        if item.is_waiting:
+            return list(_describe_waiting(invocation, item, error.erasure, error.metadata.get(UNANSWERED, "")))
+    if isinstance(error, errors.OutcomeUnknown):
+        return [f"Error: {item.given}: {error.message}. Repeating the command is harmless."]
+    if item.is_listed and isinstance(error, errors.ResourceNotFound | errors.ResourceChanged):
+        explain = format_inline_command(invocation, "resource explain", item.given)
+        return [f"Error: {item.given} has changed since it was listed, and is left as it is; see {explain}"]
+    if isinstance(error, errors.ResourceNotFound):
+        lines = [f"{error.message} [{error.reason}]"]
+    else:
+        described = describe_error(error, replace(invocation, resource=item.given), "")
+        lines = [each.removeprefix("Error: ").removeprefix("thing: ") for each in described]
+    subject = "" if item.given in lines[0] else f"{item.given}: "
+    return [f"Error: {subject}{lines[0]}", *lines[1:]]
+
+
+def _describe_waiting(invocation: Invocation, item: Item, erasure: Erasure, failure: str) -> Iterator[str]:
+    if erasure.obstacles:
+        yield f"{item.given} is not erased yet. It waits for:"
+        yield from _describe_obstacles(invocation, erasure)
+    else:
+        yield f"{item.given} is not erased yet. It waits for its turn, or for its deletion to finish."
+    if failure:
+        yield f"  That may be out of date, because the last request failed: {failure}"
+
+
+def _describe_late_cancellation(invocation: Invocation, item: Item, erasure: Erasure, *, dry_run: bool) -> str:
+    explain = format_inline_command(invocation, "resource explain", erasure.resource)
+    return (
+        f"Error: {item.given}: its erasure {'would be' if dry_run else 'is'} cancelled, but the deletion had begun, so"
+        f" a part of it may be gone. What is left stays as a dead letter; see {explain}"
+    )
+
+
+# -- Advice ------------------------------------------------------------------------------------------------------------
+
+
+def print_how_to_go_on(invocation: Invocation, items: Sequence[Item], prefix: str, reason: str) -> None:
+    """If some things wait, say that their erasures stand, and how to wait again or cancel them."""
+    waiting = [each for each in items if each.is_waiting]
+    if not waiting:
+        return
+    things = [each.given for each in waiting if not each.is_listed]
+    selection = flag_words("--prefix", prefix) if len(things) < len(waiting) else ()
+    again = format_command(invocation, "erase", *things, flags=(*selection, *flag_words("--reason", reason)))
+    cancel = format_command(invocation, "erase --cancel", *things, flags=selection)
+    stands = "The erasure stands, and goes on" if len(waiting) == 1 else "These erasures stand, and go on"
+    print_note(f"{stands} without this command.", f"  To wait again: {again}", f"  To cancel:     {cancel}")
+
+
+def print_limits_of_prefix(invocation: Invocation, prefix: str) -> None:
+    done = format_inline_command(invocation, "cleanup list --state done", flags=flag_words("--prefix", prefix))
+    print_note(
+        "--prefix covers only tracked resources. Kept files have to be named, and so do files that were deleted"
+        f" earlier and may have copies in a trash or a bucket; {done} lists the recent ones."
+    )
