@@ -121,6 +121,10 @@ class Presence(Enum):
     UNKNOWN = auto()
 
 
+class StoreUnavailable(Exception):
+    """A handler cannot say what its store has. The message says why."""
+
+
 class CleanupResolver(Protocol):
     """The API's view of the registered handlers."""
 
@@ -196,7 +200,7 @@ class CleanupResolver(Protocol):
     async def find_traces(self, handler: str, parameters: Mapping[str, str], namespace: str) -> Traces | None:
         """Return what the handler's store and trash have of the target, or None if the handler cannot search them.
 
-        Raises `ObservationError` if the handler is disabled, or its store does not answer. The caller sets a timeout.
+        Raises `StoreUnavailable` if the handler is disabled, or its store does not answer. The caller sets a timeout.
         """
         del handler, parameters, namespace
         return None

@@ -18,12 +18,14 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 from google.rpc.error_details_pb2 import ErrorInfo
 
+from garbagetruck.base.printing import without_tickets
 from garbagetruck.cluster.access.grants import ADMIN, OPERATE
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import is_repeated
 from garbagetruck.cluster.api.rights import Right
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.v1.erasure_pb2 import Thing
 from garbagetruck.v1.lease_pb2 import AcquireRequest, BatchAcquireRequest
 
 CANCELLED = object()
@@ -34,6 +36,7 @@ CHARACTERS_MAX = 512
 """The most characters of a string that are logged."""
 LEFT_OUT = re.compile(r"request_id|ticket|secret|token|labels|parameters|cleanups")
 """Matches the names of the request fields that are never logged."""
+THING_TEXT = f"{Thing.DESCRIPTOR.full_name}.text"
 DENIED = ("PERMISSION_DENIED", "UNAUTHENTICATED")
 UNKNOWN = ("OUTCOME_UNKNOWN", "INTERNAL")
 
@@ -123,6 +126,8 @@ def _loggable_value(field: FieldDescriptor, value: Any, machine: Machine) -> obj
     if field.name.startswith(("lease_id", "session_id")):
         known = machine.lease(value, 0) or machine.session(value, 0)
         return {name: getattr(known, name) for name in ("holder", "resource") if hasattr(known, name)}
+    if field.full_name == THING_TEXT:  # Somebody may try to erase a file by its ticket.
+        return without_tickets(value)[:CHARACTERS_MAX]
     if isinstance(value, Message):
         return _loggable_fields(value, machine)
     if field.enum_type is not None and value in field.enum_type.values_by_number:

@@ -49,6 +49,7 @@ from garbagetruck.cluster.api import (
     worker,
 )
 from garbagetruck.cluster.api.call import Backend, Call
+from garbagetruck.cluster.api.erasing import service as erasing
 from garbagetruck.cluster.api.parsing import build_parser
 from garbagetruck.cluster.api.poller import CROWD_MIN, Poller
 from garbagetruck.cluster.api.rights import Right, Rights, Scope
@@ -124,6 +125,9 @@ METHODS: Mapping[str, Row] = {
     "CleanupService.ListHandlers": (worker.list_handlers, ANY_GRANT),
     "CleanupService.AcceptStores": (acceptance.accept_stores, ADMINISTERS_CLUSTER),
     "CleanupService.Approve": (approvals.approve, ADMINISTERS_CLUSTER),
+    "ErasureService.Erase": (erasing.erase, OPERATES),
+    "ErasureService.GetErasure": (erasing.get_erasure, Right((OPERATE,), Scope.PART, waits=True, reads=True)),
+    "ErasureService.CancelErasure": (erasing.cancel_erasure, OPERATES),
     "WorkerService.Poll": (worker.poll, Right((WORK,), Scope.ANYWHERE, waits=True)),
     "WorkerService.Begin": (worker.begin, WORKS),
     "WorkerService.Answer": (worker.answer, WORKS),

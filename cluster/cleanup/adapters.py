@@ -43,7 +43,7 @@ from garbagetruck.cluster.config.checks import Problem
 from garbagetruck.cluster.config.executor import CALLED_WITHIN_MS
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
-from garbagetruck.cluster.gateway import CleanupResolver, Presence
+from garbagetruck.cluster.gateway import CleanupResolver, Presence, StoreUnavailable
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
 from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.file import Markers
@@ -192,11 +192,11 @@ class RegistryResolver(CleanupResolver):
         if not isinstance(wrapper, Retirable) or not isinstance(wrapper.inner, TraceFinder):
             return None
         if reason := self._registry.disabled.get(handler):
-            raise ObservationError(f"the handler {handler!r} is disabled on this node: {reason}")
+            raise StoreUnavailable(f"the handler {handler!r} is disabled on this node: {reason}")
         try:
             return await wrapper.find_traces(parameters, namespace)
-        except (InvalidParametersError, WrongStore) as error:  # The store has changed since the target was derived.
-            raise ObservationError(str(error)) from error
+        except (ObservationError, InvalidParametersError, WrongStore) as error:
+            raise StoreUnavailable(str(error)) from error
 
 
 def collect_disk_usage(registry: HandlerRegistry) -> tuple[Space, ...]:

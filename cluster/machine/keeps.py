@@ -516,11 +516,21 @@ def check_erasure(
             return build_other_namespace_refusal(each.target)
         if any(_has_other_readers(state, fingerprint, own_reading) for fingerprint in fingerprints):
             return _build_readers_refusal(each.target, "erase", "thing")
+        if of_any_name and (folder := _find_folder_with_readers(state, each.target, own_reading)):
+            return _build_readers_refusal(folder, "erase", "thing")
         if is_kept(state, each.target) and _has_several_names(state, key[0], fingerprints, own_name, of_any_name):
             why = f"{each.target!r}, or something within it, is kept under another name, whose user may still need it"
             remedy = "if nobody does, first end all of its keeps with a lease that has `--unkeep-all`"
             return Refused(Reason.KEPT_BY_OTHERS, f"{why}; {remedy}", "thing", metadata=(("target", each.target),))
     return None
+
+
+def _find_folder_with_readers(state: State, target: str, own_reading: Reading | None) -> str:
+    """Return a kept folder around the target that the holders of another resource are reading, or ""."""
+    for folder in parent_paths(target):
+        if _has_other_readers(state, _target_fingerprints(state, folder).itself, own_reading):
+            return folder
+    return ""
 
 
 def _has_several_names(state: State, namespace: str, target: Target, own_name: bytes, of_any_name: bool) -> bool:
@@ -551,6 +561,23 @@ def is_any_kept_under_name(state: State, key: ResourceKey, fingerprints: Contain
     return any(
         each in fingerprints for each in state.keeps.fingerprints_kept_under_name(_name_fingerprint(state, *key))
     )
+
+
+def find_keep_of_target_ms(state: State, namespace: str, target: str) -> int | None:
+    """Return when the namespace last kept exactly this target, or None if it has no such keep."""
+    if not state.keeps.rows or not _are_keeps_remembered(state):
+        return None
+    found = state.keeps.find_within(namespace, _target_fingerprints(state, target).itself, NOTHING)
+    return max((each.kept_s * 1_000 for each in found), default=None)
+
+
+def select_targets_of_name(state: State, key: ResourceKey, guesses: Iterable[str]) -> list[str]:
+    """Return the guessed targets that are kept under this name, or [] unless all of its targets are among them."""
+    name = _name_fingerprint(state, *key)
+    found = (each for block in state.keeps.blocks_containing(name) for each in unpack_keeps(block))
+    kept = {each.target for each in found if each.name == name} - {NOTHING}
+    selected = [each for each in dict.fromkeys(guesses) if _target_fingerprints(state, each).itself in kept]
+    return selected if len(selected) == len(kept) else []
 
 
 def remove_some_for_erasure(state: State, resource: Resource) -> bool:

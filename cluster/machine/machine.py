@@ -8,7 +8,7 @@ Invariants:
 The machine does not depend on Raft, networks, disks or wall clocks.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, get_args
 
 import msgspec
@@ -32,6 +32,7 @@ from garbagetruck.cluster.machine import (
     membership,
     migrations,
     namespaces,
+    obstacles,
     operations,
     places,
     requests,
@@ -148,6 +149,27 @@ class Machine(Queries, ErasureQueries):
     def find_name_of_keep(self, namespace: str, target: str) -> str:
         """Return the name under which this target was kept, or "" if it is unknown. This scans the recent events."""
         return keeps.find_name_of_keep(self._state, namespace, target)
+
+    def explain_obstacles(self, resource: Resource) -> list[obstacles.Obstacle]:
+        """Return the obstacles that `build_story` has, without its scans."""
+        state = self._state
+        return list(obstacles.explain_obstacles(state, resource, sweep_behind=sweep.blocks_all_claims(state)))
+
+    def has_keeps_at(self, target: str) -> bool:
+        """Return True if the target, or something within it, is kept, even if an erasure is about to end that."""
+        return keeps.is_kept(self._state, target) or keeps.contains_kept(self._state, target)
+
+    def find_keep_of_target_ms(self, namespace: str, target: str) -> int | None:
+        """Return when the namespace last kept exactly this target, in whole seconds, or None."""
+        return keeps.find_keep_of_target_ms(self._state, namespace, target)
+
+    def find_keep_of_name_ms(self, namespace: str, name: str) -> int | None:
+        """Return when a resource of this name was first kept, in whole seconds, or None."""
+        return keeps.oldest_keep_of_name_ms(self._state, namespace, name)
+
+    def select_targets_of_kept_name(self, namespace: str, name: str, guesses: Iterable[str]) -> list[str]:
+        """Return the guessed targets that are kept under this name, or [] unless all of its targets are among them."""
+        return keeps.select_targets_of_name(self._state, (namespace, name), guesses)
 
     def deletions_of_target(self, namespace: str, target: str) -> list[Tombstone]:
         """Return the namespace's finished cleanups of this target or of a folder above it, the latest first.

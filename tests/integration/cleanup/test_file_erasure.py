@@ -17,6 +17,7 @@ from garbagetruck.base.traces import Traces
 from garbagetruck.cli.app import app
 from garbagetruck.cluster.cleanup.adapters import RegistryResolver
 from garbagetruck.cluster.cleanup.registry import build_registry
+from garbagetruck.cluster.gateway import StoreUnavailable
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import copies, erasure, make_file_handler_factory, trash, trash_index
 from garbagetruck.cluster.handlers.file.entries import open_root_trash
@@ -137,7 +138,7 @@ async def test_the_api_reaches_traces_through_the_registry(root):
         assert await resolver.find_traces("jobs", {"path": "42"}, "default") is None
         assert await resolver.find_traces("unknown", {"path": "42"}, "default") is None
         root.rename(root.with_name("moved"))
-        with pytest.raises(ObservationError):
+        with pytest.raises(StoreUnavailable):
             await resolver.find_traces("files", {"path": "42"}, "default")
     finally:
         await registry.stop()

@@ -1,0 +1,64 @@
+"""What `Erase` finds at a URL in a real bucket, where an object and a prefix have the same target."""
+
+import pytest
+
+from garbagetruck.cluster.handlers.settings import HandlerSettings
+from tests.integration.cleanup.stores import CREDENTIALS, bucket_of
+from tests.support.history import Recorded, row
+from tests.unit.api.erasing.site import WAITING, list_locations, served
+
+
+def blob(**parameters):
+    return {"handler": "blobs", "parameters": parameters}
+
+
+@pytest.fixture
+async def site(minio_server, tmp_path):
+    async with bucket_of(minio_server, versioned=True) as bucket:
+        options = {"buckets": {bucket.name: ["tmp/"]}, "credentials": CREDENTIALS, "endpoint_url": bucket.url}
+        handler = HandlerSettings(name="blobs", kind="s3", options={**options, "fence": "version"})
+        async with served(tmp_path / "root", handler) as built:
+            built.bucket, built.url = bucket, f"s3://{bucket.name}/tmp"
+            yield built
+
+
+async def test_object_is_found_by_its_old_versions(site):
+    await site.bucket.write("tmp/a b")
+    await site.bucket.client.delete_object(Bucket=site.bucket.name, Key="tmp/a b")
+    (target,) = (await site.erase(f"{site.url}/a b", dry_run=True)).targets
+    assert (target.location, target.exists, target.versions) == (f"{site.url}/a b", False, 2)
+    assert (await site.erase(f"{site.url}/a b")).state == WAITING
+    assert (await site.refuse(f"{site.url}/a")).startswith("RESOURCE_NOT_FOUND")
+
+
+async def test_untracked_prefix_and_root_are_refused(site):
+    await site.bucket.write("tmp/job/1")
+    for slash in "", "/":
+        assert "a prefix that has no resource" in await site.refuse(f"{site.url}/job{slash}")
+        assert (await site.refuse(f"{site.url}{slash}")).startswith("INVALID_ARGUMENT")
+
+
+async def test_i20_kept_prefix_is_never_taken_for_an_absent_object(site):
+    await site.bucket.write("tmp/job/1")
+    await site.keep("job", blob(prefix="tmp/job/"))
+    target = (await site.erase(f"{site.url}/job/", dry_run=True)).targets[0].target
+    await Recorded(site.api).add(row("job", handler="blobs", target=target, outcome="kept"))
+    for thing in "job", f"{site.url}/job", f"{site.url}/job/":
+        assert list_locations(await site.erase(thing)) == [f"{site.url}/job/"]
+        await site.cancel(thing)
+
+
+@pytest.mark.parametrize("standing", ["lease", "keep"])
+async def test_i20_object_is_never_taken_for_an_empty_prefix(site, standing):
+    await site.bucket.write("tmp/a")
+    await getattr(site, standing)("a", blob(key="tmp/a"))
+    assert "leave out the slash" in await site.refuse(f"{site.url}/a/")
+
+
+async def test_cleaned_prefix_loses_its_old_versions(site):
+    await site.bucket.write("tmp/job/1")
+    await site.bucket.client.delete_object(Bucket=site.bucket.name, Key="tmp/job/1")
+    assert "a prefix that has no resource" in await site.refuse(f"{site.url}/job/")
+    await site.clean("job", blob(prefix="tmp/job/"))
+    for thing in "job", f"{site.url}/job/":
+        assert list_locations(await site.erase(thing, dry_run=True)) == [f"{site.url}/job/"]
