@@ -8,6 +8,7 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.targets import is_from_current_folder, is_location
+from garbagetruck.base.waits import ERASING
 from garbagetruck.cluster.access.grants import OPERATE, READ
 from garbagetruck.cluster.api import errors, owners, pages, place_holds, rows, translate
 from garbagetruck.cluster.api.call import Call, require
@@ -26,6 +27,10 @@ LISTED_STATES = frozenset(ResourceState) - {ResourceState.CLEANED}
 """The states that ListResources can filter by. Cleaned resources can only be looked up by name."""
 WAITING_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE})
 """The states of a resource in which a missing handler or worker is reported as a reason why it is not cleaned."""
+KEEP_BEING_ERASED = (
+    "something that was kept under this name is being erased by its path; explain that path, or list the resources"
+    f" with `resource list --state {ERASING}`"
+)
 
 
 async def get_resource(call: Call, request: resource_pb2.GetResourceRequest) -> resource_pb2.GetResourceResponse:
@@ -168,6 +173,10 @@ async def explain(call: Call, request: resource_pb2.ExplainRequest) -> resource_
         if story is None:
             raise _nothing_known_error(call, name, found)
         response = _explain_story(call, request, view, missing_handlers, story)
+        if not isinstance(story.record, Resource) and view.machine.is_keep_being_erased(call.namespace, name):
+            response.summary = KEEP_BEING_ERASED
+            response.ClearField("kept")  # A client would advise taking the keep back, which is refused.
+            response.ClearField("kept_wall_ms")
         if found is not None and is_location(name):
             _add_meaning_as_path(response, call, name, found)
     if subjects:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from garbagetruck.cluster.machine import erasure_marks, erasures, requests
+from garbagetruck.cluster.machine import erasure_marks, erasures, keeps, requests
 from garbagetruck.cluster.machine.erasure_tables import EndedErasure, Erasure
 from garbagetruck.cluster.machine.model import Resource
 from garbagetruck.cluster.machine.obstacles import Obstacle
@@ -38,6 +38,11 @@ class ErasureQueries:
         """Return True if this lease is active, but an erasure of its resource does not wait for it."""
         lease = self._state.leases.get(lease_id) if self._state.erasures.rows else None
         return lease is not None and erasure_marks.is_set_aside(self._state, lease)
+
+    def is_keep_being_erased(self, namespace: str, name: str) -> bool:
+        """Return True if an erasure, of whatever resource, will delete something that was kept under this name."""
+        fingerprints = self._state.erasures.kept_fingerprints
+        return bool(fingerprints) and keeps.is_any_kept_under_name(self._state, (namespace, name), fingerprints)
 
     def check_erasure(self, operation: EraseResource) -> Refused | None:
         """Return the refusal that this valid operation would get now, or None."""

@@ -322,7 +322,10 @@ async def plan_remove_hold(visit: Visit) -> Plan:
         effects.append(
             f"As soon as its grace is over, which may be now, its cleanup deletes {_format_remaining_targets(found)}."
         )
-        effects.append("Targets that were kept are not deleted.")
+        if found.erasure:
+            effects.append(f"It is {found.erasure}, so there is no grace, and what was kept is deleted too.")
+        else:
+            effects.append("Targets that were kept are not deleted.")
         effects += _describe_questions([found])
     elif found.only_protects and not (others or found.lease_count):
         effects.append(f"If its last row has gone, {found.target} is deleted once the undo window is over.")

@@ -1,5 +1,7 @@
 """What the commands, the console, the metrics and the log tell operators of an erasure."""
 
+from functools import partial
+
 import pytest
 from structlog.testing import capture_logs
 
@@ -101,6 +103,17 @@ async def test_i20_kept_thing_is_not_called_permanent_under_a_mark_or_after_it(s
     assert await summary(site) == "erased 0s ago, because ann asked for its erasure (request <7>): deleted file:/a"
     await site.lease("a", release=True)
     assert "eras" not in await summary(site)
+
+
+async def test_kept_file_that_is_erased_by_its_path_is_found_by_name_and_by_path(site):
+    lease = await site.lease("a", "srv/photo")
+    cleanups = site.resource("a").cleanups
+    await Caller(site.api.channel)("Release", lease_id=lease.id, keep_resource=True)
+    by_path = partial(EraseResource, is_by_path=True)
+    decide(site, by_path, "another name", 0, cleanups)
+    said = await output_of(site.api, "resource explain a")
+    assert ("is being erased" in said, "--unkeep" in said) == (True, False)
+    assert MARK in await output_of(site.api, "resource explain /srv/photo")
 
 
 async def test_nothing_is_advised_that_does_not_work(site):
