@@ -715,16 +715,15 @@ class Removal:
         """Return True if an earlier attempt moved the target to the trash.
 
         If the target is in the trash, also prepare this attempt to report or to erase the trash entry. Raises `Keep` if
-        the target has since been restored from the trash.
+        the target has since been restored from the trash. For a final call the result is always False, because it
+        spares no restored file, and erasure.py purges the trash afterwards.
 
         If the parent folder was opened from the cache, a result of True is not final, and the caller has to check
         again.
         """
-        if self.call.is_final:  # erasure.py purges the trash afterwards, and a restored file is not spared.
-            return False
         key = self.call.idempotency_key
         folders = batch.folders
-        if not batch.has_trash() or not has_note(folders.root(), key, self._owner):
+        if not batch.has_trash() or self.call.is_final or not has_note(folders.root(), key, self._owner):
             return False
         if not folders.fresh:
             # Return early, so that the caller reopens the parent folder and retries. The code below may move a wrongly

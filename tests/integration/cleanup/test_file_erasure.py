@@ -23,9 +23,8 @@ from garbagetruck.cluster.handlers.file import copies, erasure, make_file_handle
 from garbagetruck.cluster.handlers.file.entries import open_root_trash
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from tests.integration.cleanup import test_file_trash
 from tests.integration.cleanup.calls import DELETED, call_of, file_handler, wait_for_a_new_timestamp
-from tests.integration.cleanup.test_file_trash import NODE, STRANGER, as_user, crash_after
+from tests.integration.cleanup.processes import NODE, STRANGER, as_user, crash_after
 from tests.support.trash import in_trash, traces, trash_command, write
 from tests.support.users import needs_root
 
@@ -230,11 +229,9 @@ async def test_final_and_ordinary_calls_share_a_batch(root, leader):
     assert contents(root) == in_trash(root) == ["trashed"]
 
 
-async def test_i20_a_crash_at_any_step_is_finished_by_the_next_attempt(tmp_path, monkeypatch):
+async def test_i20_a_crash_at_any_step_is_finished_by_the_next_attempt(tmp_path):
     class Crash(Exception):
         """Unlike the end of a process, this passes through the event loop."""
-
-    monkeypatch.setattr(test_file_trash, "Crash", Crash)
 
     async def attempt(root, call):
         async with file_handler(root, trash="7d", directories=True) as handler:
@@ -247,7 +244,7 @@ async def test_i20_a_crash_at_any_step_is_finished_by_the_next_attempt(tmp_path,
             await throw(handler, root, "a", "b/c", "stays")
             write(root, "a/b")
             call = await call_for(handler, "a/b", is_final=True)
-            with crash_after(steps) as left:
+            with crash_after(steps, Crash) as left:
                 await handler.clean(call)
         assert (await attempt(root, replace(call, attempt=2))).verdict in (Verdict.DONE, Verdict.ALREADY_GONE)
         assert (contents(root), in_trash(root), len(traces(root))) == (["a/stays"], ["a"], 2)

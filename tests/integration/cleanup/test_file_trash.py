@@ -28,10 +28,10 @@ from garbagetruck.cluster.handlers.interface import CleanupResult, Keep, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.v1 import worker_pb2
 from tests.integration.cleanup.calls import DELETED, call_of, clean, descriptors_in, file_handler
+from tests.integration.cleanup.processes import NODE, STRANGER, Crash, as_user, crash_after
 from tests.support.trash import in_trash, throw_away, traces, trash_command, write
 
 DAY_MS = 86_400_000
-NODE, STRANGER = 61_001, 61_002
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as other users")
 
 
@@ -45,32 +45,6 @@ def root(tmp_path):
 async def leader(root):
     async with file_handler(root, trash="7d", directories=True, remove_empty_folders=True) as handler:
         yield handler
-
-
-class Crash(BaseException):
-    """The end of a process."""
-
-
-@contextlib.contextmanager
-def crash_after(steps):
-    """Allow so many changes to the file system. All later ones fail, also those that would tidy up."""
-    left = [steps]
-
-    def counted(function):
-        def call(*arguments, **named):
-            left[0] -= 1
-            if left[0] < 0:
-                raise Crash
-            return function(*arguments, **named)
-
-        return call
-
-    with pytest.MonkeyPatch.context() as patch, contextlib.suppress(Crash):
-        for name in ("mkdir", "rmdir", "symlink", "unlink", "fchmod"):
-            patch.setattr(os, name, counted(getattr(os, name)))
-        rename = counted(walk._renameat2())
-        patch.setattr(walk, "_renameat2", lambda: rename)
-        yield left
 
 
 def attempt_directly(root, call, *, trash_ms=7 * DAY_MS):
@@ -503,15 +477,6 @@ async def test_a_worker_answers_trashed_kept_and_erased(root, monkeypatch):
 
 
 # -- Users -------------------------------------------------------------------------------------------------------------
-
-
-@contextlib.contextmanager
-def as_user(user):
-    os.seteuid(user)
-    try:
-        yield
-    finally:
-        os.seteuid(0)
 
 
 @pytest.fixture
