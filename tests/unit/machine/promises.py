@@ -5,15 +5,17 @@ from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from garbagetruck.base.units import NS_PER_MS
+from garbagetruck.base.units import HOUR_MS, NS_PER_MS
 from garbagetruck.chaos.model import LeaseModel, Lifetime, Promise
 from garbagetruck.cluster.machine.endings import End, Ending
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import KEPT, LeaseState, ReportResult, ResourceState
 from garbagetruck.cluster.machine.operations import (
     AcquireLease,
+    CancelErasure,
     ClaimCleanup,
     CloseSession,
+    EraseResource,
     ForgetResource,
     KeepCleanup,
     KeepTarget,
@@ -37,6 +39,7 @@ from garbagetruck.cluster.machine.outcomes import (
     CleanupClaimed,
     CleanupReported,
     DroppedOrphaned,
+    ErasureChanged,
     LeaseGranted,
     LeasesReleased,
     LeasesRenewed,
@@ -97,6 +100,14 @@ class Promises:
     """Claim's token -> generation, unless its report said that nothing was touched."""
     has_ended_place: bool = False
     """The end of a place keeps resources that no operation names."""
+    erasures: dict[Key, int] = field(default_factory=dict)
+    """The id of each erasure that stands."""
+    erasure_ids: set[int] = field(default_factory=set)
+    """Those of all erasures so far."""
+    marked: set[int] = field(default_factory=set)
+    """The generations that have been marked for erasure. Their cleanups may run twice, or be taken away again."""
+    long_timers: set[str] = field(default_factory=set)
+    erased: int = 0
 
     def restored(self, clock_ms: int) -> None:
         """From now on: nothing is claimed before it was resumed, and what was promised has run once more after that."""
@@ -143,10 +154,27 @@ class Promises:
         match outcome:
             case DroppedOrphaned():
                 self._note_dropped(clock_ms, asked, outcome)
+            case ErasureChanged():
+                self._note_erasure(asked, outcome)
             case PlaceEnded():
                 self.has_ended_place |= outcome.kept > 0
             case Acknowledged() | ResourceChanged():
                 self._note_operator(clock_ms, asked, outcome)
+
+    def _note_erasure(self, asked: EraseResource | CancelErasure, outcome: ErasureChanged) -> None:
+        key = (asked.namespace, outcome.resource)
+        if isinstance(asked, EraseResource) and outcome.id not in self.erasure_ids:
+            self._rises(outcome.id)
+            self.erasure_ids.add(outcome.id)
+            self.erasures[key] = outcome.id
+            self.marked.add(asked.generation or outcome.id - 1)
+        elif isinstance(asked, CancelErasure) and self.erasures.get(key) == outcome.id:
+            del self.erasures[key]
+            self.settled.add(key)
+
+    def check_erasures(self, machine: Machine) -> None:
+        standing = {each.key: each.id for each in machine.list_erasures()}
+        assert standing == self.erasures, "I20: an erasure has ended without a cleanup or a cancellation"
 
     def _note_dropped(self, clock_ms: int, asked: OrphanDropped, outcome: DroppedOrphaned) -> None:
         key = (asked.namespace, asked.resource)
@@ -170,6 +198,8 @@ class Promises:
         self._rises(lease.fencing_token)
         self.drawn.update([lease.fencing_token] if asked.is_drawn else ())
         self.tickets.update([lease.id] if lease.kind == "ticket" else ())
+        self.long_timers.update([lease.id] if lease.kind == "timer" and lease.ttl_ms > HOUR_MS else ())
+        assert key not in self.erasures or asked.generation, "I20: leased although it is being erased"
         self._no_attempt_in_flight(clock_ms, key)
         self.generations[lease.id] = granted.generation
         if asked.cleanup is not None and granted.generation and not asked.only_protects:
@@ -195,6 +225,7 @@ class Promises:
     def _note_renewal(self, clock_ms: int, asked: RenewLeases, outcome: LeasesRenewed) -> None:
         for lease_id, left_ms in zip(asked.lease_ids, outcome.remaining_ms, strict=True):
             if left_ms > 0:  # not `extend`: the new TTL may be shorter
+                self.long_timers.difference_update([lease_id] if left_ms <= HOUR_MS else ())
                 self.model.by_lease[lease_id].lifetime.until_ns = (clock_ms + left_ms) * NS_PER_MS
                 if session_id := self.model.by_lease[lease_id].session_id:
                     self.told[session_id].extend(clock_ms * NS_PER_MS, left_ms)
@@ -214,6 +245,8 @@ class Promises:
         ended = [self.model.by_lease[each] for place, each in enumerate(asked.lease_ids) if place not in refused]
         if asked.keep_resource:
             for each in ended:
+                is_repeated = each.lease_id not in self.generations
+                assert is_repeated or tuple(each.key.split("/", 1)) not in self.erasures, "I20: kept while being erased"
                 self.kept[each.key] = max(each.token, self.kept.get(each.key, 0))
                 self.reopened.discard(self.generations.pop(each.lease_id, 0))  # a repeated keep changes nothing
         self._end(clock_ms, asked, ended)
@@ -242,6 +275,10 @@ class Promises:
             if outcome.state is ResourceState.CLEANED or key in self.finishing:
                 self.settled.add(key)
             self.finishing.discard(key)
+        if outcome.state is ResourceState.CLEANED and key in self.erasures:
+            assert asked.result in (ReportResult.DONE, ReportResult.ALREADY_GONE), "I20: ended without a deletion"
+            assert asked.token > self.erasures.pop(key), "I20: ended by an attempt from before the mark"
+            self.erased += 1
 
     def _note_early_success(self, machine: Machine, asked: ReportCleanup) -> None:
         """The embargo of a long claim counts from its success."""
@@ -255,10 +292,12 @@ class Promises:
         key = (asked.namespace, asked.resource)
         self._rises(claim.token)
         for each in self.model.find_protecting_leases("/".join(key), clock_ms * NS_PER_MS):
+            if self._is_set_aside(each, asked.generation):
+                continue
             assert each.lease_id in self.revoked, "I1: claimed while an acknowledged lease is unexpired"
             assert each.token < asked.generation, "I1: claimed while a revoked lease is unexpired"
         was_kept = self.kept.get("/".join(key), 0) >= asked.generation
-        assert not was_kept or asked.generation in self.reopened, "I14: claimed though it was kept"
+        assert not was_kept or asked.generation in self.reopened | self.marked, "I14: claimed though it was kept"
         held = [until_ms for each, until_ms in self.holds.items() if each[0] == key]
         assert clock_ms > max(held, default=-1), "I1: claimed though it is held"
         assert self.paused.isdisjoint(("", asked.namespace)), "I1: claimed during a pause"
@@ -270,6 +309,9 @@ class Promises:
         self.claimed_until_ms[key] = claim.deadline_ms
         if asked.embargo_ms is not None:
             self.embargoed_until_ms.setdefault(key, {})[claim.token] = claim.deadline_ms + asked.embargo_ms
+
+    def _is_set_aside(self, lease: Promise, generation: int) -> bool:
+        return generation in self.marked and lease.lease_id in self.tickets | self.long_timers
 
     def _note_operator(self, clock_ms: int, asked: Operation, outcome: Outcome) -> None:
         """An answer to a request id may be a repetition, so it promises nothing about the present."""
@@ -308,13 +350,18 @@ class Promises:
 
     def check_leases(self, machine: Machine) -> None:
         for each in self._relied_on(machine.clock_ms):
-            if each.lease_id not in self.revoked:
-                assert machine.lease(each.lease_id, machine.clock_ms).state is LeaseState.ACTIVE, "I7: ended too early"
+            if (
+                each.lease_id in self.revoked
+                or machine.lease(each.lease_id, machine.clock_ms).state is LeaseState.ACTIVE
+            ):
+                continue
+            assert self._is_set_aside(each, self.generations[each.lease_id]), "I7: ended too early"
+            each.release(machine.clock_ms * NS_PER_MS)
 
     def check_steps(self, machine: Machine, resources) -> None:
         """The cleanups before the current one are recorded as done, each once and in order, unless they are kept."""
         for each in resources:
-            if each.steps is not None and each.interrupted is None:
+            if each.steps is not None and each.interrupted is None and each.generation not in self.marked:
                 recorded = machine.deletions(bool, 0, 1_000).items
                 done = [row.cleanup for row in recorded if row.generation == each.generation]
                 ended = zip(each.cleanups, finished_step_outcomes(each), strict=False)

@@ -43,7 +43,7 @@ class Replicas:
     ended: Counter[int] = field(default_factory=Counter)
     """How many endings each generation has had."""
     asked_again: set[int] = field(default_factory=set)
-    """The generations that a restore sends back to their first cleanup, which may then end a second time."""
+    """The generations that a restore or an erasure sends back to their first cleanup, which may then end again."""
 
     def write(self, epoch: int, at_ms: int, *operations: Operation) -> Applied:
         self.sequence += 1
@@ -77,6 +77,7 @@ class Replicas:
     def add_late_machine(self) -> None:
         self.late.append(integrity.restored(self.leader))
         assert self.late[-1].digest() == self.leader.digest()
+        integrity.check_erasures(integrity.state_of(self.late[-1]))
 
     def _encoded(self, batch: Batch) -> bytes:
         return codec.encode_batch(batch)
@@ -105,18 +106,21 @@ class Replicas:
             self.promises.note(self.leader, asked, outcome)
         self.promises.note_endings(applied.endings)
         self.promises.check_leases(self.leader)
+        self.promises.check_erasures(self.leader)
         self.promises.check_steps(self.leader, integrity.state_of(self.leader).resources.values())
         self.promises.check_owed(owed, self._owed())
 
     def _check_endings(self, applied: Applied, owed: dict[Key, int]) -> None:
         self._note_asked_again()
+        self.asked_again |= self.promises.marked
         for each in applied.endings:
             is_next = each.step == self.ended[each.generation]
             assert is_next or each.generation in self.asked_again, "each cleanup ends once, in order"
             self.ended[each.generation] += 1
         steps = {each.generation: each.step for each in integrity.state_of(self.leader).resources.values()}
         assert all(self.ended[each] == step for each, step in steps.items() if each not in self.asked_again)
-        assert all(self.ended[each] for each in owed.values() if each not in steps), "a resource left without an ending"
+        gone = {*owed.values()} - {*steps} - self.promises.marked
+        assert all(self.ended[each] for each in gone), "a resource left without an ending"
 
     def _owed(self) -> dict[Key, int]:
         resources = integrity.state_of(self.leader).resources

@@ -6,8 +6,9 @@ import pytest
 
 from garbagetruck.cluster.machine import indexes
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.operations import EnterEpoch, ResumeCleanups
 from tests.unit.machine.replicas import Replicas
-from tests.unit.machine.walker import Walker
+from tests.unit.machine.walker import LONG_TTL_MS, OPERATIONS, Walker
 
 
 @pytest.fixture(autouse=True)
@@ -35,6 +36,26 @@ def test_i1_i3_i4_i5_i7_i11_hold_in_random_histories(histories, seed):
         walker.begin()
         assert walker.replicas.leader.level_used == LEVEL_NEWEST
         walk(walker, 400)
+
+
+@pytest.mark.parametrize("histories", [1, pytest.param(60, marks=pytest.mark.long)])
+def test_i20_holds_in_random_histories_with_many_erasures_and_a_restore(histories, seed):
+    rng = random.Random(seed)
+    erased = 0
+    while histories > 0 or not erased:
+        walker = Walker(Replicas(), rng)
+        walker.operations = (*OPERATIONS, *("erase", "erase", "cancel_erasure", "acquire_long_timer") * 5)
+        walker.begin()
+        walk(walker, 250)
+        walker.replicas.restore()
+        walker.epoch += 1
+        walker.write(EnterEpoch("n9"))
+        walk(walker, 40)
+        walker.write(ResumeCleanups(walker.at_ms, "", "", "op", "looked"))
+        walker.at_ms += LONG_TTL_MS + 45_000
+        walk(walker, 80)
+        erased += walker.replicas.promises.erased
+        histories -= 1
 
 
 @pytest.mark.parametrize("level", [1, pytest.param(4, marks=pytest.mark.long)])

@@ -9,6 +9,7 @@ from garbagetruck.cluster.machine.operations import (
     AcquireLease,
     AddMember,
     BoundStories,
+    CancelErasure,
     ClientOperation,
     CloseBreaker,
     CloseSession,
@@ -69,7 +70,12 @@ def many(count: int) -> tuple[tuple[str, str], ...]:
     return tuple((f"{number:03}", "") for number in range(count))
 
 
+ERASE = LOG.erasing("r", file("a"))
+CANCEL = CancelErasure(LOG.at_ms, LOG.namespace, "", "operator", "r", "", "r", 1)
+
 GOOD: list[ClientOperation] = [
+    ERASE,
+    CANCEL,
     ACQUIRE,
     LOG.acquiring(renewed=True),
     OPEN,
@@ -261,6 +267,10 @@ BAD: list[tuple[str, ClientOperation]] = [
     ("member.raft", adding(raft=ADD.member.api)),
     ("member.peer", adding(peer="")),
     ("member.disk_id", adding(disk_id="x" * 65)),
+    ("reason", replace(ERASE, reason="")),
+    ("thing", replace(ERASE, thing="")),
+    ("cleanups[1]", replace(ERASE, cleanups=(file("a"), file("a/b")))),
+    ("reason", replace(CANCEL, reason="\n")),
     ("actor", replace(RECORD, actor="\n")),
     ("handler", replace(CLOSE, handler="")),
     ("handler", replace(CLOSE, handler="x" * 65)),

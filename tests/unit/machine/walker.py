@@ -28,6 +28,7 @@ from garbagetruck.cluster.machine.operations import (
     AdoptLevel,
     BoundStories,
     Caller,
+    CancelErasure,
     ClaimCleanup,
     CloseBreaker,
     CloseSession,
@@ -36,6 +37,7 @@ from garbagetruck.cluster.machine.operations import (
     DiscardAbsent,
     EndPlace,
     EnterEpoch,
+    EraseResource,
     ForgetResource,
     KeepChronicles,
     KeepCleanup,
@@ -103,6 +105,7 @@ PLACES = ("file:/a", "file:/a/x", "file:/c")
 SPACES = ("default", "default", "default", "team")
 HOLDERS = ("ann", "bob", "cid", "dot")
 TTLS_MS = (100, 500, 1_500, 4_000, 12_000, 40_000)
+LONG_TTL_MS = 3_600_001
 MEMBERS = ("n1", "n2", "n3")
 STEPS_MS = (0, 1, 50, 99, 100, 250, 499, 500, 501, 1_000, 1_500, 4_000)
 STORIES_MS = 60_000
@@ -161,6 +164,8 @@ WEIGHTS = {
     "end_place": 2,
     "orphan_dropped": 3,
     "read": 4,
+    "erase": 2,
+    "cancel_erasure": 2,
 }
 OPERATIONS = tuple(name for name, weight in WEIGHTS.items() for _ in range(weight))
 """Names of a walker's drafts, as often as they should be chosen."""
@@ -504,6 +509,24 @@ class Walker:
         asked = SettleCleanup(self.at_ms, namespace, self.request_id(), "op", name, verdict, reason, *seen_as)
         target = f"file:/{self.rng.choice(TARGETS)}"
         return self.or_newer(asked, target=target) if verdict is OperatorVerdict.RETRY else asked
+
+    def erase(self) -> Operation:
+        namespace, name, seen = self.some_resource(*self.rng.choices(tuple(ResourceState), k=2))
+        target = self.rng.choice(TARGETS)
+        cleanups = (CleanupSpec("file", (("path", target),), f"file:/{target}"), CleanupSpec("s3", (), f"s3:/{name}"))
+        flags = {each: self.rng.random() < 0.2 for each in ("is_by_path", "is_listed", "may_be_folder", "must_find")}
+        asked = (self.at_ms, namespace, self.request_id(), "op", name, "asked", name)
+        generation = 0 if seen is None else seen.generation
+        return EraseResource(*asked, generation, cleanups[: self.rng.choice((0, 1, 1, 2))], **flags)
+
+    def cancel_erasure(self) -> Operation:
+        standing = [(each.namespace, each.name, each.id) for each in self.replicas.leader.list_erasures()]
+        namespace, name, erasure_id = self.rng.choice([*standing, ("default", "r0", 1)])
+        return CancelErasure(self.at_ms, namespace, self.request_id(), "op", name, "", name, erasure_id)
+
+    def acquire_long_timer(self) -> Operation:
+        """Only for the histories that ask for it, because such a lease outlasts them."""
+        return replace(self.acquire(), session_id="", holder="ann", ttl_ms=LONG_TTL_MS, renewed=False)
 
     def keep_chronicles(self) -> Operation:
         return KeepChronicles()
