@@ -547,7 +547,7 @@ class Attempt:
             report = build_report(key, token, CleanupResult.failed(self._describe_failure(result, error)))
             report = replace(report, unanswered=is_unanswered and self._context.ledger.features().lost_reports)
         elif self._resource.erasure_id:
-            report = build_keep_report(key, token, Keep(_describe_held_erasure(error)))
+            report = replace(build_keep_report(key, token, Keep(_describe_held_erasure(error))), untouched=True)
         elif self._context.ledger.features().remembered_keeps:
             report = build_keep_report(key, token, error)
         else:

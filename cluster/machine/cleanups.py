@@ -209,7 +209,7 @@ def _apply_report_without_deletion(
             state, resource, current_claim, operation.removed_bytes, unanswered=operation.unanswered
         )
     if result is ReportResult.KEEP and resource.erasure_id:
-        return _put_off_erasure(state, resource, error, is_untouched=untouched or is_keep_without_batches)
+        return _put_off_erasure(state, resource, error, is_untouched=untouched)
     if result is ReportResult.KEEP:
         # The handler has decided to keep the resource. That overrides any operator's decision ("done" or "abandoned")
         # that was waiting for this attempt to end.

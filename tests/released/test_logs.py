@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from garbagetruck.cluster.machine import codec, forms, migrations, sentences, snapshot, sweep, tables
+from garbagetruck.cluster.machine.erasure_tables import Erasure
 from garbagetruck.cluster.machine.model import EventType, KeepBlock, Reading
 from garbagetruck.cluster.machine.state import compute_digest
 from tests.released.logs import LOGS, Replay, histories, write
@@ -47,7 +48,7 @@ def chunks_of(results):
 def with_bytes(kind, rows):
     """JSON has fingerprints in base64."""
     row_type = snapshot.ROW_TYPES[kind]
-    return msgspec.convert(rows, list[row_type]) if row_type in (KeepBlock, Reading) else rows
+    return msgspec.convert(rows, list[row_type]) if row_type in (KeepBlock, Reading, Erasure) else rows
 
 
 def check_snapshot(pinned, found, digest):

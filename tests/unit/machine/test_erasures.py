@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine import witnesses
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.erasure_tables import ErasureEnd
 from garbagetruck.cluster.machine.model import (
@@ -160,7 +159,7 @@ def test_lock_is_checked_even_after_cleanup_now(log):
     log.release(acquire(log).id)
     log.one(log.settling(OperatorVerdict.NOW))
     log.erase()
-    assert witnesses.required_unchanged_ms(state_of(log.machine), log.resource()) == 0
+    assert log.machine.required_unchanged_ms(log.resource()) == 0
 
 
 def test_folder_with_many_keeps_is_erased_once_all_are_removed(log):
@@ -254,7 +253,7 @@ def test_i20_what_a_handler_or_row_would_keep_only_waits(log, is_claimed, is_ref
     log.release(acquire(log).id)
     log.erase()
     if is_claimed:
-        asked = log.reporting(log.claim().token, ReportResult.KEEP, error="confirmed")
+        asked = log.reporting(log.claim().token, ReportResult.KEEP, error="confirmed", untouched=not is_referenced)
     else:
         asked = log.keeping(whole=True, because="confirmed")
     log.one(replace(asked, is_referenced=is_referenced))
