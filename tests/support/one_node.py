@@ -43,10 +43,10 @@ class Place:
         return self.folder / "files"
 
 
-def prepared(folder: Path, *, handlers: Path | None = None) -> Place:
+def prepared(folder: Path, *, handlers: Path | None = None, storage: str = "directory") -> Place:
     folder.mkdir(exist_ok=True)
     place = Place(folder, free_base_port(1))
-    options = UpOptions(data_dir=folder, nodes=1, base_port=place.base_port, handlers=handlers)
+    options = UpOptions(data_dir=folder, nodes=1, base_port=place.base_port, handlers=handlers, storage=storage)
     write_node_configs(plan_cluster(options, new_cluster_id="tests"), options)
     return place
 

@@ -42,7 +42,7 @@ async def find(call: Call, name: str, hint: Address | None = None) -> Found | No
         return await _plan_for_kept_name(call, name, hint)
     if isinstance(record, Tombstone):
         return await find_for_tombstone(call, record)
-    rows = await _read_history(call, name) if record is None else ()
+    rows = await _read_history(call, name) if record is None else []
     last = sorted((each for each in rows if each.generation == rows[0].generation), key=lambda each: each.step)
     return await _plan_for_cleaned_name(call, name, _list_cleanups(last), None) if last else None
 
@@ -62,7 +62,7 @@ async def _plan_for_kept_name(call: Call, name: str, hint: Address | None) -> Pl
         if call.node.machine.overlapping_resources(each.target):
             why = f"{name!r} was kept, but another resource now tracks {each.location}, or a part of it"
             raise plans.refuse(Reason.TARGET_IN_USE, f"{why}; {NAME_ITS_PATHS}")
-        address, found = await traces.search_key_or_prefix(call, each)
+        address, found = await traces.search_recorded_target(call, each)
         if found.failure and address.match.is_in_bucket:  # It is then unknown whether an object or a prefix was kept.
             raise traces.build_no_answer_error(address, found)
         plans.refuse_folder_of_place(call, address.cleanup, is_folder=bool(found.traces and found.traces.is_folder))
@@ -132,7 +132,12 @@ async def _plan_for_cleaned_name(
     for each in addresses:
         if erased is None:
             plans.require_right_to_delete(call, each.cleanup, repr(name))
-        searches.append(await _search_former_address(call, name, each))
+        if cleaned is None:
+            address, found = await traces.search_recorded_target(call, each)
+        else:
+            address, found = each, await traces.search(call, each.cleanup)
+        _require_vacant(call, name, address, found)
+        searches.append((address, found))
     if erased is not None and all(found.is_empty for _, found in searches):
         return erased
     for address, _ in searches:
@@ -155,10 +160,9 @@ def _list_stored_addresses(call: Call, name: str, cleanups: Sequence[CleanupSpec
     return addresses
 
 
-async def _search_former_address(call: Call, name: str, address: Address) -> tuple[Address, Search]:
-    """Search the store for copies of a cleaned resource's target. Refuse if anything is at that address now."""
+def _require_vacant(call: Call, name: str, address: Address, found: Search) -> None:
+    """Refuse unless it is certain that nothing has taken the place of a cleaned resource's target."""
     machine = call.node.machine
-    address, found = await traces.search_key_or_prefix(call, address)
     if found.failure:
         raise traces.build_no_answer_error(address, found)
     is_taken = machine.overlapping_resources(address.target) or machine.is_kept(address.target)
@@ -166,7 +170,6 @@ async def _search_former_address(call: Call, name: str, address: Address) -> tup
         why = f"{name!r} is no longer tracked, and what is at {address.location} now may be something else"
         raise plans.refuse(Reason.RESOURCE_CHANGED, f"{why}; to erase that, name its path or URL")
     plans.refuse_folder_of_place(call, address.cleanup)
-    return address, found
 
 
 def _require_all_deleted(name: str, cleaned: Tombstone | None) -> Tombstone:

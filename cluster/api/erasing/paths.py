@@ -61,7 +61,7 @@ async def _confirm_erasure(call: Call, address: Address) -> Tombstone | None:
 
 
 async def _plan_for_keep(call: Call, address: Address, leased_as: str) -> Plan:
-    address, found = await traces.search_key_or_prefix(call, address)
+    address, found = await traces.search_recorded_target(call, address)
     key = locations.switch_key_and_prefix(call, address) if address.is_prefix else None
     if key is not None and (await traces.search(call, key.cleanup)).has_found:
         raise _object_is_no_prefix_error(address)
@@ -79,9 +79,13 @@ async def _plan_for_keep(call: Call, address: Address, leased_as: str) -> Plan:
 
 
 async def _find_untracked(call: Call, address: Address, leased_as: str) -> Found | None:
-    address, found = await traces.search_key_or_prefix(call, address)
-    is_folder = address.is_prefix or (found.traces is not None and found.traces.is_only_within)
-    cleaned = await _find_last_deletion(call, address) if is_folder or not found.has_found else None
+    found = await traces.search(call, address.cleanup)
+    needs_record = _is_folder(address, found) or not found.has_found
+    cleaned = await _find_last_deletion(call, address) if needs_record else None
+    if cleaned is None or locations.is_prefix(cleaned.cleanup):
+        address, found = await traces.search_prefix_instead(call, address, found)
+    if cleaned is not None and address.is_prefix and not locations.is_prefix(cleaned.cleanup):
+        cleaned = None  # That was the object of the same name.
     name, generation = plans.choose_name(call, address, leased_as)
     if cleaned is not None and cleaned.erasure_id and found.is_empty and not generation:
         return cleaned
@@ -91,7 +95,7 @@ async def _find_untracked(call: Call, address: Address, leased_as: str) -> Found
     if found.is_empty and not is_known:
         return None
     _refuse_what_store_has(call, address, found)
-    if is_folder and not _was_folder(address, cleaned):
+    if _is_folder(address, found) and cleaned is None:
         raise _untracked_folder_error(address)
     return Plan(
         resource=name,
@@ -111,9 +115,9 @@ async def _find_last_deletion(call: Call, address: Address) -> Tombstone | None:
     return next((each for each in exact if plans.is_visible(call, each)), None)
 
 
-def _was_folder(address: Address, cleaned: Tombstone | None) -> bool:
-    """Return True if a cleanup has named this folder or prefix as a whole."""
-    return cleaned is not None and locations.is_prefix(cleaned.cleanup) == address.is_prefix
+def _is_folder(address: Address, found: Search) -> bool:
+    """Return True for a prefix, and for a folder of which the trash has only parts."""
+    return address.is_prefix or (found.traces is not None and found.traces.is_only_within)
 
 
 # -- Refusals ----------------------------------------------------------------------------------------------------------

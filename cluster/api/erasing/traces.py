@@ -6,6 +6,7 @@ Invariant: a store that does not answer is never taken for one that has nothing.
 import asyncio
 from dataclasses import dataclass
 
+from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
@@ -47,17 +48,26 @@ async def search(call: Call, cleanup: CleanupSpec) -> Search:
         return Search(failure=str(error))
 
 
-async def search_key_or_prefix(call: Call, address: Address) -> tuple[Address, Search]:
-    """Search the address. If a bucket has no such object, but has a prefix of that name, return the prefix instead.
-
-    The cluster's records of keeps cannot tell the two apart, and people leave out the slash.
-    """
-    found = await search(call, address.cleanup)
+async def search_prefix_instead(call: Call, address: Address, found: Search) -> tuple[Address, Search]:
+    """If a bucket has nothing of an object, but has a prefix of that name, return the prefix and what is below it."""
     prefix = None if address.is_prefix else locations.switch_key_and_prefix(call, address)
     if prefix is None or not found.is_empty:
         return address, found
     below = await search(call, prefix.cleanup)
     return (prefix if below.has_found else address), below
+
+
+async def search_recorded_target(call: Call, address: Address) -> tuple[Address, Search]:
+    """Search for a target from a keep or the history, which cannot tell the object `a` from the prefix `a/`.
+
+    If only the prefix is there, it is taken if it has a random name, which nothing else can share. Otherwise the caller
+    must name it, because its objects may have nothing to do with an object that is gone.
+    """
+    meant, found = await search_prefix_instead(call, address, await search(call, address.cleanup))
+    if meant != address and not DRAWN_NAME.search(address.match.path.rpartition("/")[2]):
+        problem = f"{address.location} is no object, but there are objects below it"
+        raise errors.invalid("thing", f"{problem}; to erase all of them, name {meant.location}")
+    return meant, found
 
 
 def build_no_answer_error(address: Address, found: Search) -> CallError:

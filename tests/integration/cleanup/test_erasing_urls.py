@@ -5,6 +5,7 @@ import pytest
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from tests.integration.cleanup.stores import CREDENTIALS, bucket_of
 from tests.support.history import Recorded, row
+from tests.unit.api.buckets import DRAWN
 from tests.unit.api.erasing.site import WAITING, list_locations, served
 
 
@@ -43,9 +44,25 @@ async def test_i20_kept_prefix_is_never_taken_for_an_absent_object(site):
     await site.keep("job", blob(prefix="tmp/job/"))
     target = (await site.erase(f"{site.url}/job/", dry_run=True)).targets[0].target
     await Recorded(site.api).add(row("job", handler="blobs", target=target, outcome="kept"))
-    for thing in "job", f"{site.url}/job", f"{site.url}/job/":
-        assert list_locations(await site.erase(thing)) == [f"{site.url}/job/"]
-        await site.cancel(thing)
+    for thing in "job", f"{site.url}/job":
+        assert f"name {site.url}/job/" in await site.refuse(thing)
+    assert list_locations(await site.erase(f"{site.url}/job/")) == [f"{site.url}/job/"]
+
+
+async def test_kept_prefix_with_a_drawn_name_needs_no_slash(site):
+    await site.bucket.write(f"tmp/{DRAWN}/1")
+    await site.keep("job", blob(prefix=f"tmp/{DRAWN}/"))
+    assert list_locations(await site.erase(f"{site.url}/{DRAWN}")) == [f"{site.url}/{DRAWN}/"]
+
+
+async def test_i1_absent_object_never_stands_for_the_objects_below_it(site):
+    for each in "kept", "cleaned":
+        await site.bucket.write(f"tmp/{each}/in-use")
+    await site.keep("kept", blob(key="tmp/kept"))
+    assert "is no object" in await site.refuse(f"{site.url}/kept")
+    await site.clean("cleaned", blob(key="tmp/cleaned"))
+    for thing in "cleaned", f"{site.url}/cleaned":
+        assert list_locations(await site.erase(thing, dry_run=True)) == [f"{site.url}/cleaned"]
 
 
 @pytest.mark.parametrize("standing", ["lease", "keep"])
