@@ -121,6 +121,8 @@ export interface ResourceRecord extends CleanupProgress {
   keptBy: string;
   /** A restore may have lost its keep, so it is not cleaned until an operator says so. */
   inDoubt: boolean;
+  /** It only protects `target`, a file that rows hold, and has no `cleanup`. */
+  onlyProtects: boolean;
   createdMs: ClusterTime;
   createdWallMs: WallTime;
 }
@@ -169,6 +171,32 @@ export interface Erasure {
   hasBegun: boolean;
 }
 
+export interface FileRows {
+  target: string;
+  /** The folder or prefix whose files the rows hold, the handler that declares it, and the declaration's name. */
+  place: string;
+  handler: string;
+  name: string;
+  /** What holds the file and what becomes of it, for people. */
+  description: string;
+  /** Why the database could not be asked. The fields after `isFolder` then say nothing. */
+  problem: string;
+  isFolder: boolean;
+  /** A cleanup would not delete the file now. */
+  isHeld: boolean;
+  /** The columns in which a row refers to it, such as "photos.key", and those in which a pending row names it. */
+  columns: string[];
+  pendingColumns: string[];
+  /** How much longer a deleted or changed row holds it. Null if there is no such row. */
+  undoLeftMs: number | null;
+  undoUntilWallMs: WallTime;
+  awaitsApproval: boolean;
+  /** The option `except` covers it, so it is never deleted. */
+  isExcepted: boolean;
+  /** Its deletion was decided within about a day, so no row can refer to it. */
+  hasTombstone: boolean;
+}
+
 export interface Story {
   /** Null if the cluster no longer tracks it; `history` shows why. */
   resource: ResourceRecord | null;
@@ -188,6 +216,8 @@ export interface Story {
   /** The cluster remembers that a resource of this name was kept. */
   kept: boolean;
   keptWallMs: WallTime;
+  /** What the database says of each of its targets that is in or around a place whose files rows hold. */
+  rows: FileRows[];
   /** When the cluster answered. */
   clockMs: ClusterTime;
 }

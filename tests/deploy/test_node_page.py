@@ -103,6 +103,10 @@ def test_the_programs_of_the_page_run(node, cluster, project):
     imports = 'import { writeFile } from "node:fs/promises";\nimport { tempFile, use } from "garbagetruck-cluster";\n'
     node(f'{imports}const picture = "new";\n{program_under("The Node.js client", skipped=1)}')
     assert (project / "avatars/7.jpg").read_text() == "new"
+    (avatar := project / "garbagetruck-data/files/avatars/7.jpg").parent.mkdir()
+    avatar.write_text("old")
+    erasing = 'import { erase } from "garbagetruck-cluster";\nprocess.chdir("garbagetruck-data/files");\n'
+    assert (node(erasing + program_under("Erase")), avatar.exists()) == ("", False)
     node(CONNECT + program_under("Leases"))
     assert node(CONNECT + program_under("Get, explain and list")).splitlines()[0].endswith(" true")
     assert node(CONNECT + program_under("Watch")) == "report already_gone\n"
@@ -132,8 +136,10 @@ def test_typescript_types_match_records_and_page(node, project):
         const cleanups = (name) => ["a", "b"].map((each) => ({ handler: "file", path: `${name}-${each}` }));
         const lease = await session.acquire("live", { cleanup: cleanups("live"), labels: { a: "b" } });
         await truck.release(await session.acquire("orphan", { cleanup: cleanups("orphan"), graceMs: 3600000 }));
+        await truck.acquire("erased", { ttlMs: 86400000, cleanup: cleanups("erased") });
         const first = async (list) => (await list.next()).value;
         console.log(JSON.stringify({
+            Erasure: await truck.erase("erased", { reason: "a test" }),
             LeaseRecord: await truck.getLease(lease),
             ResourceRecord: await truck.getResource("live"),
             Story: await truck.explain("orphan"),

@@ -3,12 +3,15 @@
 import asyncio
 import json
 import os
+import shutil
 
 import grpc
 import pytest
 
+import garbagetruck
 from garbagetruck.v1 import erasure_pb2
 from tests.end_to_end.apps import Program
+from tests.integration.temporary.support import contents, sent
 from tests.programs import program
 from tests.unit.api.callers import token
 from tests.unit.client.fake_cluster import hang, nodes, refusal, unavailable, unavailable_for_long
@@ -141,3 +144,58 @@ async def test_closing_the_client_ends_the_wait(run, scripted, tmp_path):
     scripted.answer("GetErasure", raise_flag)
     (said,) = await asyncio.to_thread(run, body, scripted.address, flag=flag)
     assert (said["reason"], "the client was closed" in said["message"]) == ("NOT_ERASED", True)
+
+
+# -- A real node -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.long
+def test_every_way_to_name_a_file_erases_it(run, node, folder, admin, tmp_path):
+    for name in ("relative", "url", "linked", "named"):
+        (folder / name).write_text("secret")
+    (tmp_path / "link").symlink_to(folder)
+    admin.acquire("a/name", ttl="7d", cleanup=garbagetruck.Cleanup("file", path=str(folder / "named")))
+    body = """
+        const kept = await tempFile(given.folder, (file) => file.keep().then(() => file));
+        process.chdir(given.folder);
+        for (const thing of ["relative", pathToFileURL("url"), `${given.link}/linked`, "a/name", kept, "url"]) {
+            say((await erase(thing, { reason })).state);
+        }
+        say((await outcome(erase("misspelt", { reason }))).reason);
+    """
+    said = run(body, node.api, "admin", folder=folder, link=tmp_path / "link")
+    assert said == [*["erased"] * 6, "RESOURCE_NOT_FOUND"]
+    assert contents(folder) == []
+
+
+@pytest.mark.long
+def test_i1_open_block_finishes_first_and_a_ticket_does_not_delay(run, node, admin):
+    ticket, path = sent(admin)
+    body = """
+        const truck = await connect();
+        await use(given.ticket, async (file) => {
+            const error = await outcome(truck.erase(file, { reason, timeoutMs: 2000 }));
+            say([error.reason, error.erasure.obstacles.map((each) => each.kind), fs.readFileSync(file.path, "utf8")]);
+        });
+        say((await truck.erase(given.path, { reason: "again" })).reason);
+    """
+    (error, obstacles, text), reason = run(body, node.api, "admin", ticket=ticket, path=path)
+    assert (error, "lease" in obstacles, text) == ("NOT_ERASED", True, "sent")
+    assert (reason, path.exists()) == ("request 7", False)
+
+
+@pytest.mark.long
+def test_file_that_is_not_meant_stays(run, node, folder, tmp_path):
+    """The first is in a copy of the root, the second has been renamed, and the caller may not erase the third."""
+    (real := folder / "a").write_text("in use")
+    copy = shutil.copytree(node.files, tmp_path / "copy")
+    body = """
+        say((await outcome(erase(given.copied, { reason }))).message);
+        const renamed = await tempFile(given.folder, (file) => file.keepAs(`${given.folder}/b`).then(() => file));
+        say((await outcome(erase(renamed, { reason }))).message);
+    """
+    copied, renamed = run(body, node.api, "admin", folder=folder, copied=copy / folder.name / "a")
+    assert "is only a copy of the nodes' root" in copied
+    assert renamed.endswith(f'to erase it, pass "{folder}/b"')
+    assert run(ERASE, node.api, "app", thing=real)[0]["reason"] == "PERMISSION_DENIED"
+    assert contents(folder) == [real, folder / "b"]
