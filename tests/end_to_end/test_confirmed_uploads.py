@@ -202,34 +202,44 @@ async def test_i14_a_kept_upload_is_erased_as_documented(world):
     await world.deliver([await world.plan(1), await world.plan(2, dies_after="confirm"), await world.plan(3)])
     assert await world.settled() == (dict.fromkeys((1, 2, 3), "kept"), {1, 2, 3})
     for number in (1, 2):
-        await documented("erase")(world.truck, world.database, number)
+        await documented("erase")(world.truck, world.database, number, "test")
     assert await world.settled() == ({3: "kept"}, {3})
 
 
-async def test_i4_interrupted_erasure_is_all_or_nothing(world):
-    await world.deliver([await world.plan(1), await world.plan(2)])
-    assert await world.settled() == (dict.fromkeys((1, 2), "kept"), {1, 2})
+async def test_i20_interrupted_erasure_can_be_repeated(world):
+    await world.deliver([await world.plan(1), await world.plan(2), await world.plan(3)])
+    assert await world.settled() == (dict.fromkeys((1, 2, 3), "kept"), {1, 2, 3})
 
-    async def die_before_update(*_):
+    async def die_before_erasing(*_, **__):
         raise InterruptedError
 
-    async def die_after_update(*arguments):
-        await world.database.execute(*arguments)
+    async def die_after_erasing(*arguments, **options):
+        await world.truck.erase(*arguments, **options)
         raise InterruptedError
 
-    for number, execute in ((1, die_before_update), (2, die_after_update)):
+    for number, erase in ((1, die_before_erasing), (2, die_after_erasing)):
         with pytest.raises(InterruptedError):
-            await documented("erase")(world.truck, SimpleNamespace(execute=execute), number, ttl="3s")
-    assert await world.settled() == ({1: "kept"}, {1})
+            await documented("erase")(SimpleNamespace(erase=erase), world.database, number, "test")
+        await documented("erase")(world.truck, world.database, number, "test")
+    assert await world.settled() == ({3: "kept"}, {3})
 
 
-async def test_i4_release_of_a_finished_job_does_not_undo_an_erasure(world):
+async def test_i20_erasure_of_an_upload_waits_for_its_job_and_no_grace(world):
+    async def write(_):
+        await world.bucket.client.put_object(Bucket=world.bucket.name, Key="incoming/1", Body=b"1")
+
     async def erase_and_release(lease, **options):
-        await documented("erase")(world.truck, world.database, 1)
+        erasing = asyncio.create_task(documented("erase")(world.truck, world.database, 1, "test"))
+        await eventually(is_marked)
+        assert await world.bucket.read("incoming/1") == b"1"
         await world.truck.release(lease, **options)
+        await erasing
+
+    async def is_marked():
+        return (await world.truck.resources.get("uploads/1")).erasure is not None
 
     truck = SimpleNamespace(acquire=world.truck.acquire, renew=world.truck.renew, release=erase_and_release)
-    await documented("upload")(truck, world.database, lambda _: asyncio.sleep(0), 1, grace="1s")
+    await documented("upload")(truck, world.database, write, 1, grace="1h")
     assert await world.settled() == ({}, set())
 
 

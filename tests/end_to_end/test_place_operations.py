@@ -170,6 +170,27 @@ def test_removed_declaration_is_ended_and_can_come_back(site):
     assert waiting.exists()
 
 
+def test_i20_erasures_wait_for_an_operator_once_their_place_has_ended(site):
+    erased, spared = site.place / "1.jpg", site.place / "2.jpg"
+    with garbagetruck.connect_sync(site.cluster.endpoints, timeout=30) as truck:
+
+        def assert_waits_for(words):
+            for path in (erased, spared):
+                with pytest.raises(garbagetruck.NotErased, match=words):
+                    truck.erase(path, reason="request 7", timeout=2)
+
+        assert_waits_for("photos.key")
+        site.handlers.write_text("")
+        site.until_told("no node has that declaration")
+        site.run("handler accept app --yes")
+        assert_waits_for("its place is no longer declared")
+        site.run(f"erase {spared} --cancel --yes")
+        truck.resources.unhold(str(erased), "place-ended")
+        assert truck.erase(erased, reason="request 7").state == "erased"
+        assert not list(truck.resources.list())
+    assert (erased.exists(), spared.exists()) == (False, True)
+
+
 def test_i19_renamed_declaration_keeps_nothing_and_forgets_no_entry(site):
     before, after = read_statements("docs/reference/references.md", "Renaming a declaration")
     assert all(f"UPDATE {each} " in after for each in TABLES)
