@@ -94,8 +94,8 @@ SYNONYMS = {
     ),
     "delete del remove rm": (
         "lease release",
-        "erase",
         "cleanup now",
+        "erase",
         "resource forget",
         "session close",
         "namespace delete",

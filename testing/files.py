@@ -13,6 +13,7 @@ from typing import ClassVar
 from typing_extensions import override
 
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers.file import FileOptions
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
@@ -61,6 +62,10 @@ class PlainFiles(Handler):
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
         return self._locate_file(parameters).target
 
+    async def find_traces(self, parameters: Mapping[str, str], _namespace: str) -> Traces:
+        place = self._locate_file(parameters)
+        return find_traces_at(self._folders[place.root.name] / place.path)
+
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
         place = self._locate_file(call.parameters)
@@ -70,6 +75,13 @@ class PlainFiles(Handler):
         if path.parent.resolve() != path.parent:
             raise OSError(f"{path} lies behind a symbolic link; name its real path")
         return CleanupResult.done(removed_bytes=delete_file_or_folder(path, directories=self._options.directories))
+
+
+def find_traces_at(path: Path) -> Traces:
+    """Return what is at a path in a root without a trash."""
+    exists = os.path.lexists(path)
+    is_link = exists and os.path.realpath(path) != str(path)
+    return Traces(exists=exists, is_folder=path.is_dir() and not is_link, is_link=is_link)
 
 
 def delete_file_or_folder(path: Path, *, directories: bool) -> int:

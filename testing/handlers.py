@@ -14,6 +14,7 @@ from garbagetruck.base.roots import ANY_BUCKET, ID_FILE, TemporaryRoot
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
+from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     NOT_OBSERVED,
@@ -109,6 +110,7 @@ class FunctionHandler(Recorder):
             "idempotency_key",
             "attempt",
             "cluster_id",
+            "is_final",
         )
         fields = {name: getattr(call, name) for name in copied_fields}
         fields |= {"path": call.parameters.get("path", ""), "parameters": dict(call.parameters), "erase": call.erase}
@@ -147,6 +149,16 @@ class AnyHandlers(HandlerRegistry):
         if name and self.find(name) is None:
             self._add(_build_stub_registration(self._stand_ins.get(name) or Recorder(name)))
         return super().canonical_target(name, parameters)
+
+    @override
+    def find_trace_finder(self, name: str) -> TraceFinder | None:
+        """Also offer the portable handlers for files. A function that replaces the stub has the stub's folders."""
+        known = self.find(name)
+        if known is not None and known.built_in:
+            return super().find_trace_finder(name)
+        is_stub = known is None or isinstance(known.handler, Recorder)
+        handler = self._stand_ins.get(name) if is_stub else known and known.handler
+        return handler if isinstance(handler, TraceFinder) else None
 
     def register_worker_handler(self, name: str, *, per_host: bool) -> None:
         """Register `name` as a handler of the kind `worker`, unless the test has already set that handler up."""

@@ -40,6 +40,7 @@ LAST_CHECK_MS = 60_000
 
 The extra stop is needed because the leader counts a worker as absent only after it has seen the absence twice.
 """
+LONG_AGO_MS = -86_400_000
 OWN_WORKER_S_MAX = 20.0
 """How long `advance` waits, in real time, for a worker in the test's process to connect."""
 WORKER_S_MAX = 3.0
@@ -126,6 +127,11 @@ class SkippingMachine(Machine):
         Those checks would be misleading in a test: a holder whose crash is simulated keeps running, and file timestamps
         follow real time instead of simulated time.
         """
+
+    @override
+    def find_keep_of_target_ms(self, namespace: str, target: str) -> int | None:
+        """Report every keep as old. An erasure would otherwise wait for a recent `keep_as`, while no time passes."""
+        return None if super().find_keep_of_target_ms(namespace, target) is None else LONG_AGO_MS
 
     def renew_sessions(self) -> None:
         """During `advance`, extend the deadline of each live session to one TTL past the end of the skipped time."""

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing_extensions import override
 
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
+from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
-from garbagetruck.testing.files import delete_file_or_folder
+from garbagetruck.testing.files import delete_file_or_folder, find_traces_at
 from garbagetruck.testing.handlers import Recorder
 
 FOLDER_IDENTITY = "stub:directory"
@@ -56,6 +57,10 @@ class Folders(Recorder):
         if identity != ABSENT and root is not None and _is_folder(root / parameters["path"]):
             return FOLDER_IDENTITY
         return identity
+
+    async def find_traces(self, parameters: Mapping[str, str], _namespace: str) -> Traces:
+        root = self._find_containing_root(parameters)
+        return Traces() if root is None else find_traces_at(root / parameters["path"])
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:

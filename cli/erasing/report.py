@@ -78,10 +78,7 @@ def describe_plan(invocation: Invocation, item: Item) -> Iterator[str]:
     if planned.state is ErasureState.ERASED:
         yield f"{item.given} is erased already."
         return
-    if planned.state is ErasureState.WAITING:
-        yield f"{item.given} is being erased already, for {planned.actor} ({planned.reason}):"
-    else:
-        yield f"{item.given} would be erased:"
+    yield f"{item.given} would be erased:"
     for each in planned.targets:
         facts = ", ".join(_list_facts(each))
         yield f"  {_name_target(each)}" + (f" ({facts})" if facts else "")
@@ -129,9 +126,6 @@ def describe_problem(invocation: Invocation, item: Item, *, cancels: bool = Fals
             return list(_describe_waiting(invocation, item, error.erasure, error.metadata.get(UNANSWERED, "")))
     if isinstance(error, errors.OutcomeUnknown):
         return [f"Error: {item.given}: {error.message}. Repeating the command is harmless."]
-    if item.is_listed and isinstance(error, errors.ResourceNotFound | errors.ResourceChanged):
-        explain = format_inline_command(invocation, "resource explain", item.given)
-        return [f"Error: {item.given} has changed since it was listed, and is left as it is; see {explain}"]
     if isinstance(error, errors.ResourceNotFound):
         lines = [f"{error.message} [{error.reason}]"]
     else:

@@ -45,7 +45,6 @@ from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import CleanupResolver, Presence, StoreUnavailable
 from garbagetruck.cluster.handlers.blocking import RunBlocking, run_directly
-from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.file import Markers
 from garbagetruck.cluster.handlers.file.walk import is_folder_identity
 from garbagetruck.cluster.handlers.interface import (
@@ -185,16 +184,13 @@ class RegistryResolver(CleanupResolver):
 
     @override
     async def find_traces(self, handler: str, parameters: Mapping[str, str], namespace: str) -> Traces | None:
-        registered = self._registry.find(handler)
-        if registered is None or not registered.built_in:
-            return None
-        wrapper = registered.handler
-        if not isinstance(wrapper, Retirable) or not isinstance(wrapper.inner, TraceFinder):
+        finder = self._registry.find_trace_finder(handler)
+        if finder is None:
             return None
         if reason := self._registry.disabled.get(handler):
             raise StoreUnavailable(f"the handler {handler!r} is disabled on this node: {reason}")
         try:
-            return await wrapper.find_traces(parameters, namespace)
+            return await finder.find_traces(parameters, namespace)
         except (ObservationError, InvalidParametersError, WrongStore) as error:
             raise StoreUnavailable(str(error)) from error
 

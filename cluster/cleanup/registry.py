@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable, Collection, Container, Coroutin
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cache
-from typing import Any
+from typing import Any, cast
 
 import structlog
 
@@ -36,6 +36,7 @@ from garbagetruck.cluster.cleanup.store_description import build_store_records, 
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.wrappers import MakeThread, OnOwnLoop, Retirable, retire
 from garbagetruck.cluster.handlers.blocking import RunBlocking
+from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.file import Markers, make_file_handler_factory
 from garbagetruck.cluster.handlers.grpc import make_grpc_handler_factory
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, Handler, InvalidParametersError, Store
@@ -235,6 +236,13 @@ class HandlerRegistry:
 
     def find(self, name: str) -> Registered | None:
         return self._handlers.get(name)
+
+    def find_trace_finder(self, name: str) -> TraceFinder | None:
+        """Return the handler of this name if it is built in, and can search its store for an erasure."""
+        registered = self.find(name)
+        if registered is None or not registered.built_in or not isinstance(registered.handler, Retirable):
+            return None
+        return cast("TraceFinder", registered.handler) if isinstance(registered.handler.inner, TraceFinder) else None
 
     @property
     def disabled(self) -> Mapping[str, str]:

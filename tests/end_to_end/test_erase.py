@@ -1,0 +1,127 @@
+"""`garbagetruck erase` and the Python clients, against three real nodes with a trash."""
+
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import garbagetruck
+from garbagetruck.client import CleanupSettings
+from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from tests.cluster_fixtures.command_line import AT_A_TERMINAL, GARBAGETRUCK, Line, environment
+from tests.cluster_fixtures.local import steady_cluster
+from tests.support.waiting import until
+
+HANDLERS = '[handlers.uploads]\nkind = "file"\nroots = ["{root}"]\ntrash = "7d"\n'
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    return tmp_path_factory.mktemp("uploads").resolve()
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory, root):
+    folder = tmp_path_factory.mktemp("erase")
+    (folder / "handlers.toml").write_text(HANDLERS.format(root=root))
+    with steady_cluster(folder / "cluster", handlers=folder / "handlers.toml") as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def truck(nodes):
+    with garbagetruck.connect_sync(nodes.endpoints, timeout=30) as connected:
+        until(lambda: connected.status().feature_level == LEVEL_NEWEST)
+        connected.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
+        yield connected
+
+
+@pytest.fixture
+def run(nodes, truck):
+    return Line(nodes)
+
+
+def lease(truck, root, name, path):
+    (root / path).write_text(f"secret {path}")
+    return truck.acquire(name, ttl="7d", cleanup=f"uploads:path={path}")
+
+
+def copies(root, path):
+    return [each for each in root.rglob("*") if each.is_file() and each.read_bytes() == f"secret {path}".encode()]
+
+
+def test_i20_one_command_erases_a_kept_file_and_its_copy_in_the_trash(run, truck, root):
+    truck.release(lease(truck, root, "old", "avatar"))
+    until(lambda: truck.resources.explain("old").resource.state == "cleaned")
+    truck.release(lease(truck, root, "new", "avatar"), keep_resource=True)
+    assert f"  {root}/avatar (kept, 1 copy in the trash)\n" in run(f"erase {root}/avatar --dry-run")[0]
+    assert len(copies(root, "avatar")) == 2
+    printed, complaint = run(f"erase {root}/avatr {root}/avatar --reason request --yes", exits=4)
+    assert (printed, copies(root, "avatar")) == (f"{root}/avatar is erased.\n", [])
+    assert "no trace of" in complaint
+    assert run.json(f"erase {root}/avatar --reason again --yes")["erasures"][0]["state"] == "erased"
+
+
+def test_the_advised_commands_cancel_an_erasure_and_finish_it(run, truck, root):
+    name = "-held 'one'"
+    ticket = lease(truck, root, name, "held")
+    hold_id = truck.resources.hold(name, reason="audit")
+    said = run("erase --reason request --yes --timeout 2s --", name, exits=5)[1]
+    assert re.search(r"hold: .*audit", said)
+    again, cancel = (shlex.split(each) for each in re.findall(r"To [a-z ]+: +garbagetruck (.*)", said))
+    run("", *cancel)
+    assert truck.get_lease(ticket.id).record.state == "active"
+    truck.resources.unhold(name, hold_id)
+    assert copies(root, "held")
+    run("", *again)
+    assert not copies(root, "held")
+
+
+def test_a_prefix_covers_tracked_resources_only(run, truck, root):
+    for name in ("users/17/a", "users/17/kept", "users/170/b"):
+        taken = lease(truck, root, name, name.replace("/", "-"))
+        if "kept" in name:
+            truck.release(taken, keep_resource=True)
+    printed, note = run("erase --prefix users/17/ --reason request --yes")
+    assert (printed, "Kept files have to be named" in note) == (f"users/17/a is erased: {root}/users-17-a\n", True)
+    assert sorted(each.name for each in root.glob("users-*")) == ["users-17-kept", "users-170-b"]
+    run("erase --prefix users/17/ --reason request --yes")
+    run("erase --prefix users/18/ --reason request --yes", exits=4)
+
+
+def test_i1_a_copy_of_the_root_does_not_stand_for_the_root(run, truck, root, tmp_path):
+    (root / "original").touch()
+    backup = shutil.copytree(root, tmp_path / "backup")
+    for flags in ("--dry-run", "--reason request --yes"):
+        assert "only a copy" in run(f"erase {backup}/original {flags}", exits=1)[1]
+    with pytest.raises(garbagetruck.InvalidArgument, match="only a copy"):
+        truck.erase(backup / "original", reason="request")
+    assert (root / "original").exists()
+
+
+@pytest.mark.long
+def test_a_prompt_at_a_terminal_shows_a_relative_path_s_file(nodes, truck, root):
+    (root / "relative").touch()
+    command = [sys.executable, "-c", AT_A_TERMINAL, *GARBAGETRUCK, "erase", "./relative", "--reason", "request"]
+    ran = subprocess.run(command, cwd=root, env=environment(nodes), input=b"y\n", capture_output=True, check=True)
+    assert re.search(rf"{root}/relative.*Go on\?.*is erased", ran.stdout.decode(), re.DOTALL)
+    assert not (root / "relative").exists()
+
+
+@pytest.mark.long
+def test_i20_a_call_waits_for_an_open_block_through_a_failover(nodes, truck, root):
+    with ThreadPoolExecutor(1) as thread:
+        with truck.temp_file(root) as file:
+            erasing = thread.submit(truck.erase, file, reason="request", timeout=90)
+            until(lambda: "erased" in truck.resources.explain(str(file)).summary)
+            leader = truck.status().leader_id
+            nodes.signal(leader, signal.SIGKILL)
+            until(lambda: truck.status().leader_id not in ("", leader))
+            assert (file.path.exists(), erasing.done()) == (True, False)
+        assert erasing.result().reason == "request"
+    assert not file.path.exists()
