@@ -11,6 +11,8 @@ from garbagetruck.base.hosts import HOST_FILE, ensure_host_id, host_id
 from garbagetruck.base.in_use import Lock
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import LocalCluster, has_exited
+from tests.cluster_fixtures.releases import code_of
+from tests.support.trash import in_trash, write
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.long
@@ -54,11 +56,11 @@ def start(cluster, tmp_path):
     out, err = tmp_path / "out", tmp_path / "err"
     with ExitStack() as stack:
 
-        def worker(*arguments):
+        def worker(*arguments, **variables):
             with out.open("w") as stdout, err.open("w") as stderr:
                 command = [*GARBAGETRUCK, "worker", *arguments]
                 process = subprocess.Popen(
-                    command, env=environment(cluster), cwd=tmp_path, stdout=stdout, stderr=stderr
+                    command, env=environment(cluster) | variables, cwd=tmp_path, stdout=stdout, stderr=stderr
                 )
             stack.enter_context(process)
             stack.callback(process.kill)
@@ -119,6 +121,40 @@ def test_files_are_removed_on_their_host(run, start, root):
     assert (listed["host"], listed["fences"], listed["grant"]) == (host, True, None)
     run(f"lease acquire own --ttl 1s --root {root} --cleanup host:path={HOST_FILE}", exits=1)
     assert "serves the handler 'host'" in run(f"worker disks --root {root}", exits=1)[1]
+
+
+def test_i20_erase_leaves_no_copy_in_a_workers_trash(run, start, root):
+    start("host", "--root", "scratch", "--trash", "7d")
+    for number, path in enumerate(["erased", "erased", "stays"]):
+        write(root, path)
+        orphan(run, f"copy{number}", f"host:path={path}", "--root", str(root))
+        until(lambda number=number: len(in_trash(root)) > number and outcome(run, f"copy{number}") == "deleted")
+    write(root, "erased")
+    run("erase --reason test --yes", str(root / "erased"))
+    assert (in_trash(root), (root / "erased").exists()) == (["stays"], False)
+    run("erase --reason test --yes", str(root / "misspelt"), exits=4)
+    write(root, "folder/file")
+    until(
+        lambda: "is a folder" in "".join(run("erase --reason test --yes --timeout 3s", str(root / "folder"), exits=5))
+    )
+    assert (root / "folder/file").exists()
+    run("erase --cancel --yes", str(root / "folder"))
+
+
+def test_i20_erase_waits_until_a_worker_of_0_7_is_upgraded(run, start, root, tmp_path):
+    (tmp_path / "release").mkdir()
+    release = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code_of("bae022cc", tmp_path / "release"))}
+    old = start("host", "--root", "scratch", "--trash", "7d", **release)
+    path = write(root, "erased")
+    orphan(run, "old-copy", "host:path=erased", "--root", str(root))
+    until(lambda: outcome(run, "old-copy") == "deleted")
+    until(lambda: "upgrade this worker" in "".join(run("erase --reason test --yes --timeout 3s", str(path), exits=5)))
+    assert in_trash(root) == ["erased"]
+    old.terminate()
+    old.wait(PATIENCE_S)
+    start("host", "--root", "scratch")
+    run("erase --reason test --yes", str(path))
+    assert in_trash(root) == []
 
 
 def test_i18_worker_asks_the_kernel(run, start, root):
