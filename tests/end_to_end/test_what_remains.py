@@ -79,3 +79,23 @@ async def test_i13_versions_that_any_of_several_cleanups_leaves_are_told(minio, 
             told.append(await run(cluster, f"garbagetruck cleanup now photo{order} --reason 4711 --yes"))
             told.append((await truck.resources.explain(f"photo{order}")).summary)
         assert ["old versions remain" in each for each in told] == [True] * 4, told
+
+
+async def test_i20_erase_deletes_the_versions_that_a_cleanup_left(minio, tmp_path):
+    handler = HANDLER.format(url=minio.url, folder=tmp_path)
+    async with (
+        bucket_of(minio, versioned=True, name="media") as bucket,
+        cleaning(tmp_path, "", handler, nodes=1) as (cluster, truck),
+    ):
+        for key in ("tmp/photo", "tmp/photo", "tmp/photo2", "tmp/untracked", "tmp/untracked"):
+            await bucket.write(key)
+        await truck.release(await truck.acquire("photo", ttl=60, grace="1h", cleanup="blobs:key=tmp/photo"))
+        assert "`erase`" in await run(cluster, "garbagetruck cleanup now photo --reason 4711 --yes")
+        before = await bucket.versions()
+
+        await run(cluster, "garbagetruck erase photo --reason 4711 --dry-run")
+        assert await bucket.versions() == before
+        await run(cluster, "garbagetruck erase photo --reason 4711 --yes")
+        await truck.erase("s3://media/tmp/untracked", reason="4711")
+        assert [key for key, _ in await bucket.versions()] == ["tmp/photo2"]
+        await truck.acquire("again", ttl=60, cleanup="blobs:key=tmp/untracked")

@@ -11,6 +11,7 @@ from garbagetruck.cluster.handlers.s3.store import Deletion, Store
 from garbagetruck.cluster.handlers.settings import UNFENCED
 from garbagetruck.cluster.handlers.witnesses import Doubted
 from tests.integration.cleanup.calls import call_of
+from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import (
     BELOW,
     HERE,
@@ -27,6 +28,13 @@ ATTEMPTS_MAX = 30
 HELD = {"ObjectLockLegalHoldStatus": "ON"}
 RETAINED = {"ObjectLockMode": "GOVERNANCE", "ObjectLockRetainUntilDate": "2090-01-01T00:00:00Z"}
 TARGETS = pytest.mark.parametrize(("parameters", "key"), [(HERE, KEY), (BELOW, "tmp/job/a/1")], ids=["key", "prefix"])
+
+
+@pytest.fixture(scope="module")
+def minio_server(tmp_path_factory):
+    """A server of this module's own, because MinIO lists the unfinished uploads of all its buckets in each."""
+    with MinioServer(tmp_path_factory.mktemp("minio")) as server:
+        yield server
 
 
 @pytest.fixture

@@ -144,6 +144,8 @@ async def test_prefix_cleanup_aborts_uploads_on_minio(minio):
     async with minio.handler("version", objects_max=2) as handler:
         verdicts = [(await attempt(handler, BELOW)).verdict for _ in range(2)]
     assert await minio.uploads() == {("tmp/job-2/1", other)}
+    # MinIO would list this upload in the buckets of other tests.
+    await minio.client.abort_multipart_upload(Bucket=minio.name, Key="tmp/job-2/1", UploadId=other)
     assert verdicts == [Verdict.GOES_ON, Verdict.DONE]
 
 
