@@ -176,7 +176,7 @@ class ResourceBeingCleaned(PreconditionFailed):
 
     Retry after `retry_after_s` seconds. If that is None, an operator must first resolve the cleanup.
 
-    A resource that is being erased raises this, too, with the erasure's id as the metadata `erasure`.
+    A resource that is being erased raises this, too, with the metadata `erasure`.
     """
 
 

@@ -1,7 +1,7 @@
 """Tells programs that a thing is being erased, in the form on which clients of all versions act correctly (I20).
 
 Invariants:
-- Each error says "is being erased", and has the erasure's id as the metadata `erasure`. None tells who asked, or why.
+- Each error says "is being erased", and has the metadata `erasure`.
 - The receiver of a ticket drops its message on GONE. So it gets GONE only once a cancellation cannot save the thing.
 - A block that asks about its own thing never gets GONE, because clients take that for the loss of their lease.
 - A release with `keep_resource` never gets RESOURCE_BEING_CLEANED. The Node.js client of version 0.7 would repeat it
@@ -11,13 +11,14 @@ Invariants:
 from msgspec.structs import replace
 
 from garbagetruck.cluster.api import errors, places
+from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.machine.model import Resource, ResourceState
 from garbagetruck.cluster.machine.outcomes import NO_RETRY, LeasesReleased, Reason, Refused
 from garbagetruck.cluster.machine.standings import Ownership
 from garbagetruck.v1.temporary_pb2 import Place
 
-ERASURE = "erasure"
-"""The key of the error metadata that has the id of the erasure."""
+ERASURE = ("erasure", "yes")
+"""The metadata of these errors, which the state machine's refusals have, too."""
 GONE = errors.ErrorCode(errors.API_ERRORS["GONE"], "GONE")
 BEING_CLEANED = errors.REFUSALS[Reason.RESOURCE_BEING_CLEANED]
 
@@ -25,14 +26,22 @@ BEING_CLEANED = errors.REFUSALS[Reason.RESOURCE_BEING_CLEANED]
 class BeingErased(errors.CallError):
     """The error for a request about the thing at `place`, whose owner is marked for erasure."""
 
-    def __init__(self, answer: errors.ErrorCode, place: Place, erasure_id: int) -> None:
+    def __init__(self, answer: errors.ErrorCode, place: Place) -> None:
         message = describe(places.full_path_or_url(place))
-        super().__init__(answer, message, metadata=((ERASURE, str(erasure_id)),))
+        super().__init__(answer, message, metadata=(ERASURE,))
         self.place = place
 
 
 def describe(location: str) -> str:
     return f"{location} is being erased, and so cannot be leased, kept or handed over"
+
+
+def find_ownership(call: Call, target: str) -> Ownership:
+    """Return the target's ownership. A resource that is marked is its owner even if the target is kept."""
+    machine = call.node.machine
+    found = machine.find_ownership(target)
+    marked = machine.find_marked_owner(target)
+    return found if marked is None else found._replace(owner=marked, is_going=not marked.is_intact, is_kept=False)
 
 
 def is_marked(found: Ownership) -> bool:
@@ -47,7 +56,7 @@ def refuse_if_marked(place: Place, found: Ownership, *, is_new_reader: bool = Fa
     owner = found.owner
     if owner is not None and owner.erasure_id:
         is_gone = is_new_reader or _is_beyond_saving(owner)
-        raise BeingErased(GONE if is_gone else BEING_CLEANED, place, owner.erasure_id)
+        raise BeingErased(GONE if is_gone else BEING_CLEANED, place)
 
 
 def _is_beyond_saving(owner: Resource) -> bool:
@@ -56,7 +65,7 @@ def _is_beyond_saving(owner: Resource) -> bool:
 
 
 def is_about_erasure(failure: Refused | errors.CallError) -> bool:
-    return any(key == ERASURE for key, _ in failure.metadata)
+    return ERASURE in failure.metadata
 
 
 def reword_refused_keeps(outcome: LeasesReleased) -> LeasesReleased:

@@ -269,3 +269,36 @@ def test_i19_readers_race_with_the_handover(site):
         for path in paths:
             site.delete(path)
         assert all(each.result(timeout=240) for each in reading)
+
+
+@LONG
+def test_i20_erasure_refuses_new_readers_and_waits_for_open_ones(site, block):
+    path = site.add_photo()
+    with block("use", path) as reader:
+        ticket = reader.call("hand_over", "1h")
+        with pytest.raises(garbagetruck.NotErased):
+            site.truck.erase(path, reason="a test", timeout=2)
+        for named, reason in ((path, "GONE"), (ticket, "RESOURCE_BEING_CLEANED")):
+            with block("use", named) as late:
+                assert (late.entry["error"], "is being erased" in late.entry["message"]) == (reason, True)
+        site.assert_outlasts_its_row(path)
+        assert "is being erased" in reader.call("hand_over", "1h")["message"]
+    site.truck.erase(path, reason="a test", timeout=60)
+    assert not path.exists()
+
+
+@LONG
+def test_i20_row_does_not_admit_another_tenant_to_a_file_that_is_being_erased(site):
+    path = site.add_photo()
+    site.truck.namespaces.set("guests", cleanup=CleanupSettings(grace_ms_min=0, silence_wait_ms=0))
+    with garbagetruck.connect_sync(site.cluster.endpoints, namespace="guests", timeout=30) as other:
+        with site.truck.use(path), other.use(path) as guest:
+            with pytest.raises(garbagetruck.NotErased):
+                site.truck.erase(path, reason="a test", timeout=2)
+            with pytest.raises(garbagetruck.Gone, match="is being erased"), other.use(path):
+                pass
+            for refused in (lambda: guest.hand_over("1h"), guest.keep):
+                with pytest.raises(garbagetruck.PreconditionFailed, match="is being erased"):
+                    refused()
+            site.assert_outlasts_its_row(path)
+        site.truck.erase(path, reason="a test", timeout=60)
