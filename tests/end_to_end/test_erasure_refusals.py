@@ -13,6 +13,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck import Cleanup
+from garbagetruck.client.temporary.places import split_into_root_and_path
 from garbagetruck.v1 import erasure_pb2, erasure_pb2_grpc, temporary_pb2, temporary_pb2_grpc
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.local import is_stopped, processes_of
@@ -181,8 +182,9 @@ def test_i20_nothing_enters_a_folder_that_is_being_erased(app, eraser, admin, fo
     (old := folder / "old").mkdir()
     (old / "part").touch()
     kept(admin, old)
-    app.temp_file(old).leave()  # The client now remembers the folder.
-    until(lambda: not list(admin.resources.list(prefix=f"{old}/", states=["live", "orphaned", "due", "claimed"])))
+    with app.temp_file(old) as first:  # The client now remembers the folder.
+        pass
+    until(lambda: admin.resources.get(str(first)).state == "cleaned")
     with app.temp_file(folder) as other, eraser.paused():
         erasure = eraser.mark(old)
         refuses(GONE, app.use, old / "part")
@@ -242,7 +244,7 @@ def test_keep_that_outlasts_its_block_ends_the_lease_when_refused(client, app, e
 
 def test_i6_repeated_hand_over_gets_its_ticket_from_before_the_mark(eraser, node, folder):
     with node.client() as truck, truck.temp_file(folder) as file, grpc.insecure_channel(str(node.api)) as channel:
-        place = {"root": str(node.files), "path": str(file.path.relative_to(node.files))}
+        place = split_into_root_and_path(str(file))
         request = temporary_pb2.HandOverRequest(place=place, ttl_ms=60_000, secret=os.urandom(16))
         stub, metadata = temporary_pb2_grpc.TemporaryServiceStub(channel), [("authorization", f"Bearer {token('app')}")]
         ticket = stub.HandOver(request, metadata=metadata).ticket
