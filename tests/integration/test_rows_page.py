@@ -455,7 +455,7 @@ def test_kept_file_outlives_its_row_until_it_is_unkept(shop):
     assert shop.files_after("30d") == {name}
 
     again = shop.Photo.objects.create(image=name)
-    (unkeep, *_) = blocks(ROOT / "docs/guides/erasing.md", "sh")
+    (unkeep, *_) = blocks(ROOT / "docs/guides/retention.md", "sh")
     pages.Reader(shop.media, shop.cluster.endpoints, FILE=path).run(unkeep.strip())
     assert shop.files_after("30d") == {name}
     again.delete()

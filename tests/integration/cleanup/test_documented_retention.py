@@ -134,81 +134,67 @@ def test_newest_five_builds_survive_racing_prunes(desk, builds):
 
 
 @pytest.mark.long
-def test_kept_file_is_deleted_only_after_unkeep(desk):
-    keep, *read = desk.section("Keep for good")
-    unkeep, now = desk.section("Erase something permanent")
-    desk.run(keep, *read, *desk.section("Erase now"))
-    until(lambda: desk.left() == {"17.png"})
-    desk.run(unkeep.partition(" --unkeep")[0] + " -- true", "garbagetruck namespace set datasets --grace-min 200ms")
-    assert desk.left() == {"17.png"}
-    desk.run(f"{unkeep.replace('-n datasets', '')} # exits 5", "garbagetruck namespace set datasets --grace-min 30d")
-    desk.run(unkeep, unkeep)
-    with desk.running(read[0]) as reader:
-        desk.run(f"{now} # exits 5")
+def test_kept_file_is_erased_by_its_name_once_nobody_reads_it(desk):
+    keep, read, _ = desk.section("Keep for good")
+    look, erase = desk.section("Erase a file")
+    desk.run(keep, read)
+    assert "17.png (kept)" in desk.run(look)
+    desk.run(f"{erase.replace('-n datasets', '')} # exits 4")
+    with desk.running(read) as reader:
+        assert "is not erased yet" in desk.run(f"{erase} --timeout 2s # exits 5")
+        assert desk.left() == {"17.png"}
         reader.end()
-    desk.run(now)
-    until(lambda: not desk.left())
-    desk.run(f"{read[0]} # exits 4")
+    assert "users/17/avatar is erased: " in desk.run(erase)
+    assert not desk.left()
+    assert "17.png" not in desk.run("garbagetruck trash list --root garbagetruck-data/files -o name")
+    desk.run(f"{read} # exits 4")
 
 
 @pytest.mark.long
-def test_kept_file_is_erased_without_a_grace_to_race(tmp_path):
-    with operator_desk_at(PAGES, tmp_path) as desk:
-        unkeep, now = desk.section("Erase something permanent")
-        desk.run("garbagetruck namespace set datasets --grace-min 0s", desk.section("Keep for good")[0], unkeep)
-        until(lambda: "due" in desk.run("garbagetruck cleanup list -n datasets"))
-        desk.run(now)
-        until(lambda: not (desk.files / "17.png").exists())
-        assert "17.png" not in desk.run("garbagetruck trash list --root garbagetruck-data/files -o name")
-
-
-@pytest.mark.long
-def test_kept_temporary_file_is_erased_by_its_path(desk):
+def test_kept_temporary_file_is_unkept_by_its_path(desk):
     with desk.truck.temp_file() as file:
         file.keep()
-    (command,) = blocks(PAGES[1], "sh")
+    (command,) = blocks(PAGES[0], "sh")
     desk.run(f"FILE={file.path}", command.strip())
     until(lambda: not desk.left())
 
 
 @pytest.mark.long
-def test_erasure_skips_and_reports_file_in_use(desk):
-    write, *erase = desk.section("Erase now")
+def test_cleanup_now_skips_file_in_use(desk):
+    write, *now = desk.section("Clean up early")
     desk.run(write)
     with desk.running(reading("users/17/photo")) as reader:
-        desk.run(*erase[:-1])
-        assert "users/17/photo" in desk.run(erase[-1])
+        desk.run(*now)
         assert desk.left() == {"17.jpg"}
         reader.end()
-    desk.run(*erase)
+    desk.run(*now)
     until(lambda: not desk.left())
 
 
 @pytest.mark.long
-def test_an_erasure_leaves_nothing_in_the_trash(tmp_path):
+def test_only_an_erasure_purges_earlier_copies_from_the_trash(tmp_path):
     with operator_desk_at(PAGES, tmp_path) as desk:
 
         def trashed():
             return desk.run("garbagetruck trash list --root garbagetruck-data/files -o name").split()
 
-        write, *erase = desk.section("Erase now")
-        look, purge = desk.section("What an erasure leaves")
+        write, *now = desk.section("Clean up early")
+        _, erase = desk.section("Erase a file")
         desk.run("garbagetruck namespace set datasets --grace-min 200ms", write, write.replace("17", "170"))
         until(lambda: "photo" not in desk.run("garbagetruck resource list -n datasets"))
         desk.run("garbagetruck namespace set datasets --grace-min 30d", write)
-        assert "trash purge" in desk.run(*erase)
+        assert "trash purge" in desk.run(*now)
         until(lambda: not (desk.files / "17.jpg").exists())
         assert trashed() == ["17.jpg", "170.jpg"], "only the earlier version"
-        assert "users/17/photo" in desk.run(look)
-        desk.run(purge)
+        desk.run(erase.replace("avatar", "photo"))
         assert trashed() == ["170.jpg"]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("visitor", ["reader", "writer"])
-def test_writer_cancels_erasure_but_reader_does_not(desk, visitor):
-    write, *erase = desk.section("Erase now")
-    desk.run(write, "garbagetruck resource hold users/17/photo -n datasets --hold-id case --reason case", *erase)
+def test_writer_cancels_cleanup_now_but_reader_does_not(desk, visitor):
+    write, *now = desk.section("Clean up early")
+    desk.run(write, "garbagetruck resource hold users/17/photo -n datasets --hold-id case --reason case", *now)
     desk.run(reading("users/17/photo") if visitor == "reader" else write)
     desk.run("garbagetruck resource unhold users/17/photo case -n datasets --yes")
     until(lambda: desk.left() == (set() if visitor == "reader" else {"17.jpg"}))
