@@ -17,6 +17,7 @@ from garbagetruck.cluster.api.erasing import messages, things
 from garbagetruck.cluster.api.erasing.plans import Plan
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
+from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.machine.model import TOKEN_LIMIT, Tombstone
 from garbagetruck.cluster.machine.operations import CancelErasure, EraseResource
 from garbagetruck.cluster.machine.outcomes import ErasureChanged, Outcome, Reason, Refused
@@ -69,7 +70,7 @@ async def _find_and_mark(call: Call, thing: Thing, asked: EraseResource, *, is_d
             await _wait_for_rename(call, thing)
         else:
             operation = _build_operation(call, asked, found, thing)
-            outcome = call.node.machine.check_erasure(operation) if is_dry_run else (await call.commit([operation]))[0]
+            outcome = call.node.machine.check_erasure(operation) if is_dry_run else await _commit(call, operation)
             if outcome is None:
                 return await messages.describe_plan(call, found, operation)
             looks += 1
@@ -150,7 +151,7 @@ async def cancel_erasure(call: Call, request: erasure_pb2.CancelErasureRequest) 
         if request.dry_run:
             outcome = machine.check_cancellation(operation) or ErasureChanged(marked.erasure_id, marked.name)
         else:
-            (outcome,) = await call.commit([operation])
+            outcome = await _commit(call, operation)
     return erasure_pb2.CancelErasureResponse(erasure=_describe_outcome(call, outcome))
 
 
@@ -159,6 +160,17 @@ async def _check_and_catch_up(call: Call, asked: EraseResource | CancelErasure) 
     await call.require_namespace()
     if refusal := (await call.read()).machine.check_feature_level((asked,)):
         raise errors.from_refusal(refusal)
+
+
+async def _commit(call: Call, operation: EraseResource | CancelErasure) -> Outcome:
+    """Commit the operation, and wait until this node has its effect. A follower gets the outcome before the entry."""
+    (outcome,) = await call.commit([operation])
+    if not isinstance(outcome, Refused):
+        try:
+            await call.read()
+        except OperatingError as error:  # Its own code would tell the client that nothing was changed.
+            raise OutcomeUnknown(f"the change is recorded, but this node cannot read it yet: {error}") from error
+    return outcome
 
 
 def _describe_outcome(call: Call, outcome: Outcome) -> Erasure:
