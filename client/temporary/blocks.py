@@ -59,7 +59,7 @@ from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
 from garbagetruck.client.temporary import buffers, places, results, scratch
-from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_running_loop
+from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_running_loop, run_without_loop
 from garbagetruck.client.temporary.keep_as import KeepAs
 from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
 from garbagetruck.client.temporary.places import Location
@@ -850,7 +850,7 @@ class Temporary(ShortTracebacks, ABC):
                 call.stage = Stage.DONE
                 return result
 
-        return run() if self._should_return_coroutines() else _run_without_loop(run())
+        return run() if self._should_return_coroutines() else run_without_loop(run())
 
     async def _run(self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the client's background thread. Await its result, or block for it under a plain `with`."""
@@ -875,13 +875,13 @@ class Temporary(ShortTracebacks, ABC):
     def __enter__(self) -> Self:
         if not may_block_this_thread():
             raise RuntimeError(f"{CANNOT_WAIT}, and so cannot begin a block")
-        _run_without_loop(self._enter(is_async=False))
+        run_without_loop(self._enter(is_async=False))
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        _run_without_loop(self._exit(error))
+        run_without_loop(self._exit(error))
 
     async def __aenter__(self) -> AsyncTemporary:
         await self._enter(is_async=True)
@@ -1361,12 +1361,3 @@ def _check_mode(mode: object) -> None:
         raise invalid("mode", f"is {mode!r}; give permissions such as 0o640, and open the file yourself")
     if mode > results.PERMISSIONS and mode & 0o600 != 0o600 and re.fullmatch(r"[0-7]+", str(mode)):  # noqa: PLR2004
         raise invalid("mode", f"is {mode}, which means {mode:#o}; write 0o{mode}")
-
-
-def _run_without_loop(steps: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine that never suspends, without an event loop, and return its result."""
-    try:
-        steps.send(None)
-    except StopIteration as end:
-        return cast("T", end.value)
-    raise AssertionError("a coroutine of a synchronous block must not suspend")
