@@ -110,7 +110,7 @@ class Erasure(_message.Message):
     OBSTACLES_FIELD_NUMBER: _builtins.int
     HAS_BEGUN_FIELD_NUMBER: _builtins.int
     id: _builtins.int
-    """Identifies it in GetErasure. 0 if it is only PLANNED."""
+    """Identifies it in GetErasure. 0 if it is only PLANNED, or if an ordinary cleanup has left nothing to erase."""
     namespace: _builtins.str
     """The namespace of the resource."""
     resource: _builtins.str
@@ -258,7 +258,7 @@ class EraseResponse(_message.Message):
 
     @_builtins.property
     def erasure(self) -> Global___Erasure:
-        """WAITING or PLANNED; ERASED if an earlier erasure has left nothing."""
+        """WAITING or PLANNED; ERASED if nothing is left. A retry with the same `request_id` may get any state."""
 
     def __init__(
         self,

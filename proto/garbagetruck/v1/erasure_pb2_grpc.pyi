@@ -24,7 +24,8 @@ class ErasureServiceStub:
 
     Errors: NOT_FOUND (RESOURCE_NOT_FOUND: there is no trace of it), INVALID_ARGUMENT (thing, reason, actor),
     FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS, CLEANUP_CONFLICT, KEPT_BY_OTHERS, RESOURCE_CHANGED,
-    RESOURCE_BEING_CLEANED, FEATURE_NOT_ENABLED), UNAVAILABLE (HANDLER_DISABLED).
+    RESOURCE_BEING_CLEANED, FEATURE_NOT_ENABLED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer;
+    OWNER_UNKNOWN: it was kept a moment ago; STORAGE_AWAY: its name needs the history).
     """
     GetErasure: _aio.UnaryUnaryMultiCallable[_erasure_pb2.GetErasureRequest, _erasure_pb2.GetErasureResponse]
     """Reads an erasure, and may wait for its end.
@@ -55,7 +56,8 @@ class ErasureServiceServicer(metaclass=_abc_1.ABCMeta):
 
         Errors: NOT_FOUND (RESOURCE_NOT_FOUND: there is no trace of it), INVALID_ARGUMENT (thing, reason, actor),
         FAILED_PRECONDITION (TARGET_IN_USE, TARGET_OVERLAPS, CLEANUP_CONFLICT, KEPT_BY_OTHERS, RESOURCE_CHANGED,
-        RESOURCE_BEING_CLEANED, FEATURE_NOT_ENABLED), UNAVAILABLE (HANDLER_DISABLED).
+        RESOURCE_BEING_CLEANED, FEATURE_NOT_ENABLED), UNAVAILABLE (HANDLER_DISABLED: the store does not answer;
+        OWNER_UNKNOWN: it was kept a moment ago; STORAGE_AWAY: its name needs the history).
         """
 
     @_abc_1.abstractmethod
