@@ -306,7 +306,7 @@ class _ErrorReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErrorReas
     Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
     """
     ERROR_REASON_OWNER_UNKNOWN: _ErrorReason.ValueType  # 93
-    """A thing has no owner, and the node cannot tell yet whether it is permanent.
+    """A thing has no owner, and the node cannot tell yet whether it is permanent. For `erase`: it was kept a moment ago.
     Remedy: Retry when its bucket answers. After a restore, retry when its maker is back, or the wait is over.
     """
     ERROR_REASON_TICKET_LOST: _ErrorReason.ValueType  # 96
@@ -602,7 +602,7 @@ being erased (metadata: `erasure`), and a ticket once that deletion has begun.
 Remedy: Make the thing again. For a ticket that was delivered twice, drop the message.
 """
 ERROR_REASON_OWNER_UNKNOWN: ErrorReason.ValueType  # 93
-"""A thing has no owner, and the node cannot tell yet whether it is permanent.
+"""A thing has no owner, and the node cannot tell yet whether it is permanent. For `erase`: it was kept a moment ago.
 Remedy: Retry when its bucket answers. After a restore, retry when its maker is back, or the wait is over.
 """
 ERROR_REASON_TICKET_LOST: ErrorReason.ValueType  # 96
