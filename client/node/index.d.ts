@@ -237,7 +237,8 @@ export interface TemporaryCalls {
   use<T>(pathOrTicket: Location | Temporary | Uint8Array, options: BlockOptions, body: Body<T>): Promise<T>;
   /**
    * As `use`, for the thing of a ticket. A body that completes ends the ticket; one that throws does not. Rejects with
-   * GONE if the thing went, as it may have if the ticket is delivered twice.
+   * GONE if the thing went, as it may have if the ticket is delivered twice. While an erasure of it can still be
+   * cancelled, it rejects with RESOURCE_BEING_CLEANED.
    */
   takeOver<T>(ticket: string | Uint8Array, body: Body<T>): Promise<T>;
   takeOver<T>(ticket: string | Uint8Array, options: BlockOptions, body: Body<T>): Promise<T>;

@@ -11,7 +11,6 @@ Invariants:
 from msgspec.structs import replace
 
 from garbagetruck.cluster.api import errors, places
-from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.machine.model import Resource, ResourceState
 from garbagetruck.cluster.machine.outcomes import NO_RETRY, LeasesReleased, Reason, Refused
 from garbagetruck.cluster.machine.standings import Ownership
@@ -34,14 +33,6 @@ class BeingErased(errors.CallError):
 
 def describe(location: str) -> str:
     return f"{location} is being erased, and so cannot be leased, kept or handed over"
-
-
-def find_ownership(call: Call, target: str) -> Ownership:
-    """Return the target's ownership. A resource that is marked is its owner even if the target is kept."""
-    machine = call.node.machine
-    found = machine.find_ownership(target)
-    marked = machine.find_marked_owner(target)
-    return found if marked is None else found._replace(owner=marked, is_going=not marked.is_intact, is_kept=False)
 
 
 def is_marked(found: Ownership) -> bool:

@@ -5,7 +5,7 @@ Invariants:
 - Any other repeated keep makes the resource permanent, unless the request is refused.
 - If the request is refused soon after a restore, a hold is placed on the resource instead. This requires that the
   caller has or had a grant for the namespace, and that the resource is not already deleted (I12).
-- An erasure overrules a keep, so a refusal because of one places no hold (I20).
+- This applies to a resource that is being erased, too, because the restore may also have lost a cancellation.
 - A ticket that the cluster does not know grants no access.
 """
 
@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from copy import copy
 
 from garbagetruck.cluster.access.grants import LEASE
-from garbagetruck.cluster.api import access, errors, lease, marked_things, temporary, tickets
+from garbagetruck.cluster.api import access, errors, lease, temporary, tickets
 from garbagetruck.cluster.api.call import Call, expect_outcome, require
 from garbagetruck.cluster.machine.model import (
     TOKEN_COUNTER_BITS,
@@ -50,9 +50,7 @@ async def keep(call: Call, request: KeepRequest) -> KeepResponse:
         )
     try:
         return await _repeat_keep(call, copy(request))
-    except errors.CallError as error:
-        if marked_things.is_about_erasure(error):
-            raise
+    except errors.CallError:
         for sign in access.signs_of_life_for_lost_keep(call, request):
             await access.wait_for_sign_of_life_commit(call, call.node.signs.add(sign))
         raise

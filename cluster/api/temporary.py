@@ -98,7 +98,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
     """Choose the folder for a new temporary file, and return the resource prefix and cleanup to lease it with."""
     places.validate_string_fields("place", request.place)
     await call.require_namespace()
-    await call.read()
+    machine = (await call.read()).machine
     for_folders = request.for_folders
     if request.HasField("place"):
         request.place.path = request.place.path.rstrip("/")
@@ -111,7 +111,7 @@ async def find_folder(call: Call, request: temporary_pb2.FindFolderRequest) -> t
             raise errors.from_reason("INVALID_ARGUMENT", f"{describe_folder(held)}; {NO_TEMP_DIR}", field="place")
         # The acquire would be refused, too. But the client may send that to a leader that knows no places.
         await place_entry.require_admission(call, new_cleanup)
-    found = marked_things.find_ownership(call, new_cleanup.target)
+    found = machine.find_ownership(new_cleanup.target)
     marked_things.refuse_if_marked(folder.to_place(), found)
     if found.is_part:
         problem = f"{folder.location} lies within a leased folder, and needs no `with` block; use `work.path / name`"
@@ -622,10 +622,10 @@ def _look_up_file_at_place(call: Call, place: temporary_pb2.Place) -> _Thing:
 
     If several handlers match the path, prefer a handler under which the file is already tracked.
     """
-    things = []
-    for each in places.find_handlers_for_place(call, place):
-        cleanup = each.resolve_cleanup(call)
-        things.append(_Thing(each.to_place(), cleanup, marked_things.find_ownership(call, cleanup.target)))
+    things = [
+        _Thing(each.to_place(), cleanup := each.resolve_cleanup(call), call.node.machine.find_ownership(cleanup.target))
+        for each in places.find_handlers_for_place(call, place)
+    ]
     owned = [each for each in things if each.ownership.owner is not None]
     if len({each.ownership.owner.key for each in owned if each.ownership.owner}) > 1:
         location = places.full_path_or_url(owned[0].place)
@@ -677,7 +677,8 @@ async def keep(call: Call, request: temporary_pb2.KeepRequest) -> temporary_pb2.
             may_be_at_risk = request.is_destination or request.earlier_token or thing.row_file
             details = {} if may_be_at_risk or _explain_deletion_risk(call, thing) else NOT_LEASED
             call.rights.deny(f"keep {location}, which requires the right to have it deleted", allowed, **details)
-        marked_things.refuse_if_marked(thing.place, marked_things.find_ownership(call, thing.cleanup.target))
+        if not request.earlier_token:  # The state machine refuses a repetition, and places a hold.
+            marked_things.refuse_if_marked(thing.place, machine.find_ownership(thing.cleanup.target))
         if not machine.features.target_keeps:
             raise _feature_not_enabled_error(
                 call, f"a keep without a lease needs feature level {Features.target_keeps.level}"

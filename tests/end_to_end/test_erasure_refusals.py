@@ -197,11 +197,16 @@ def test_i20_keep_as_copies_nothing_that_is_being_erased(client, app, eraser, ad
     if client.is_released:
         pytest.skip("when 0.7 copies, it does not ask the cluster about the source")
     (permanent := folder / "permanent").touch()
-    with app.temp_file(folder) as file, app.use(file) as used, app.use(file.hand_over("1h")) as received:
-        with app.use(kept(admin, permanent)) as unleased, eraser.paused():
-            erasures = [eraser.mark(file), eraser.mark(permanent)]
-            for source in (file, used, received, unleased):
-                refuses(BEING_CLEANED, source.keep_as, folder / "copy")
+    with (
+        app.temp_file(folder) as file,
+        app.use(file) as used,
+        app.use(file.hand_over("1h")) as received,
+        app.use(kept(admin, permanent)) as unleased,
+        eraser.paused(),
+    ):
+        erasures = [eraser.mark(file), eraser.mark(permanent)]
+        for source in (file, used, received, unleased):
+            refuses(BEING_CLEANED, source.keep_as, folder / "copy")
     for erasure in erasures:
         eraser.finishes(erasure)
     assert (contents(folder), standing(admin, folder / "copy")) == ([], "untracked")
@@ -284,7 +289,7 @@ async def test_i20_leases_are_refused_and_their_end_is_told(driver, eraser, admi
     await driver("explain", name)
     admin.release(short)
     eraser.finishes(erasure)
-    with pytest.raises(Failed, match="LEASE_ENDED.*erased"):
+    with pytest.raises(Failed, match=r"LEASE_ENDED.*erased"):
         await driver("renew", name)
 
     async def has_seen_the_end():

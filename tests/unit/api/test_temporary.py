@@ -15,7 +15,7 @@ from garbagetruck.client.calls import keeps
 from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.cluster.api import tickets
 from garbagetruck.cluster.machine.model import HandlerStores, ReportResult, StoreRecord
-from garbagetruck.cluster.machine.operations import RecordStores, ReportCleanup
+from garbagetruck.cluster.machine.operations import CancelErasure, EraseResource, RecordStores, ReportCleanup
 from garbagetruck.v1.cleanup_spec_pb2 import CleanupSpec as CleanupMessage
 from garbagetruck.v1.temporary_pb2 import KeepRequest, Place
 from tests.support.orphans import claim
@@ -445,6 +445,27 @@ async def test_i13_keep_that_comes_after_the_deletion_is_refused(api, caplog):
         await settled(truck)
     assert "the resource was cleaned after the restore" in caplog.text
     assert not api.gateway.machine.is_kept("s3:/media/media/ours/late")
+
+
+@pytest.mark.parametrize("is_by_place", [False, True])
+async def test_i14_lost_keep_holds_a_resource_whose_cancelled_erasure_was_restored(api, caplog, is_by_place):
+    async with api.admin.temp_file("s3://media/ours/") as thing:
+        name = thing.lease.resource
+        asked = (api.gateway.clock_ms, "default", "", "admin", name, "a test", name)
+        api.gateway.apply(EraseResource(*asked, thing.lease.generation))
+        backup = backup_of(api)
+        api.gateway.apply(CancelErasure(*asked, api.gateway.machine.resource("default", name).erasure_id))
+        await thing.keep()
+    late, api.admin.keeps.latest = api.admin.keeps.latest, OrderedDict()
+    if not is_by_place:
+        next(iter(late.values())).place = None
+    restore(api, backup)
+    truck = garbagetruck.connect(f"127.0.0.1:{api.port}", token=token("admin"), timeout=10)
+    truck.keeps.latest = late
+    async with truck:
+        await settled(truck)
+    assert "is being erased" in caplog.text
+    assert api.gateway.machine.resource("default", name).holds
 
 
 @pytest.mark.parametrize("earlier_token", [0, (1 << 40) + 99])
