@@ -75,7 +75,8 @@ def format_inline_command(invocation: Invocation, name: str, *arguments: str, fl
 
 def format_erasing_advice(invocation: Invocation) -> str:
     """Return the advice on how to delete the invocation's resource, which was made permanent (kept)."""
-    return f"To erase what was kept, delete it yourself, or run {_format_resource_command(invocation, UNKEEP)}."
+    unkeep = _format_resource_command(invocation, UNKEEP)
+    return f"To make what was kept temporary again, run {unkeep}. {TO_ERASE}"
 
 
 # -- Commands that the cluster advises ---------------------------------------------------------------------------------

@@ -679,9 +679,11 @@ class HeldLeases:
         if message.similar_resource:
             logger.warning("%s and existing=True", format_similar_name_warning(lease))
         if message.kept:
-            logger.info("%s; to erase it, acquire it with unkeep=True", format_kept_notice(lease))
+            logger.info("%s; to make it temporary again, acquire it with unkeep=True", format_kept_notice(lease))
         if message.contains_kept:
-            logger.warning("%s; to erase all of it, acquire it with unkeep=True", format_contains_kept_warning(lease))
+            logger.warning(
+                "%s; to make all of it temporary, acquire it with unkeep=True", format_contains_kept_warning(lease)
+            )
         if message.grace_warning:
             _warn_once_about_grace(message.grace_warning)
         self._leases[lease.id] = lease

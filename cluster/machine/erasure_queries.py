@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from garbagetruck.cluster.machine import erasure_marks, erasures, keeps, requests
 from garbagetruck.cluster.machine.erasure_tables import EndedErasure, Erasure
-from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import CancelErasure, EraseResource
 from garbagetruck.cluster.machine.outcomes import Outcome, Refused
@@ -59,3 +59,8 @@ class ErasureQueries:
     def find_first_outcome(self, operation: EraseResource | CancelErasure) -> Outcome | None:
         """Return the outcome of an earlier request with this namespace, actor, id, thing and reason, or None."""
         return requests.find_first_outcome(self._state, operation)
+
+    def guess_cleanups_of_kept_name(self, namespace: str, name: str) -> tuple[CleanupSpec, ...]:
+        """Return the cleanups with which this name was last kept, if that was recently. They may be out of date."""
+        recent = self._state.recent_keeps.get((namespace, name))
+        return () if recent is None else recent.cleanups

@@ -5,7 +5,7 @@ from enum import StrEnum
 
 from typing_extensions import override
 
-from garbagetruck.cluster.machine.model import Kept, LeaseEnds, Record, ResourceKey, Why
+from garbagetruck.cluster.machine.model import CleanupSpec, Kept, LeaseEnds, Record, ResourceKey, Why
 from garbagetruck.cluster.machine.tables import DigestSum, Table
 
 PLACE_ENDED_HOLD = "place-ended"
@@ -70,6 +70,18 @@ class EndedErasure(Record, frozen=True):
     ended_ms: int
     had_begun: bool
     """True if something was deleted, or may have been."""
+
+
+class RecentKeep(Record, frozen=True):
+    """The cleanups of a resource that was kept under a name which does not show them, so that `erase` finds them.
+
+    This is only a hint, which is evicted like other records of the past. The fingerprints say what is kept.
+    """
+
+    namespace: str
+    name: str
+    cleanups: tuple[CleanupSpec, ...]
+    kept_ms: int
 
 
 class ErasureTable(Table[ResourceKey, Erasure]):

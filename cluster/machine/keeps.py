@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from garbagetruck.cluster.machine.erasure_tables import RecentKeep
 from garbagetruck.cluster.machine.indexes import TimerKind, parent_paths
 from garbagetruck.cluster.machine.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, unpack_keeps
 from garbagetruck.cluster.machine.model import CleanupSpec, Keeping, Marked, Reading, Resource, ResourceKey
@@ -299,6 +300,10 @@ def remember(state: State, resource: Resource) -> None:
     for each in resource.cleanups_left:
         _add_keep(state, resource.namespace, name, each.target)
     _evict_over_budget(state, 1)
+    is_named_by_path = resource.steps is None and (resource.name.startswith("/") or "://" in resource.name)
+    if state.features.erasures and not is_named_by_path:
+        state.recent_keeps.discard(resource.key)  # so that the table stays sorted by time
+        state.recent_keeps.put(resource.key, RecentKeep(*resource.key, resource.cleanups_left, state.clock_ms))
 
 
 def remember_name(state: State, namespace: str, name: str) -> None:

@@ -135,7 +135,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
         return Refused(
             Reason.NAMESPACE_NOT_EMPTY,
             f"namespace {name!r} is not empty (keeps: {kept}), and no other namespace can unkeep those things;"
-            " erase them with `lease acquire --unkeep`, or leave the namespace in place",
+            " make them temporary with `lease acquire --unkeep`, or leave the namespace in place",
             "namespace",
             metadata=(("resources", "0"), ("sessions", "0"), ("keeps", str(kept)), ("advice", UNKEEP)),
         )

@@ -346,7 +346,7 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     is_unkeeping = resource.key in state.unkeepings.rows
     if keeps.targets_contain_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):
         why = "its target contains something that was kept"
-        remedy = f"erase all of it with `{UNKEEP}`, or cancel the cleanup with `resource forget`"
+        remedy = f"make all of it temporary with `{UNKEEP}`, or cancel the cleanup with `resource forget`"
         yield Obstacle(Wait.CONTAINS_KEPT, f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
     elif is_unkeeping:
         yield Obstacle(

@@ -744,7 +744,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         advice = "cleanup retry"
         why = f"is {resource.state}, so its grace is over; if its cleanup has failed, use `{advice}`"
     elif keeps.targets_contain_keeps(state, resource) or len(keeps.kept_targets(state, resource)) == len(left):
-        why = f"is kept, or contains something kept; erase it with `{UNKEEP}`"
+        why = f"is kept, or contains something kept; make it temporary with `{UNKEEP}`"
         advice = UNKEEP
     if why:
         metadata = (("state", resource.state.value), ("advice", advice))

@@ -601,7 +601,8 @@ class Loader:
         state = self.state
         for row in rows:
             key = (row.namespace, row.name)
-            if key in state.embargoes or any(state.embargoes.targets.owner(each) is not None for each in row.targets):
+            shares_target = any(state.embargoes.targets.owner(each) is not None for each in row.targets)
+            if key in state.embargoes or (shares_target and not state.features.erasures):
                 raise ValueError(
                     f"two embargoes (bans on new leases after a deletion) cover the same name or target: {row.target!r}"
                 )

@@ -21,7 +21,7 @@ from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import features
 from garbagetruck.cluster.machine.comeback_tables import AbsenceTable, Admission, ReturningTable
 from garbagetruck.cluster.machine.endings import Ending, were_all_leases_released
-from garbagetruck.cluster.machine.erasure_tables import EndedErasure, ErasureTable
+from garbagetruck.cluster.machine.erasure_tables import EndedErasure, ErasureTable, RecentKeep
 from garbagetruck.cluster.machine.indexes import (
     Delay,
     DelayIndex,
@@ -520,6 +520,7 @@ class State:
         self.places = PlaceTable(digest, 136)
         self.erasures = ErasureTable(digest, 137)
         self.ended_erasures = HistoryTable(digest, 138, EndedErasure, lambda each: each.id)
+        self.recent_keeps = HistoryTable(digest, 139, RecentKeep, _resource_key)
 
     def tables(self) -> dict[str, BaseTable]:
         """Return all tables by attribute name, in the order in which they were declared."""

@@ -84,6 +84,8 @@ def sweep(state: State) -> bool:
         _evict_history_by_age(state)
     if state.ended_erasures.rows:
         _evict_ended_erasures(state)
+    if state.recent_keeps.rows:
+        _evict_recent_keeps(state)
     if state.features.history_by_weight:
         _evict_history_by_size(state)
     state.timers.compact(
@@ -220,6 +222,8 @@ The tables `tombstones` and `deletions` share the same record objects.
 """
 ENDED_ERASURES_BYTES_MAX = 64 << 20
 """The memory limit for how erasures ended. A caller that still waits for an evicted one hears that it is unknown."""
+RECENT_KEEPS_BYTES_MAX = 8 << 20
+"""The memory limit for the cleanups of recently kept names. For older keeps, `erase` reads the storage's history."""
 ENDED_ERASURE_MS = DAY_MS
 """How long the end of an erasure is remembered. Only a caller that is still waiting for it needs the record."""
 SIZE_EVICTIONS_PER_BATCH_MAX = 5_000
@@ -270,6 +274,13 @@ def _evict_ended_erasures(state: State) -> None:
     _evict_expired_rows(state, state.ended_erasures, lambda each: each.ended_ms + age_ms)
     if state.ended_erasures.size_bytes > ENDED_ERASURES_BYTES_MAX:
         state.ended_erasures.shrink(ENDED_ERASURES_BYTES_MAX, SIZE_EVICTIONS_PER_BATCH_MAX)
+
+
+def _evict_recent_keeps(state: State) -> None:
+    if state.stories_ms_max:
+        _evict_expired_rows(state, state.recent_keeps, lambda each: each.kept_ms + state.stories_ms_max)
+    if state.recent_keeps.size_bytes > RECENT_KEEPS_BYTES_MAX:
+        state.recent_keeps.shrink(RECENT_KEEPS_BYTES_MAX, SIZE_EVICTIONS_PER_BATCH_MAX)
 
 
 def _evict_history_by_age(state: State) -> None:

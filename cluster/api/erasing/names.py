@@ -80,7 +80,8 @@ async def _plan_for_kept_name(call: Call, name: str, hint: Address | None) -> Pl
 
 async def _find_kept_addresses(call: Call, name: str, hint: Address | None) -> list[Address]:
     """Return all that is kept under the name. A keep has only fingerprints, against which guesses are checked."""
-    guesses = [hint] if hint else []
+    recent = call.node.machine.guess_cleanups_of_kept_name(call.namespace, name)
+    guesses = [*([hint] if hint else []), *_list_addresses(call, recent)]
     for target in owners.resolve_targets(call, name):
         matches = places.find_handlers_for_location(
             call, locations.describe_location(call, CleanupSpec("", (), target))
@@ -91,7 +92,7 @@ async def _find_kept_addresses(call: Call, name: str, hint: Address | None) -> l
     rows = sorted(await _read_history(call, name), key=lambda each: each.step)
     if kept := _select_kept(call, name, [*_list_addresses(call, _list_cleanups(rows)), *guesses]):
         return kept
-    raise _unknown_targets_error(call, name, [each.target for each in rows])
+    raise _unknown_targets_error(call, name, [each.target for each in (*recent, *rows)])
 
 
 def _select_kept(call: Call, name: str, guesses: Sequence[Address]) -> list[Address]:
@@ -100,15 +101,17 @@ def _select_kept(call: Call, name: str, guesses: Sequence[Address]) -> list[Addr
     return [by_target[each] for each in call.node.machine.select_targets_of_kept_name(call.namespace, name, by_target)]
 
 
-def _unknown_targets_error(call: Call, name: str, targets_in_history: Sequence[str]) -> CallError:
+def _unknown_targets_error(call: Call, name: str, known_targets: Sequence[str]) -> CallError:
     machine = call.node.machine
-    if machine.select_targets_of_kept_name(call.namespace, name, targets_in_history):
+    if machine.select_targets_of_kept_name(call.namespace, name, known_targets):
         return errors.invalid("thing", f"{name!r} was kept, and not only with files or objects; {NAME_ITS_PATHS}")
     kept_ms = machine.find_keep_of_name_ms(call.namespace, name) or 0
     if call.node.history is not None and machine.clock_ms < kept_ms + HISTORY_LAG_MS_MAX:
         message = f"{name!r} was kept a moment ago, and the history does not have its paths yet; try again"
         return errors.from_reason("OWNER_UNKNOWN", message, retry_after_ms=errors.HANDLER_RETRY_MS)
-    return errors.invalid("thing", f"{name!r} was kept, but no history has all of its paths; {NAME_ITS_PATHS}")
+    return errors.invalid(
+        "thing", f"{name!r} was kept so long ago that no history has all of its paths; {NAME_ITS_PATHS}"
+    )
 
 
 # -- Cleaned names -----------------------------------------------------------------------------------------------------

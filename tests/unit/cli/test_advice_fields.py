@@ -24,7 +24,7 @@ REFUSALS = {
         "(in full: `garbagetruck namespace limits --leases-per-resource-max 2 AT`) [QUOTA_EXCEEDED]"
     ),
     "cleanup now folder --reason x --yes": (
-        "RESOURCE: resource 'folder' is kept, or contains something kept; erase it with `lease acquire --unkeep` "
+        "RESOURCE: resource 'folder' is kept, or contains something kept; make it temporary with `lease acquire --unkeep` "
         "(in full: `garbagetruck lease acquire --unkeep --ttl 1s --cleanup file:path=a AT folder`) [NOT_IN_GRACE]"
     ),
     "cleanup history": (

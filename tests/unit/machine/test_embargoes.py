@@ -163,14 +163,12 @@ def test_i3_embargoes_survive_a_snapshot(log: MachineDriver) -> None:
     log.lease("r", cleanup=file("a/b"))
 
 
-def test_two_embargoes_on_one_target_are_damage(log: MachineDriver) -> None:
+def test_two_embargoes_on_one_name_are_damage(log: MachineDriver) -> None:
     """And no failure of the index, which is built before the digest is known."""
     cleaned(log)
     state = state_of(log.machine)
     chunks = list(snapshot.write(state, 7, log.epoch))
-    twice = snapshot.encode_chunk(
-        state.embargoes.number, [replace(each, name="s") for each in state.embargoes.values()]
-    )
+    twice = snapshot.encode_chunk(state.embargoes.number, list(state.embargoes.values()))
     with pytest.raises(Unreadable, match="two embargoes"):
         snapshot.read([*chunks[:-1], twice, chunks[-1]])
 

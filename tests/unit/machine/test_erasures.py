@@ -183,6 +183,7 @@ def test_erasure_does_not_wait_for_an_embargo_and_leaves_it_in_place(log):
     claim = accepted(log.one(unfenced(log.claiming("new"), 1_000)), CleanupClaimed)
     log.one(log.reporting(claim.token, name="new"))
     assert end_of(log, erasure_id) is ErasureEnd.ERASED
+    assert integrity.restored(log.machine).digest() == log.machine.digest()
     log.advance(60_000)
     refused(log.one(log.acquiring("third", cleanup=PHOTO)), Reason.RESOURCE_BEING_CLEANED)
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from garbagetruck.cluster.machine import sweep
 from tests.support.history import Recorded, row
 from tests.unit.api.erasing.site import ERASED, HOST, WAITING, list_locations
 
@@ -39,6 +40,17 @@ async def test_name_and_path_of_different_things_are_refused(site, standing):
     assert list_locations(await site.erase("photo", place=site.place("photo"))) == [f"{site.root}/elsewhere"]
 
 
+@pytest.fixture
+def without_recent_keeps(monkeypatch):
+    monkeypatch.setattr(sweep, "RECENT_KEEPS_BYTES_MAX", 0)
+
+
+async def test_recently_kept_name_needs_no_history(site):
+    await site.keep("photo", "large", "small")
+    assert list_locations(await site.erase("photo")) == [f"{site.root}/large", f"{site.root}/small"]
+
+
+@pytest.mark.usefixtures("without_recent_keeps")
 async def test_kept_name_stands_for_the_targets_that_match_its_fingerprints(site):
     await site.keep("photo", "large", "small")
     await record(site, "photo", "large", "small", "of-an-earlier-generation")
@@ -46,13 +58,15 @@ async def test_kept_name_stands_for_the_targets_that_match_its_fingerprints(site
     assert (erasure.resource, list_locations(erasure)) == ("photo", [f"{site.root}/large", f"{site.root}/small"])
 
 
+@pytest.mark.usefixtures("without_recent_keeps")
 async def test_kept_name_that_is_its_path_needs_no_history(site):
     await site.keep("uploads/42", "uploads/42")
     assert list_locations(await site.erase("uploads/42")) == [f"{site.root}/uploads/42"]
 
 
+@pytest.mark.usefixtures("without_recent_keeps")
 async def test_i20_kept_name_is_refused_unless_all_of_it_is_found(site):
-    await site.keep("photo", "photo", "small", age_ms=0)
+    await site.keep("photo", "photo", "small", age_ms=1)
     assert "name the paths" in await site.refuse("photo")
     await record(site, "photo", "photo")
     assert (await site.refuse("photo")).startswith("OWNER_UNKNOWN")
