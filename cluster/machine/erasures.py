@@ -107,7 +107,8 @@ def _is_plainly_temporary(state: State, resource: Resource) -> bool:
 def _check_new_targets(state: State, operation: EraseResource, wanted: tuple[CleanupSpec, ...]) -> Refused | None:
     """Return a refusal unless the resource may come to own these targets. An embargo does not stand in its way."""
     for each in wanted:
-        if refusal := resources.check_target_unowned(state, each.target):
+        has_only_reader = protections.find_protecting_owner(state, each.target) is not None
+        if not has_only_reader and (refusal := resources.check_target_unowned(state, each.target)):
             return refusal
         if keeps.namespaces_keeping(state, each.target) - {operation.namespace}:
             return keeps.build_other_namespace_refusal(each.target)
@@ -162,9 +163,10 @@ def _mark(state: State, operation: EraseResource) -> None:
     key = _get_key(operation)
     earlier = state.resources.get(key) or state.tombstones.get(key)
     resource = earlier if isinstance(earlier, Resource) else transitions.create_for_erasure(state, key)
+    given = () if resource.cleanups else operation.cleanups
+    protections.make_guests_of_other_owners(state, key, resource.cleanups or given)
     if resource.is_guest:
         resource = transitions.set_guest(state, resource, is_guest=False)
-    given = () if resource.cleanups else operation.cleanups
     first = _list_leases_that_finish_first(state, resource)
     finishing = frozenset(first)
     erasure = Erasure(

@@ -11,9 +11,9 @@ Invariants:
   lease has expired, or somebody else has released a lease. It then stays for as long as an ordinary orphan would be
   left alone: for its grace, and while a brake applies. Its `due_ms` is the end of that wait, or 0 without one.
 - While a target has a guest, no cleanup that overlaps it is claimed, and no resource takes a target that overlaps it.
-- The one exception is a writer whose lease a restore has lost. It takes its own target back, and the resources that
+- One exception is a writer whose lease a restore has lost. It takes its own target back, and the resources that
   only protect that target are its guests from then on.
-- An erasure ignores the tickets and long timers of guests in its own namespace.
+- An erasure takes its target in the same way. It ignores the tickets and long timers of guests in its own namespace.
 - A guest never has a cleanup that runs. No guest comes once a cleanup may have deleted the target.
 """
 
@@ -21,7 +21,7 @@ from collections.abc import Collection
 
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import erasure_marks, sentences, transitions
-from garbagetruck.cluster.machine.model import ORPHANED, CleanupSpec, EventType, Lapse, LeaseEnds, Resource
+from garbagetruck.cluster.machine.model import ORPHANED, CleanupSpec, EventType, Lapse, LeaseEnds, Resource, ResourceKey
 from garbagetruck.cluster.machine.operations import AcquireLease
 from garbagetruck.cluster.machine.standings import find_ownership
 from garbagetruck.cluster.machine.state import State
@@ -46,6 +46,20 @@ def needs_guest(state: State, operation: AcquireLease) -> bool:
 def _find_owner(state: State, target: str) -> Resource | None:
     generation = state.targets.owner(target)
     return None if generation is None else state.resources.get_by_generation(generation)
+
+
+def find_protecting_owner(state: State, target: str) -> Resource | None:
+    """Return the resource that owns this target, if that resource only protects."""
+    owner = _find_owner(state, target)
+    return owner if owner is not None and owner.only_protects else None
+
+
+def make_guests_of_other_owners(state: State, key: ResourceKey, cleanups: Cleanups) -> None:
+    """Make guests of the resources, other than `key`, that own one of these targets and only protect it."""
+    for each in cleanups:
+        owner = find_protecting_owner(state, each.target)
+        if owner is not None and owner.key != key:
+            transitions.set_guest(state, owner, is_guest=True)
 
 
 def has_guests(state: State, resource: Resource) -> bool:

@@ -183,6 +183,36 @@ def test_i1_reader_finishes_first(site, reader, ends_with):
         assert (path.exists(), site.count_entries(path)) == (True, 1)
 
 
+@pytest.mark.parametrize("ends_with", ["erasure", pytest.param("cancellation", marks=pytest.mark.long)])
+def test_i20_first_reader_of_another_namespace_only_delays_an_erasure(site, ends_with):
+    path = site.add_photo()
+    with (
+        garbagetruck.connect_sync(site.cluster.endpoints, namespace="other", timeout=30) as other,
+        other.use(path),
+    ):
+        site.delete(path)
+        with pytest.raises(garbagetruck.GarbageTruckError, match="belongs to another namespace"):
+            other.erase(path, reason="not its file", timeout=5)
+        site.mark(path, "it is being read")
+        if ends_with == "cancellation":
+            site.cancel(path)
+            with site.truck.use(path) as photo:
+                assert photo.lease
+    if ends_with == "erasure":
+        site.erase(path)
+    else:
+        until(lambda: site.explain(path).resource is None)
+        assert (path.exists(), site.count_entries(path)) == (True, 1)
+
+
+def test_dry_run_names_the_row_and_no_undo_window(site):
+    path = site.add_photo()
+    assert "photos.key" in "".join(site.line("erase --reason test --dry-run", str(path)))
+    site.delete(path)
+    assert "wait" not in "".join(site.line("erase --reason test --dry-run", str(path)))
+    assert (path.exists(), site.count_entries(path), site.explain(path).resource) == (True, 1, None)
+
+
 def test_i14_kept_file_that_a_row_holds(site):
     with site.truck.temp_file(site.place) as photo:
         site.insert(photo.path)

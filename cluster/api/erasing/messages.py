@@ -1,9 +1,11 @@
 """Builds the `Erasure` message from a mark, from the record of its end, or from a plan."""
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 from types import MappingProxyType
 
-from garbagetruck.cluster.api import translate
+from garbagetruck.base.waits import Wait
+from garbagetruck.cluster.api import rows, translate
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.erasing import locations, plans, traces
 from garbagetruck.cluster.api.erasing.plans import Plan
@@ -104,7 +106,20 @@ async def describe_plan(call: Call, plan: Plan, operation: EraseResource) -> era
             target.trash_copies = found.trash_copies
             target.versions = found.versions
             target.is_partial = found.is_partial
+    if not any(each.kind == Wait.NOT_YET for each in message.obstacles):
+        message.obstacles.extend(await _foresee_rows(call, plan))
     return message
+
+
+async def _foresee_rows(call: Call, plan: Plan) -> list[resource_pb2.Obstacle]:
+    """Return an obstacle for each file that a row holds, or whose database cannot be asked."""
+    found = rows.find_subjects(call.node.references, call.node.machine, [each.target for each in plan.cleanups])
+    subjects = [replace(each, tracking=rows.Tracking.TO_BE_ERASED) for each in found]
+    if not subjects:
+        return []
+    answers = await rows.explain_subjects(call, await call.read(), subjects)
+    delaying = (each for each in answers if each.is_held or each.problem)
+    return [resource_pb2.Obstacle(kind=Wait.NOT_YET, description=each.description) for each in delaying]
 
 
 def _describe_target(call: Call, cleanup: CleanupSpec) -> erasure_pb2.ErasureTarget:

@@ -6,7 +6,7 @@ Invariants:
 - A refusal names only resources that the caller may see.
 """
 
-from garbagetruck.cluster.api import errors, places
+from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.erasing import locations, plans, traces
 from garbagetruck.cluster.api.erasing.locations import Address
@@ -132,7 +132,8 @@ def _refuse_part_of_leased_folder(call: Call, address: Address) -> None:
 
 def _refuse_other_resources(call: Call, address: Address) -> None:
     """Refuse an address that overlaps a resource's target, although the caller sees no resource that owns it."""
-    overlapping = call.node.machine.overlapping_resources(address.target)
+    owners = call.node.machine.overlapping_resources(address.target)
+    overlapping = [each for each in owners if not _only_protects(each, address)]  # A reader only delays an erasure.
     if any(each.namespace != call.namespace for each in overlapping):
         raise plans.refuse_other_namespace(call, address.location)
     if not all(plans.is_visible(call, each) for each in overlapping):
@@ -142,17 +143,17 @@ def _refuse_other_resources(call: Call, address: Address) -> None:
         raise plans.refuse(Reason.TARGET_OVERLAPS, f"{why}; erase that resource first")
 
 
+def _only_protects(resource: Resource, address: Address) -> bool:
+    return resource.only_protects and resource.cleanups[0].target == address.target
+
+
 def _refuse_other_namespaces(call: Call, address: Address) -> None:
     """Refuse an address that the call's namespace has not kept, if it is in another one's keep or place."""
     keepers = call.node.machine.namespaces_keeping(address.target)
     if keepers - {call.namespace}:
         why = f"{address.location} was kept in another namespace, not in {call.namespace!r}; erase it there"
         raise plans.refuse(Reason.CLEANUP_CONFLICT, why)
-    place = call.node.references.find_place_of(address.target)
-    if place is not None and not place.is_declared:  # Only the declaration has the place's namespace.
-        raise places.missing_handler_error(place.handler)
-    if place is not None and place.namespace != call.namespace:
-        raise plans.refuse_other_namespace(call, address.location)
+    plans.refuse_place_of_other_namespace(call, address.target, address.location)
 
 
 def _refuse_what_store_has(call: Call, address: Address, found: Search) -> None:

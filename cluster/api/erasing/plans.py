@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import xxhash
 
 from garbagetruck.cluster.access.grants import OPERATE
-from garbagetruck.cluster.api import errors
+from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.erasing import locations
 from garbagetruck.cluster.api.erasing.locations import Address
@@ -55,6 +55,8 @@ def plan_for_resource(call: Call, resource: Resource, *, is_by_path: bool = Fals
     for each in resource.cleanups:
         if resource.only_protects:  # A reader made this resource, and has never shown a right to delete the file.
             require_right_to_delete(call, each)
+            if call.node.machine.find_keep_of_target_ms(call.namespace, each.target) is None:
+                refuse_place_of_other_namespace(call, each.target, locations.describe_location(call, each))
         refuse_folder_of_place(call, each)
     return Plan(
         resource=resource.name,
@@ -132,6 +134,15 @@ def refuse_folder_of_place(call: Call, cleanup: CleanupSpec, *, is_folder: bool 
         place = references.find_place_of(cleanup.target)
     if place is not None:
         raise errors.invalid("thing", f"{describe_folder(place)}; name the files that are to be erased")
+
+
+def refuse_place_of_other_namespace(call: Call, target: str, location: str) -> None:
+    """Refuse a file that only rows hold, unless the call is made in the namespace of its place."""
+    place = call.node.references.find_place_of(target)
+    if place is not None and not place.is_declared:  # Only the declaration has the place's namespace.
+        raise places.missing_handler_error(place.handler)
+    if place is not None and place.namespace != call.namespace:
+        raise refuse_other_namespace(call, location)
 
 
 def refuse_other_namespace(call: Call, location: str) -> CallError:
