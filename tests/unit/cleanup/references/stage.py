@@ -40,6 +40,20 @@ def declare(place, *, prefix="photos/", handler="app", name="photos", **options)
     return Declaration(handler=handler, name=name, place=f"{place}/", columns=columns, prefix=prefix, **options)
 
 
+def doing(action):
+    async def act():
+        action()
+
+    return act
+
+
+def failing(**flags):
+    async def fail():
+        raise RowsUnknownError("the database is down", **flags)
+
+    return fail
+
+
 class MemoryRows:
     """A `RowDatabase`. `before` maps a method's name to a coroutine function that is awaited first, and may raise."""
 

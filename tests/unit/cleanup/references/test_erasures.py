@@ -7,8 +7,7 @@ from garbagetruck.cluster.cleanup.references.questions import is_wait_for_place
 from garbagetruck.cluster.machine.model import Resource, ResourceState
 from garbagetruck.cluster.machine.operations import EndPlace
 from garbagetruck.cluster.machine.outcomes import Refused
-from tests.unit.cleanup.references.stage import RowsHandler
-from tests.unit.cleanup.references.test_gate import doing, failing
+from tests.unit.cleanup.references.stage import RowsHandler, doing, failing
 
 AGAIN_MS_MAX = 31_000
 

@@ -8,7 +8,6 @@ import pytest
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.cleanup.references import gate
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep
-from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.machine.model import Resource, ResourceState
 from garbagetruck.cluster.machine.operations import EndPlace, OperatorVerdict, RecordPlace, SettleCleanup
 from garbagetruck.cluster.machine.outcomes import Refused
@@ -20,24 +19,12 @@ from tests.unit.cleanup.references.stage import (
     MemoryRows,
     RowsHandler,
     declare,
+    doing,
+    failing,
     register,
     register_files,
     staged,
 )
-
-
-def doing(action):
-    async def act():
-        action()
-
-    return act
-
-
-def failing(**flags):
-    async def fail():
-        raise RowsUnknownError("the database is down", **flags)
-
-    return fail
 
 
 async def test_i19_file_of_a_row_stays_and_is_forgotten(stage, rows, photos):
