@@ -749,23 +749,25 @@ def _complete_current_cleanup(
             trash_until_ms=until_ms,
         )
         tombstone = _build_tombstone(state, resource, done_event, outcome, steps=steps, outcomes=outcomes, trash=trash)
-        tombstones_max = state.bounds.tombstones_max
         if tombstone.number and is_listed:
-            state.deletions.put_and_evict(tombstone.number, tombstone, tombstones_max)
+            state.deletions.put_and_evict(tombstone.number, tombstone, state.bounds.tombstones_max)
         if is_cleaned:
-            if resource.erasure_id:
-                erasure_ends.end_with_leases(state, resource, ErasureEnd.ERASED)
-            transitions.remove(state, "cleaned", resource)
-            state.tombstones.put_and_evict(resource.key, tombstone, tombstones_max)
+            _replace_with_tombstone(state, resource, tombstone)
             return None
+    state.answers.discard(resource.key)
     if must_repeat:
-        state.answers.discard(resource.key)
         return transitions.repeat_cleanups(state, resource)
     if steps is None or not later:
         resources.forget(state, resource, sentences.describe_target_kept(), outcomes=outcomes, trash=trash)
         return None
-    state.answers.discard(resource.key)
     return transitions.advance_to_next_step(state, resource, steps, outcomes, trash)
+
+
+def _replace_with_tombstone(state: State, resource: Resource, tombstone: Tombstone) -> None:
+    if resource.erasure_id:
+        erasure_ends.end_with_leases(state, resource, ErasureEnd.ERASED)
+    transitions.remove(state, "cleaned", resource)
+    state.tombstones.put_and_evict(resource.key, tombstone, state.bounds.tombstones_max)
 
 
 def _build_tombstone(

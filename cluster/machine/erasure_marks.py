@@ -10,7 +10,7 @@ Invariants:
 
 from msgspec.structs import replace
 
-from garbagetruck.base.kinds import HEARTBEAT, HEARTBEAT_TTL_MS_MAX, TIMER, LeaseKind
+from garbagetruck.base.kinds import HEARTBEAT, TIMER, LeaseKind, kind_after_renewal
 from garbagetruck.cluster.machine import comebacks, keeps, kinds
 from garbagetruck.cluster.machine.model import Lease, LeaseEnds, Renewal, Resource, Why
 from garbagetruck.cluster.machine.operations import AcquireLease, RenewLeases
@@ -35,7 +35,8 @@ def finishes_first(state: State, lease: Lease) -> bool:
 
 
 def _is_relied_on(kind: LeaseKind, ttl_ms: int) -> bool:
-    return kind is HEARTBEAT or (kind is TIMER and ttl_ms <= HEARTBEAT_TTL_MS_MAX)
+    """A timer counts if it is short enough to be a heartbeat that has not been renewed yet."""
+    return kind is HEARTBEAT or (kind is TIMER and kind_after_renewal(ttl_ms) is HEARTBEAT)
 
 
 def list_leases(state: State, resource: Resource) -> tuple[str, ...]:
@@ -117,7 +118,7 @@ def check_renewals(state: State, operation: RenewLeases) -> dict[str, Refused]:
     for lease in filter(None, map(state.leases.get, operation.lease_ids)):
         if lease.namespace != operation.namespace or lease.renewal is Renewal.PROMISED:
             continue
-        is_honoured = operation.ttl_ms <= HEARTBEAT_TTL_MS_MAX and finishes_first(state, lease)
+        is_honoured = finishes_first(state, lease) and kind_after_renewal(operation.ttl_ms) is HEARTBEAT
         if not (lease.session_id or is_honoured) and (refusal := check_lease(state, lease)):
             refusals[lease.id] = refusal
     return refusals

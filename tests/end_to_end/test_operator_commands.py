@@ -285,7 +285,7 @@ def keeps(operator):
     assert preview.count("garbagetruck lease acquire --unkeep") == 2
     operator.follow(explained(operator, "given-up", "contains_kept"), "resource forget")
     operator.follow(explained(operator, "erased", "contains_kept"), "--unkeep")
-    operator.follow(explained(operator, "alone", "To erase"), "--unkeep", HANDLER__VALUE="file:path=alone")
+    operator.follow(explained(operator, "alone", "temporary again"), "--unkeep", HANDLER__VALUE="file:path=alone")
     until_gone(erased, operator.site.root / "alone")
     assert ((given_up / "kept").exists(), list(operator.app.resources.list())) == (True, [])
 

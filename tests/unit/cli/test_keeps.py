@@ -69,7 +69,7 @@ async def test_explain_and_now_show_how_to_erase_keep(api):
     assert (await fields(api, "resource explain a"))["kept"] is True
     for line, exits in (("resource explain a", 0), ("cleanup now a --reason r -y", 4)):
         said = await output_of(api, line, exits)
-        assert "delete it yourself" in said
+        assert "`garbagetruck docs erasing`" in said
         assert " a` (fill in the resource's original cleanup)" in said
     assert "how to erase" in await output_of(api, "cleanup now --all --dry-run")
 
