@@ -177,7 +177,7 @@ def _mark(state: State, operation: EraseResource) -> None:
         reason=operation.reason,
         requested_ms=state.clock_ms,
         may_be_folder=operation.may_be_folder or not given,
-        must_find=operation.must_find and earlier is None,
+        must_find=operation.must_find and not isinstance(earlier, Resource),
         kept_fingerprints=keeps.list_kept_fingerprints(state, resource.cleanups or given),
         set_aside=tuple(each for each in resource.leases if each not in finishing),
         has_given_cleanups=bool(given),

@@ -204,7 +204,7 @@ def test_wrong_command_is_noticed(tmp_path, line):
 
 CASES = {}
 UNSTAGED = [
-    # They take three nodes, a full memory of keeps, a gap in the history, or a lock of ten minutes.
+    # They take three nodes, a full memory of keeps, a gap in the history, or a wait of minutes.
     "leader transfer --to n2",
     "member add n4 --api n4:7101 --http n4:7201 --raft n4:7301 --peer n4:7501",
     "member remove n4",
@@ -212,6 +212,7 @@ UNSTAGED = [
     "namespace limits --keeps-mib-max 128",
     "cleanup history -A",
     "cleanup list -n default --outcome not_yet",
+    "resource explain -n default uploads/42",
     # tests/unit/cli/test_advice.py stages what follows a restore in the middle of a cleanup.
     "cleanup discard uploads/42 --yes",
     # Only errors, logs and the console advise these.
@@ -288,6 +289,23 @@ def keeps(operator):
     operator.follow(explained(operator, "alone", "temporary again"), "--unkeep", HANDLER__VALUE="file:path=alone")
     until_gone(erased, operator.site.root / "alone")
     assert ((given_up / "kept").exists(), list(operator.app.resources.list())) == (True, [])
+
+
+@follows("erase --reason", "erase --cancel")
+def erasures(operator):
+    def start(name):
+        (operator.site.root / name).touch()
+        operator.app.acquire(name, ttl="30d", cleanup=f"file:path={name}")
+        said = operator.run(f"garbagetruck erase {name} --reason asked --yes --timeout 2s # exits 5")
+        return re.sub("(?m)^  To wait again: (.*)", r"`\1`", said)
+
+    operator.run("garbagetruck cleanup pause")
+    waiting = start("erased")
+    start("spared")
+    operator.follow(operator.run("garbagetruck resource forget spared --reason x --yes # exits 5"), "erase --cancel")
+    operator.run("garbagetruck cleanup resume --yes")
+    operator.follow(waiting, "garbagetruck erase")
+    assert [each.name for each in operator.site.root.glob("[!.]*")] == ["spared"]
 
 
 @follows("resource list --hold", "resource unhold --hold", "lease exec --ttl --existing --keep-resource")

@@ -68,12 +68,17 @@ async def _plan_for_keep(call: Call, address: Address, leased_as: str) -> Plan:
     is_folder = found.traces is not None and found.traces.is_folder
     plans.refuse_folder_of_place(call, address.cleanup, is_folder=is_folder)
     name, generation = plans.choose_name(call, address, leased_as)
+    # The keep may be that of a prefix. It must not end as erased because there is no object of that name.
+    may_mean_prefix = bool(found.failure) and address.match.is_in_bucket and not address.is_prefix
+    if may_mean_prefix and generation:
+        raise traces.build_no_answer_error(address, found)
     return Plan(
         resource=name,
         generation=generation,
         cleanups=(address.cleanup,),
         is_by_path=True,
         may_be_folder=True,
+        must_find=may_mean_prefix,
         awaits_rename=plans.awaits_rename(call, address, found),
     )
 

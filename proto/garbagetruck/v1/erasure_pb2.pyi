@@ -39,7 +39,7 @@ class _ErasureStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ErasureS
     ERASURE_STATE_CANCELLED: _ErasureState.ValueType  # 4
     """The mark was removed."""
     ERASURE_STATE_NOT_FOUND: _ErasureState.ValueType  # 5
-    """Only a worker could look for the thing, and it found no trace."""
+    """No node could look for the thing when it was marked, and its cleanup has found no trace."""
 
 class ErasureState(_ErasureState, metaclass=_ErasureStateEnumTypeWrapper):
     """How far an erasure has come."""
@@ -55,7 +55,7 @@ ERASURE_STATE_ERASED: ErasureState.ValueType  # 3
 ERASURE_STATE_CANCELLED: ErasureState.ValueType  # 4
 """The mark was removed."""
 ERASURE_STATE_NOT_FOUND: ErasureState.ValueType  # 5
-"""Only a worker could look for the thing, and it found no trace."""
+"""No node could look for the thing when it was marked, and its cleanup has found no trace."""
 Global___ErasureState: _TypeAlias = ErasureState  # noqa: Y015
 
 @_typing.final

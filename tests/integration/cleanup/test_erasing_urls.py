@@ -2,6 +2,7 @@
 
 import pytest
 
+from garbagetruck.cluster.api.erasing import traces
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from tests.integration.cleanup.stores import CREDENTIALS, bucket_of
 from tests.support.history import Recorded, row
@@ -47,6 +48,16 @@ async def test_i20_kept_prefix_is_never_taken_for_an_absent_object(site):
     for thing in "job", f"{site.url}/job":
         assert f"name {site.url}/job/" in await site.refuse(thing)
     assert list_locations(await site.erase(f"{site.url}/job/")) == [f"{site.url}/job/"]
+
+
+async def test_i20_keep_must_be_found_if_the_bucket_cannot_tell_object_from_prefix(site, monkeypatch):
+    async def fail(*_):
+        return traces.Search(failure="it is down")
+
+    await site.keep("job", blob(prefix="tmp/job/"))
+    monkeypatch.setattr(traces, "search", fail)
+    erasure = await site.erase(f"{site.url}/job")
+    assert site.machine.erasure(site.resource(erasure.resource)).must_find
 
 
 async def test_kept_prefix_with_a_drawn_name_needs_no_slash(site):
