@@ -167,6 +167,9 @@ def print_how_to_go_on(invocation: Invocation, items: Sequence[Item], prefix: st
     cancel = format_command(invocation, "erase --cancel", *things, flags=selection)
     stands = "The erasure stands, and goes on" if len(waiting) == 1 else "These erasures stand, and go on"
     print_note(f"{stands} without this command.", f"  To wait again: {again}", f"  To cancel:     {cancel}")
+    if first := waiting[0].erasure:
+        explain = format_inline_command(invocation, "resource explain", first.resource)
+        print_note(f"{explain} shows the leases and holds{' of the first one' if len(waiting) > 1 else ''}.")
 
 
 def print_limits_of_prefix(invocation: Invocation, prefix: str) -> None:

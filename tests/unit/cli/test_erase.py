@@ -114,6 +114,7 @@ async def test_a_timeout_says_what_it_waits_for_and_how_to_go_on(node):
     assert "hold: ann holds it: audit (in full: `garbagetruck resource unhold held h1 -n shop --yes`)" in ran.stderr
     again, cancel = re.findall(r"To [a-z ]+: +garbagetruck (.*) -- \"\$\(printf", ran.stderr)
     assert (again, cancel) == ("erase --reason 'a b' -n shop --yes", "erase --cancel -n shop")
+    assert "`garbagetruck resource explain -n shop -- " in ran.stderr
 
 
 @pytest.mark.long
