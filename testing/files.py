@@ -62,7 +62,7 @@ class PlainFiles(Handler):
     def canonical_target(self, parameters: Mapping[str, str]) -> str:
         return self._locate_file(parameters).target
 
-    async def find_traces(self, parameters: Mapping[str, str], _namespace: str) -> Traces:
+    async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:  # noqa: ARG002
         place = self._locate_file(parameters)
         return find_traces_at(self._folders[place.root.name] / place.path)
 

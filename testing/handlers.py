@@ -156,8 +156,9 @@ class AnyHandlers(HandlerRegistry):
         known = self.find(name)
         if known is not None and known.built_in:
             return super().find_trace_finder(name)
-        is_stub = known is None or isinstance(known.handler, Recorder)
-        handler = self._stand_ins.get(name) if is_stub else known and known.handler
+        handler: object = self._stand_ins.get(name)
+        if known is not None and not isinstance(known.handler, Recorder):
+            handler = known.handler
         return handler if isinstance(handler, TraceFinder) else None
 
     def register_worker_handler(self, name: str, *, per_host: bool) -> None:

@@ -58,7 +58,7 @@ class Folders(Recorder):
             return FOLDER_IDENTITY
         return identity
 
-    async def find_traces(self, parameters: Mapping[str, str], _namespace: str) -> Traces:
+    async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:  # noqa: ARG002
         root = self._find_containing_root(parameters)
         return Traces() if root is None else find_traces_at(root / parameters["path"])
 

@@ -151,7 +151,8 @@ class Steps:
                     await step(item, self.truck.erasing.start_deadline(self.timeout_s))
                 except errors.GarbageTruckError as error:
                     item.error = error
-                    is_down = is_down or (stops_at_outage and is_outage(error))
+                    if stops_at_outage and is_outage(error):
+                        is_down = True
 
         await run_concurrently(work() for _ in range(CONCURRENT_CALLS_MAX))
 
