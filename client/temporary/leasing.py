@@ -25,12 +25,15 @@ from garbagetruck.client.errors import (
     GarbageTruckError,
     Gone,
     LeaseLost,
+    MemoryLow,
     PermissionDenied,
+    QuotaExceeded,
     Refused,
     ResourceBeingCleaned,
     SessionEnded,
     SessionLost,
     SessionNotFound,
+    StorageLow,
     Unanswered,
     Unavailable,
 )
@@ -356,7 +359,12 @@ class Leasing:
     async def _get_or_open_session(self, ttl_s: float, ticket: str) -> Session:
         """Return the session for this TTL, and open it if needed."""
         while ttl_s not in self._sessions:  # opening a session for another TTL may close this one as idle
-            await self._deduplicate_concurrent_call(ttl_s, partial(self._open_session, ttl_s, ticket))
+            joins_other_block = ttl_s in self._shared_calls
+            try:
+                await self._deduplicate_concurrent_call(ttl_s, partial(self._open_session, ttl_s, ticket))
+            except (StorageLow, MemoryLow, QuotaExceeded):
+                if not (ticket and joins_other_block):  # A ticket passes these limits, but only in its own request.
+                    raise
         return self._sessions[ttl_s]
 
     async def _open_session(self, ttl_s: float, ticket: str) -> None:

@@ -69,6 +69,21 @@ async def test_i12_disk_alarm_admits_the_receivers_of_tickets(site):
         await eventually(lambda: not any(path.exists() for path, _ in uploads))
 
 
+async def test_i12_receiver_of_a_ticket_does_not_share_the_refusal_of_another_block(site):
+    async def enter(block):
+        async with block as thing:
+            return thing.path
+
+    async with site.running():
+        path, ticket = await site.upload("1h")
+    async with site.running(free_bytes_alarm=TIB):
+        await eventually(lambda: site.node.core.log.status.low_on_space)
+        blocks = (site.app.use(path), site.app.use(ticket))  # The first one opens the session that both need.
+        refused, received = await asyncio.gather(*map(enter, blocks), return_exceptions=True)
+    assert isinstance(refused, StorageLow)
+    assert received == path
+
+
 @pytest.mark.long
 async def test_refused_renewal_of_a_ticket_places_no_hold(site):
     async with site.running():
