@@ -6,13 +6,13 @@
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from garbagetruck.chaos.mutants import cluster, programs, raft, workers
+from garbagetruck.chaos.mutants import cluster, erasures, programs, raft, workers
 from garbagetruck.chaos.mutants.mutant import Mutant
 
 MUTANTS: Mapping[str, Mutant] = MappingProxyType(
     {
         each.name: each
-        for module in (cluster, raft, programs, workers)
+        for module in (cluster, raft, programs, workers, erasures)
         for each in vars(module).values()
         if isinstance(each, Mutant)
     }

@@ -41,6 +41,7 @@ class Ending:
     ) -> None:
         self._world = application.world
         self._oracle = application.oracle
+        self._erasures = application.erasures
         self._store = application.stores.own
         self._hosts = hosts
         self._operator = operator
@@ -60,10 +61,12 @@ class Ending:
             world.fail("I4: the simulated operator has not finished, long after the last fault")
         if not self.wait(lambda: all(each.is_idle for each in programs)):
             world.fail("I15: a job hangs, long after the last fault")
+        self._wait_for_erasures(except_for=self._erasures.leases.denied_keeps)
         if not self.wait(lambda: not left_over(operator.named), operator.start_removing_cleanup_obstacles):
             world.fail(f"I4: {', '.join(left_over(operator.named))} should be gone, or be reported by `status`")
         for each in programs:
             each.terminate()
+        self._wait_for_erasures()
         operator.is_settled = False
         self.wait(
             lambda: operator.is_settled and not self._store.requests_in_flight,
@@ -86,6 +89,13 @@ class Ending:
             self._world.run_until(self._world.now_ns + NS_PER_S)
             self._applied.append(self._check.cluster.oracle.applied_max)
         return False
+
+    def _wait_for_erasures(self, except_for: Collection[str] = ()) -> None:
+        def list_unfinished() -> list[str]:
+            return [each for each in self._erasures.list_unfinished() if each not in except_for]
+
+        if not self.wait(lambda: not list_unfinished(), self._operator.start_removing_cleanup_obstacles):
+            self._world.fail(f"I20: {', '.join(list_unfinished())} should be erased, long after the last fault")
 
     def _has_caught_up(self) -> bool:
         """Return True if all nodes are running, no membership change is pending, and nothing lags far behind the log.

@@ -6,6 +6,7 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.chaos.simulator.archive_check import ArchiveCheck
 from garbagetruck.chaos.simulator.nodes import SimulatedNode, node_of
 from garbagetruck.chaos.simulator.oracle import Oracle
+from garbagetruck.chaos.simulator.programs.erasure_oracle import ErasureOracle
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle
 from garbagetruck.chaos.simulator.programs.stores import key_of_target
 from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
@@ -14,7 +15,7 @@ from garbagetruck.cluster.backup.archiving.archiver import PUT_BACK
 from garbagetruck.cluster.machine.codec import decode_batch
 from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, EventType
+from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, Event, EventType, Resource, ResourceState
 from garbagetruck.cluster.machine.operations import AcquireLease, EnterEpoch, Operation
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.storage.memory import MemoryStorage
@@ -36,6 +37,7 @@ class LogCheck:
         storage: MemoryStorage | None,
         leases: Oracle,
         application: ApplicationOracle,
+        erasures: ErasureOracle,
         workers: WorkerOracle | None,
     ) -> None:
         self.cluster = cluster
@@ -43,6 +45,7 @@ class LogCheck:
         self._world = cluster.world
         self._leases = leases
         self._application = application
+        self._erasures = erasures
         self._workers = workers
         self._chance = self._world.random("looks")
         self._stamped_at: dict[bytes, int] = {}
@@ -84,6 +87,7 @@ class LogCheck:
         lost_from_ns = min((at_ns for each, at_ns in self._applied_at.items() if each > index), default=now_ns)
         self._application.on_cluster_restored(lost_from_ns, lost_tokens)
         self._leases.on_cluster_restored(lost_tokens)
+        self._erasures.on_cluster_restored(state.event_index)
         if self._workers is not None:
             self._workers.on_cluster_restored()
         assert self.archive is not None, "a simulation with a restore must have a storage"
@@ -121,6 +125,8 @@ class LogCheck:
             self._world.note(f"the cleanup of {ending.target} ends: {ending.outcome}")
             if ending.outcome in (End.DELETED, End.ALREADY_GONE):
                 self._application.check_reported_cleaned(key_of_target(ending.target))
+            if ending.outcome is End.DELETED:
+                self._application.reported_deleted.add((key_of_target(ending.target), ending.generation))
             if ending.outcome is End.ALREADY_GONE:
                 self._application.check_reported_already_gone(key_of_target(ending.target), ending.generation)
 
@@ -139,11 +145,26 @@ class LogCheck:
                 self._leases.check_lease_expired(event.lease_id, event.holder)
             elif "brake" in event.type:
                 self._world.note(f"{event.type} {event.namespace}: {event.detail}")
+            self._dispatch_to_erasure_oracle(event, machine)
             if self._workers is not None:
                 self._workers.on_event(event, machine)
         for holders in machine._state.expired_holders.values():  # noqa: SLF001 - visible here even if no brake is on
             for holder in holders:
                 self._leases.check_holder_may_count_for_brake(holder)
+
+    def _dispatch_to_erasure_oracle(self, event: Event, machine: Machine) -> None:
+        """Pass an event on, with what `resource get` would say about its resource."""
+        if event.type not in (EventType.ERASURE_REQUESTED, EventType.ERASURE_CANCELLED):
+            self._erasures.on_event(event)
+            return
+        self._world.note(f"{event.type} {event.resource}")
+        resource = machine.resource(event.namespace, event.resource)
+        if event.type is EventType.ERASURE_REQUESTED:
+            cleanups = resource.cleanups if isinstance(resource, Resource) else ()
+            self._erasures.on_marked(event, [key_of_target(each.target) for each in cleanups])
+        else:
+            is_dead_letter = isinstance(resource, Resource) and resource.state is ResourceState.DEAD_LETTER
+            self._erasures.on_cancelled(event, had_begun=is_dead_letter)
 
     def _state_digest_after_entry(self, index: int) -> int | None:
         """Return the digest of the nodes' state after the entry at `index`, or None if it is unknown."""

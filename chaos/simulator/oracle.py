@@ -10,6 +10,9 @@ from dataclasses import dataclass, field
 
 from garbagetruck.chaos.model import NEVER_NS, NS_PER_MS, CleanupOrder, LeaseModel, Promise, find_misordered_tokens
 
+SHORT_TIMER_NS_MAX = 3_600_000 * NS_PER_MS
+"""An erasure waits for a timer of up to this length."""
+
 
 @dataclass(slots=True)
 class Span:
@@ -21,6 +24,7 @@ class Span:
     why: str
     since_ns: int
     until_ns: int
+    delays_erasure: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +56,10 @@ class Oracle:
     """The periods in which no cleanup may begin, by object key."""
     timers: set[str] = field(default_factory=set)
     """The ids of the timer leases: those that no client has renewed or has promised to renew."""
+    marked: set[str] = field(default_factory=set)
+    """The keys that are being erased."""
+    denied_keeps: set[str] = field(default_factory=set)
+    """The keys whose keep was denied. The client then renews the lease until its session ends (I12)."""
     attached: set[str] = field(default_factory=set)
     """The ids of the sessions that have had an open stream to a node."""
     repeated_ns: dict[str, int] = field(default_factory=lambda: defaultdict(lambda: NEVER_NS))
@@ -141,6 +149,10 @@ class Oracle:
         if lease := self.model.by_lease.get(lease_id):
             lease.lifetime.deny(self.now_ns())
 
+    def record_denied_keep(self, lease_id: str) -> None:
+        if lease := self.model.by_lease.get(lease_id):
+            self.denied_keeps.add(lease.key)
+
     def record_session_denial(self, session_id: str) -> None:
         self.model.sessions[session_id].deny(self.now_ns())
 
@@ -157,6 +169,12 @@ class Oracle:
         """Record that no holder may rely on its lease on `key` any longer."""
         for lease in self.model.by_key.get(key, ()):
             lease.release(self.now_ns())
+
+    def release_long_timers(self, key: str) -> None:
+        """Record that an erasure has ended the long timers on `key`. It must wait for all other leases."""
+        for lease in self.model.by_key.get(key, ()):
+            if lease.lease_id in self.timers and lease.until_ns - lease.acked_ns > SHORT_TIMER_NS_MAX:
+                lease.release(self.now_ns())
 
     def record_session_close(self, session_id: str) -> None:
         self.model.sessions[session_id].close(self.now_ns())
@@ -183,9 +201,9 @@ class Oracle:
         """Return True if the lease's holder may rely on the lease now."""
         return lease_id in self.model.by_lease and self.model.by_lease[lease_id].is_relied_on_at(self.now_ns())
 
-    def forbid_cleanup(self, key: str, why: str, until_ns: int = NEVER_NS) -> Span:
+    def forbid_cleanup(self, key: str, why: str, until_ns: int = NEVER_NS, *, delays_erasure: bool = True) -> Span:
         """Forbid cleanups of `key` to begin from now until `until_ns`. An earlier attempt may still take effect."""
-        span = Span(why, self.now_ns(), until_ns)
+        span = Span(why, self.now_ns(), until_ns, delays_erasure)
         self.spared.setdefault(key, []).append(span)
         return span
 
@@ -198,8 +216,11 @@ class Oracle:
         is when the handler sent the delete request, and defaults to now.
         """
         begun_ns = self.now_ns() if asked_ns is None else asked_ns
+        is_erasure = key in self.marked
+        if is_erasure:
+            self.release_long_timers(key)
         for span in self.spared.get(key, ()):
-            if span.since_ns <= begun_ns < span.until_ns:
+            if span.since_ns <= begun_ns < span.until_ns and (span.delays_erasure or not is_erasure):
                 self.fail(f"I1: {key} was removed under token {token}, by a cleanup that began while {span.why}")
         removal = Removal(key, token, self.now_ns())
         self.removals.append(removal)
@@ -207,7 +228,10 @@ class Oracle:
             self.fail(f"I1: {key}, which no resource names, was removed under token {token}")
         for lease in self.model.find_denied_leases(key):
             self.fail(f"I12: {key} was removed, though the holder of {lease.lease_id} was denied a renewal")
-        if earlier := self.order.find_pending_earlier_steps(key):
+        earlier = self.order.find_pending_earlier_steps(key)
+        if is_erasure:  # A thing whose resource a restore has lost is erased on its own.
+            earlier = [each for each in earlier if each in self.marked]
+        if earlier:
             self.fail(f"I1: {key} was removed out of order, before {', '.join(earlier)}")
         self.order.done.add(key)
         if object_token >= token:

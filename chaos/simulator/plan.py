@@ -25,6 +25,9 @@ SHARES = {MEMBERS: 0.2, CORRUPT: 0.15, STORAGE: 0.6, FLEET: 0.3, WORKERS: 0.25, 
 
 `FLEET` is chosen only for even seeds, and `CORRUPT` also enables `MEMBERS`.
 """
+ERASURES = "erasures"
+ERASURES_SHARE = 0.4
+"""The probability of the optional feature `ERASURES`. It is drawn apart, so that it changes no other choice."""
 LANE_SHARE = 0.5
 LONG_GRACE_SHARE = 0.4
 WAITS_SHARE = 0.75
@@ -40,12 +43,12 @@ ALIASES = {
     "keeps": ("upload", "erase", "retract"),
 }
 """Additional names that `--faults` accepts, each with the kinds that it stands for."""
-KINDS = tuple(dict.fromkeys((*FAULTS, *SHARES, *JOBS, *ALIASES)))
+KINDS = tuple(dict.fromkeys((*FAULTS, *SHARES, ERASURES, *JOBS, *ALIASES)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The nodes, faults, jobs and options of one run. `parts` are its optional features, which are keys of `SHARES`.
+    """The nodes, faults, jobs and options of one run. `parts` are its optional features, such as those of `SHARES`.
 
     If `has_long_grace` is set, a program that is cut off has time to reconnect and take its leases again within the
     grace.
@@ -71,7 +74,9 @@ def choose_random_plan(world: World, kinds: Sequence[str]) -> Plan:
     chance = world.random("plan")
     has_brakes = world.seed % 2 == 0
     drawn = {part for part, share in SHARES.items() if chance.happens(share) and (has_brakes or part != FLEET)}
-    parts = named & {*SHARES} if named else drawn
+    if world.random(ERASURES).happens(ERASURES_SHARE):
+        drawn.add(ERASURES)
+    parts = named & {*SHARES, ERASURES} if named else drawn
     if named & {RESTORE, *STORAGE_FAULT_NAMES}:
         parts.add(STORAGE)
     if CORRUPT in parts:

@@ -68,6 +68,8 @@ class Witness:
                 self._oracle.record_acquire_not_applied(request_id, error.reason)
         if isinstance(request, lease_pb2.RenewRequest):
             self._on_renewal_failed(request.lease_id, error)
+        elif isinstance(request, lease_pb2.ReleaseRequest) and request.keep_resource and isinstance(error, DENIED):
+            self._oracle.record_denied_keep(request.lease_id)
         elif isinstance(request, lease_pb2.GetLeaseRequest) and isinstance(error, ENDED):
             self._oracle.check_reported_lease_end(request.lease_id, "read as unknown")
         elif isinstance(request, session_pb2.RenewSessionRequest) and isinstance(error, ENDED):

@@ -22,9 +22,20 @@ from garbagetruck.chaos.simulator.member_operator import MemberOperator
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.nodes import NodeEnvironment, SimulatedNode
 from garbagetruck.chaos.simulator.oracle import Oracle
-from garbagetruck.chaos.simulator.plan import CORRUPT, FLEET, MEMBERS, OUTAGE, STORAGE, WORKERS, choose_random_plan
+from garbagetruck.chaos.simulator.plan import (
+    CORRUPT,
+    ERASURES,
+    FLEET,
+    MEMBERS,
+    OUTAGE,
+    STORAGE,
+    WORKERS,
+    choose_random_plan,
+)
 from garbagetruck.chaos.simulator.programs.channels import BALANCER, Transport
 from garbagetruck.chaos.simulator.programs.episodes import RESTORE, Episodes
+from garbagetruck.chaos.simulator.programs.eraser import Eraser
+from garbagetruck.chaos.simulator.programs.erasure_oracle import ErasureOracle
 from garbagetruck.chaos.simulator.programs.faults import CANCEL, ProgramFaults
 from garbagetruck.chaos.simulator.programs.jobs import JOBS
 from garbagetruck.chaos.simulator.programs.operator import Operator
@@ -98,7 +109,9 @@ class Simulation:
         self._hosts = hosts = list(cluster.hosts.values())
         storage = MemoryStorage(Vault(), CLUSTER_ID) if STORAGE in plan.parts else None
         self._worker_oracle = WorkerOracle(application.oracle, self._store.objects) if application.by_workers else None
-        self._check = LogCheck(cluster, storage, self.oracle, application.oracle, self._worker_oracle)
+        self._check = LogCheck(
+            cluster, storage, self.oracle, application.oracle, application.erasures, self._worker_oracle
+        )
         self._context = self._make_node_environment(storage)
         self._faults = ClusterFaults(
             world=world,
@@ -177,6 +190,8 @@ class Simulation:
             Workers(self._application, self._worker_oracle, self._transport, self._hosts).start()
         if self._fleet is not None:
             self._fleet.start()
+        if ERASURES in self._plan.parts:
+            Eraser(self._application, self._transport.addresses).start()
 
     def _finish_run(self) -> None:
         """Wait for the run to finish, and check the final state.
@@ -195,11 +210,13 @@ class Simulation:
     def _make_application(self) -> Application:
         world = self._world
         plan = self._plan
+        oracle = ApplicationOracle(self._store.objects, world.fail, lambda: world.now_ns, world.seed % 3 > 0)
         return Application(
             world=world,
             stores=Stores(world, self._network, self._store),
-            oracle=ApplicationOracle(self._store.objects, world.fail, lambda: world.now_ns, world.seed % 3 > 0),
+            oracle=oracle,
             leases=self.oracle,
+            erasures=ErasureOracle(oracle, self.oracle, self._store),
             jobs=[JOBS[name] for name in plan.jobs],
             cancels=CANCEL in plan.faults,
             by_workers=WORKERS in plan.parts,
@@ -275,6 +292,8 @@ class Simulation:
             "written": len(oracle.written),
             "confirmed": sum(each.answered_ns <= world.now_ns for each in oracle.confirmations),
             "removed": len(self.oracle.removals),
+            "erased": self._application.erasures.erased_count,
+            "spared": self._application.erasures.cancelled_count,
             "named": len(self._operator.named),
             "denied": sum(each.lifetime.denied for each in self.oracle.model.by_lease.values()),
             "promised": self._fleet.protected_object_count if self._fleet else 0,

@@ -2,14 +2,15 @@
 
 Each object has a slash-separated key, and the fencing token of the lease that wrote it. The store enforces fencing: a
 delete removes only objects with a lower token, and a write is refused if its token is lower than that of the key's
-highest delete. Every removal is reported to the oracle.
+highest delete. Every removal is reported to the oracle. A handler's delete leaves an old version, unless it is final.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from typing_extensions import override
 
+from garbagetruck.base.traces import Traces
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.chaos.simulator.network import Network
 from garbagetruck.chaos.simulator.raft.oracle import RaftOracle
@@ -41,6 +42,9 @@ It applies both to the check before a deletion, which then raises `NotYet`, and 
 as still in progress.
 """
 
+Version = tuple[str, int]
+"""The key of an object, and the fencing token with which it was written."""
+
 
 class ObjectStore:
     """An in-memory object store that enforces fencing tokens.
@@ -53,6 +57,8 @@ class ObjectStore:
         self._world = world
         self._on_removed = on_removed
         self.objects: dict[str, int] = {}
+        self.old_versions: set[Version] = set()
+        """What deletes have left behind, as in a trash or a bucket with versioning."""
         self._highest_delete: dict[str, int] = {}
         self.not_yet: set[str] = set()
         """The keys for which the handler raises `NotYet`, which postpones their cleanup."""
@@ -85,6 +91,27 @@ class ObjectStore:
         if key in self.confirmed:
             return KEPT
         return f"v{self.objects[key]}" if key in self.objects else ABSENT
+
+    def list_versions(self) -> set[Version]:
+        """Return all objects and old versions."""
+        return self.old_versions.union(self.objects.items())
+
+    def find_versions(self, keys: Collection[str]) -> set[Version]:
+        """Return the objects and old versions that are at or below these keys."""
+        folders = tuple(f"{key}/" for key in keys)
+        return {each for each in self.list_versions() if f"{each[0]}/".startswith(folders)}
+
+    def delete_with_versions(self, key: str, token: int, asked_ns: int, *, is_final: bool) -> str:
+        """Do what `delete` does, and leave old versions. A final delete removes those with lower tokens instead."""
+        doomed = {each for each in self.find_versions([key]) if each[1] < token}
+        answer = self.delete(key, token, asked_ns)
+        if answer == KEPT:
+            return answer
+        if not is_final:
+            self.old_versions |= doomed
+            return answer
+        self.old_versions -= doomed
+        return "removed" if doomed and answer == "absent" else answer
 
     def delete(self, key: str, token: int, asked_ns: int) -> str:
         """Delete the key and all keys below it. Return `removed`, `absent`, `fenced` or `KEPT`."""
@@ -141,7 +168,9 @@ class StoreHandler(Handler):
         self._world.note(f"handler {self._process.name} deletes {call.target} token={call.fencing_token}")
         asked_ns = self._world.now_ns
         answer = await self._send_request(
-            lambda store: store.delete(call.parameters["path"], call.fencing_token, asked_ns)
+            lambda store: store.delete_with_versions(
+                call.parameters["path"], call.fencing_token, asked_ns, is_final=call.is_final
+            )
         )
         if answer is None:
             return CleanupResult.failed("the store did not answer")
@@ -152,6 +181,17 @@ class StoreHandler(Handler):
         if answer == "removed" and self._random.happens(PUTS_OFF):
             return self._random.choice((CleanupResult.goes_on(), CleanupResult.accepted("queued", again_in_s=0.2)))
         return CleanupResult.done() if answer == "removed" else CleanupResult.already_gone()
+
+    async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:
+        """Search the store as a `TraceFinder` does. The application has only one namespace."""
+        del namespace
+        key = parameters["path"]
+        if not self._network.can_reach(self._process.name, STORE):
+            raise ObservationError("the store did not answer")
+        found = self._store.find_versions([key])
+        old = found & self._store.old_versions
+        is_folder = "prefix" in parameters or any(each != key for each, _ in found)
+        return Traces(exists=found != old, is_folder=is_folder, versions=len(old))
 
     def _select_store(self) -> ObjectStore:
         """Return the store that the next request is sent to."""

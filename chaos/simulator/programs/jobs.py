@@ -227,7 +227,7 @@ async def lists(program: Program) -> None:
     program.application.leases.order.register(files)
     lease = await _acquire_and_write(program, files, ttl=TTL_S, grace=LONG_GRACE_S if has_grace else None)
     if has_grace:
-        program.forbid_cleanup_for(files[0], "its grace lasted", wait_s)
+        program.forbid_cleanup_for(files[0], "its grace lasted", wait_s, delays_erasure=False)
     else:
         late = chance.choice(files)
         program.forbid_cleanup_for(late, "its store was postponing the deletion", wait_s)
@@ -267,12 +267,15 @@ async def forget(program: Program) -> None:
         program.oracle.written[file] = token
         raise
     if program.oracle.restored_ns < asked_ns:
-        program.application.leases.forbid_cleanup(file, "it was forgotten")
+        program.application.leases.forbid_cleanup(file, "it was forgotten", delays_erasure=False)
 
 
 async def _acquire_and_write(program: Program, files: list[str], **terms: Any) -> Lease:
     """Take a lease without a session, and write the files."""
+    asked_ns = program.now_ns
     lease = await program.truck.acquire(files[0], holder=program.name, cleanup=program.build_cleanups(files), **terms)
+    if "request_id" not in terms:  # A retry gets the first answer.
+        program.application.erasures.check_grant("a lease", files, asked_ns)
     if not program.application.leases.is_protected(lease.id):
         raise JobFailed("the job's lease may already have ended")
     for file in files:

@@ -26,7 +26,7 @@ from garbagetruck.chaos.simulator.programs.workers import WORKERS
 from garbagetruck.chaos.simulator.store import STORE
 from garbagetruck.chaos.simulator.world import Process, ProcessClock
 from garbagetruck.client import Brake, Cleanup, CleanupSettings, GarbageTruckError, Refused, Resource, Truck
-from garbagetruck.client.errors import Gone, PreconditionFailed, RequestTooOld
+from garbagetruck.client.errors import Gone, PreconditionFailed, RequestTooOld, ResourceBeingCleaned
 from garbagetruck.cluster.access.grants import format_proof_line
 from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER
@@ -200,7 +200,7 @@ class Operator:
         for ticket in self._application.oracle.list_open_long_lived_tickets():
             ticket.may_have_ended = True
             errors_after_restore = (PreconditionFailed,) if self._application.oracle.lost_tokens else ()
-            with suppress(Gone, *errors_after_restore):
+            with suppress(Gone, ResourceBeingCleaned, *errors_after_restore):
                 async with truck.take_over(ticket.text, ttl=TTL_S):
                     ticket.has_ended = lambda: True
         notices = (await truck.status()).cleanup.held_back if self._application.oracle.ends_waits else ()

@@ -11,6 +11,9 @@ A *thing* is an object in the application's store, identified by its key. A *con
 5. A thing with a ticket exists and can be taken over. That lasts until the ticket expires, a block that uses the
    ticket completes, or a restore loses the ticket.
 
+A final erasure (see `erasure_oracle`) *marks* a thing. Rules 2 and 5 rest while the mark stands, and so does rule 1 for
+a block that relies on a keep instead of a lease.
+
 A keep or unkeep that got no response may take effect at any later time, or never. A restore may undo the keeps and
 unkeeps that its backup lacks, and may leave behind things whose leases the backup lacks. A commit in the application's
 database survives every restore.
@@ -39,6 +42,8 @@ class Block:
     session_id: str = ""
     """The id of the session that holds the block's lease. It is set only for blocks on temporary objects."""
     began_ns: int = 0
+    has_kept: bool = False
+    """True if the block has asked for a keep, which ends its lease, and no erasure has refused that."""
     is_void: bool = False
     """True if one of the block's objects had already been deleted when the cluster was restored from a backup.
 
@@ -125,7 +130,11 @@ class ApplicationOracle:
     the program that wrote it reconnects.
     """
     restored_ns: int = -1
+    reported_deleted: set[tuple[str, int]] = field(default_factory=set)
+    """The objects and generations that the history lists as deleted. An erasure runs such a cleanup once more."""
     _removed_by: dict[str, int] = field(default_factory=dict)
+    _marked_until_ns: dict[str, float] = field(default_factory=dict)
+    """When the latest mark of each object or folder ended."""
 
     def check_removal(self, thing: str, token: int = 0) -> None:
         """Check that an object which a cleanup just deleted was not in use, kept, or protected by a ticket.
@@ -136,9 +145,11 @@ class ApplicationOracle:
         for block in self.blocks:
             if thing in block.things and not block.is_excused():
                 self.fail(f"I15: {thing} was deleted under a running block of {block.program}")
+        if self.was_marked_since(thing, self.now_ns()):
+            return
         if self._must_object_exist(thing) or self._must_survive_restore(thing):
             self.fail(f"I14: {thing} was confirmed as permanent, and then deleted")
-        if any(_is_at_or_below(thing, [each.thing]) and self._is_ticket_valid(each) for each in self.tickets):
+        if any(is_at_or_below(thing, [each.thing]) and self._is_ticket_valid(each) for each in self.tickets):
             self.fail(f"I1: {thing} was deleted while a ticket protected it")
 
     def check_block_start(self, block: Block, generation: int) -> None:
@@ -152,6 +163,8 @@ class ApplicationOracle:
 
     def check_reported_gone(self, thing: str, ticket: Ticket | None, asked_ns: int, why: str) -> None:
         """Check that `use` or `take_over` was right to refuse an object or a ticket as gone."""
+        if self.was_marked_since(thing, asked_ns):
+            return
         is_kept = any(each.answered_ns <= asked_ns for each in _find_intents_covering_object(thing, self.confirmations))
         if ticket is None:
             is_promised = is_kept and not self.may_lose_keep(thing)
@@ -208,7 +221,9 @@ class ApplicationOracle:
 
     def _check_still_exist(self, things: Sequence[str]) -> None:
         for thing in things:
-            if thing not in self.existing and self._must_object_exist(thing):
+            is_part = is_at_or_below(thing, {*things} - {thing})  # A folder may be kept without a part that was erased.
+            is_marked = self.was_marked_since(thing, 0 if is_part else self.now_ns())
+            if thing not in self.existing and self._must_object_exist(thing) and not is_marked:
                 self.fail(f"I14: {thing} was deleted, and then confirmed as permanent")
 
     def check_read_refusal(self, name: str, asked_ns: int, why: str, repeated_ns: float = math.inf) -> None:
@@ -217,6 +232,8 @@ class ApplicationOracle:
         If a restore may have lost the keep, fail only if the client sent the keep again (at `repeated_ns`) before the
         read.
         """
+        if self.was_marked_since(name, asked_ns):
+            return
         keeps = [each for each in self.confirmations if each.name == name and each.answered_ns <= asked_ns]
         known = (each for each in keeps if not each.may_be_undone or each.answered_ns <= repeated_ns <= asked_ns)
         if any(
@@ -231,8 +248,33 @@ class ApplicationOracle:
 
     def check_reported_already_gone(self, thing: str, generation: int) -> None:
         """Fail if the cluster reports an object as already gone, although its own cleanup deleted it (I13)."""
-        if self._removed_by.get(thing, 0) > generation:
+        is_repeated = (thing, generation) in self.reported_deleted and self.was_marked_since(thing, self.now_ns())
+        if self._removed_by.get(thing, 0) > generation and not is_repeated:
             self.fail(f"I13: {thing} was deleted by its cleanup, and is called already gone")
+
+    def record_mark(self, things: Sequence[str]) -> None:
+        self._marked_until_ns.update(dict.fromkeys(things, math.inf))
+
+    def record_end_of_mark(self, things: Sequence[str]) -> None:
+        self._marked_until_ns.update(dict.fromkeys(things, self.now_ns()))
+
+    def was_marked_since(self, thing: str, since_ns: int) -> bool:
+        """Return True if an erasure of the object, or of a folder around it, has stood at any time since then."""
+        return is_at_or_below(thing, [each for each, until_ns in self._marked_until_ns.items() if until_ns >= since_ns])
+
+    def record_erased(self, things: Sequence[str], *, is_certain: bool) -> None:
+        """Record that a final erasure has ended all keeps, commits and tickets of these objects, or may have."""
+        now_ns = self.now_ns()
+        self.erasures.append(Intent("", things, now_ns, now_ns if is_certain else math.inf, ends_all=True))
+        self.take_back_commit(things)
+        for ticket in self.tickets:
+            ticket.may_have_ended |= is_at_or_below(ticket.thing, things)
+
+    def take_back_commit(self, things: Sequence[str]) -> None:
+        """Let these objects be deleted or stay, because the cluster may have kept them for their commit already."""
+        for thing in sorted(self.committed.intersection(things)):
+            self.committed.remove(thing)
+            self.confirmations.append(Intent(thing, [thing], self.now_ns()))
 
     def on_cluster_restored(self, backup_ns: int, lost_tokens: range) -> None:
         """Record that the cluster was restored from a backup that covers the time up to `backup_ns`."""
@@ -259,8 +301,8 @@ class ApplicationOracle:
         A request for a parent or a child of one of the objects counts too.
         """
         others = [place for place, names in self.names.items() if names != {name}]
-        return any(_is_at_or_below(thing, others) for thing in things) or any(
-            _is_at_or_below(place, things) for place in others
+        return any(is_at_or_below(thing, others) for thing in things) or any(
+            is_at_or_below(place, things) for place in others
         )
 
     def find_leftovers(self, named: Collection[str]) -> list[str]:
@@ -279,7 +321,7 @@ class ApplicationOracle:
             tracked = (
                 each for each in there if each.startswith(TEMPORARY) and self.written[each] > self.lost_tokens[-1]
             )
-        return [thing for thing in tracked if not self._may_object_remain(thing) and not _is_at_or_below(thing, held)]
+        return [thing for thing in tracked if not self._may_object_remain(thing) and not is_at_or_below(thing, held)]
 
     def _must_object_exist(self, thing: str) -> bool:
         """Return True if the application's database has committed the object, or it was surely kept and not unkept
@@ -338,9 +380,9 @@ def _certainly_took_effect_after(intent: Intent, others: Sequence[Intent]) -> bo
 
 def _find_intents_covering_object(thing: str, intents: Sequence[Intent]) -> list[Intent]:
     """Return the keep or unkeep requests that apply to an object, directly or through a folder that contains it."""
-    return [each for each in intents if _is_at_or_below(thing, each.things)]
+    return [each for each in intents if is_at_or_below(thing, each.things)]
 
 
-def _is_at_or_below(thing: str, places: Collection[str]) -> bool:
+def is_at_or_below(thing: str, places: Collection[str]) -> bool:
     """Return True if the key `thing` equals one of `places`, or lies below one of them."""
     return any(f"{thing}/".startswith(f"{each}/") for each in places)

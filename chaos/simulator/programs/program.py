@@ -15,6 +15,7 @@ from typing import Any
 from garbagetruck import client
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.oracle import Oracle
+from garbagetruck.chaos.simulator.programs.erasure_oracle import ErasureOracle
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Block, Intent
 from garbagetruck.chaos.simulator.programs.stores import DATABASE, ROW, Stores
 from garbagetruck.chaos.simulator.raft.host import DRIFT_PPM_MAX
@@ -79,6 +80,7 @@ class Application:
     stores: Stores
     oracle: ApplicationOracle
     leases: Oracle
+    erasures: ErasureOracle
     jobs: Sequence[Callable[["Program"], Awaitable[None]]]
     cancels: bool
     by_workers: bool
@@ -92,6 +94,10 @@ class Application:
 def access_token_for(name: str) -> str:
     """Return the access token of the client with this name."""
     return f"token-of-{name}"
+
+
+def is_refused_by_erasure(error: GarbageTruckError) -> bool:
+    return "erasure" in error.metadata
 
 
 def connect(process: Process, endpoints: Sequence[str], timeout_s: float = TIMEOUTS_S[-1], grant: str = "") -> Truck:
@@ -287,9 +293,10 @@ class Program:
         self.store.confirmed.add(row)
         self.oracle.commit(things)
 
-    def forbid_cleanup_for(self, thing: str, why: str, last_s: float) -> None:
+    def forbid_cleanup_for(self, thing: str, why: str, last_s: float, *, delays_erasure: bool = True) -> None:
         """Tell the lease oracle that no cleanup of the object may begin during the next `last_s`."""
-        self.application.leases.forbid_cleanup(thing, why, self.now_ns + int(last_s * NS_PER_S))
+        until_ns = self.now_ns + int(last_s * NS_PER_S)
+        self.application.leases.forbid_cleanup(thing, why, until_ns, delays_erasure=delays_erasure)
 
     def create_operator_client(self) -> Truck:
         """Return a new client in this process that has the operator's permissions."""
@@ -320,6 +327,7 @@ class Program:
         terms = {"existing": existing, "unkeep": unkeep}
         try:
             async with session.lease(resource, cleanup=cleanup, keep_resource=keep, **terms) as lease:
+                self.application.erasures.check_grant("a block", things, asked_ns)
                 if unkeep:
                     intent.answered_ns = world.now_ns
                 block = Block(
@@ -343,6 +351,8 @@ class Program:
         except Refused as error:
             if unkeep and block is None and not intent.may_be_undone:
                 oracle.erasures.remove(intent)
+            if intent in oracle.confirmations and is_refused_by_erasure(error) and not intent.may_be_undone:
+                oracle.confirmations.remove(intent)
             if existing and block is None and isinstance(error, ResourceBeingCleaned | ResourceNotFound):
                 oracle.check_read_refusal(
                     resource, asked_ns, error.message, self.application.leases.repeated_ns[resource]
@@ -350,6 +360,7 @@ class Program:
             raise
         if keep:
             world.note(f"{self.name} has confirmed {resource}")
+            self.application.erasures.check_grant("a keep", things, intent.sent_ns)
             oracle.record_confirmation(intent, world.now_ns)
 
     def must_have_resent_keep(self, keep: Intent, since_ns: int) -> bool:

@@ -11,13 +11,14 @@ from contextlib import contextmanager
 
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.chaos.simulator.programs.oracle import TEMPORARY, Block, Intent, Ticket
-from garbagetruck.chaos.simulator.programs.program import TTL_S, JobFailed, Program
+from garbagetruck.chaos.simulator.programs.program import TTL_S, JobFailed, Program, is_refused_by_erasure
 from garbagetruck.chaos.simulator.programs.stores import BUCKET
 from garbagetruck.client.errors import (
     InvalidArgument,
     MemoryLow,
     OutcomeUnknown,
     QuotaExceeded,
+    Refused,
     ResourceBeingCleaned,
     ResourceNotFound,
     StorageLow,
@@ -154,9 +155,13 @@ def _track_block(program: Program, held: AsyncTemporary, asked_ns: int) -> Itera
     is_warned = had_no_handler and not lease and not thing.startswith(TEMPORARY)
 
     def is_excused() -> bool:
-        return is_warned or is_lost() or oracle.may_lose_keep(thing)
+        relies_on_keep = block.has_kept or not lease
+        is_erased = relies_on_keep and any(oracle.was_marked_since(each, asked_ns) for each in things)
+        return is_warned or is_erased or is_lost() or oracle.may_lose_keep(thing)
 
     block = Block(program.name, things, is_excused, session_id)
+    if not is_warned:
+        program.application.erasures.check_grant("a block", [thing], asked_ns)
     oracle.check_block_start(block, lease.generation if lease else 0)
     with program.track_block(block, f"{thing} with {lease and lease.fencing_token}"):
         yield block
@@ -196,12 +201,21 @@ async def _keep_and_report(program: Program, held: AsyncTemporary, block: Block,
             program.must_have_resent_keep(intent, sent_ns) or (is_maker and lease.generation in oracle.lost_tokens)
         )
     oracle.confirmations.append(intent)
+    had_kept = block.has_kept
+    block.has_kept = True
     try:
         await held.keep()
     except InvalidArgument:
         oracle.confirmations.remove(intent)
         raise
+    except Refused as error:
+        if is_refused_by_erasure(error) and not intent.may_be_undone:
+            oracle.confirmations.remove(intent)
+            block.has_kept = had_kept
+        raise
     program.note(f"has confirmed {block.things[0]}")
+    if not had_kept:
+        program.application.erasures.check_grant("a keep", block.things[:1], sent_ns)
     return oracle.record_confirmation(intent, program.now_ns)
 
 
@@ -218,3 +232,4 @@ async def _hand_over_with_ticket(program: Program, held: AsyncTemporary, thing: 
     ticket.text = await held.hand_over(ttl_s)
     ticket.answered_ns = program.now_ns
     program.note(f"hands over {ticket}")
+    program.application.erasures.check_grant("a ticket", [thing], asked_ns)
