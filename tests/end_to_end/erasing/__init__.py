@@ -1,0 +1,1 @@
+"""Final erasures on real nodes and in real stores."""

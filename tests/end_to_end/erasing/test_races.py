@@ -1,0 +1,167 @@
+"""Nothing that was called erased can be read, and no open block loses its file, in races with a killed leader (I20)."""
+
+import asyncio
+import itertools
+import random
+import signal
+from collections import Counter, defaultdict
+from contextlib import AsyncExitStack, closing
+
+import botocore.session
+import pytest
+from botocore.config import Config
+
+import garbagetruck
+from garbagetruck.client import CleanupSettings
+from tests.cluster_fixtures.local import PATIENCE_S, LocalCluster
+from tests.cluster_fixtures.releases import ROOT, code_of
+from tests.end_to_end.erasing.races import ERASURE_FIRST, IN_A_ROOT, IN_ANY_STORE, PROGRAM_FIRST, TOO_LATE, Race
+from tests.end_to_end.erasing.racing_programs import running_program
+from tests.end_to_end.erasing.racing_stores import Bucket, Root
+from tests.end_to_end.places.site import RAFT
+from tests.integration.cleanup.s3_server import MinioServer
+from tests.support.aws import use_test_account
+from tests.support.waiting import eventually
+
+RELEASE = "bae022cc"
+"""Version 0.7, whose clients know nothing of erasures."""
+AT_ONCE = 32
+AIM_STEPS_S = {PROGRAM_FIRST: 0.03, ERASURE_FIRST: -0.03, TOO_LATE: -0.06}
+RACE_S_MAX = 2 * PATIENCE_S
+LONG_RUN_S_MAX = 1_200
+
+
+@pytest.fixture
+def released(tmp_path):
+    (tmp_path / RELEASE).mkdir()
+    return code_of(RELEASE, tmp_path / RELEASE)
+
+
+@pytest.fixture
+def buckets(tmp_path, monkeypatch):
+    use_test_account(monkeypatch, tmp_path)
+    with MinioServer(tmp_path / "minio") as server:
+        options = {"endpoint_url": server.url, "config": Config(max_pool_connections=AT_ONCE)}
+        with closing(botocore.session.get_session().create_client("s3", **options)) as s3:
+            yield [Bucket(s3, server.url, fence) for fence in ("version", "none")]
+
+
+def test_i20_races_in_a_root_with_a_killed_leader(tmp_path, seed, released):
+    clients = {"Python": ROOT, "Python 0.7": released}
+    run(tmp_path, clients, [Root(tmp_path / "root")], Plan(seed, count=100, kills=1))
+
+
+@pytest.mark.long
+@pytest.mark.timeout(LONG_RUN_S_MAX)
+def test_i20_races_of_all_clients_in_all_stores(tmp_path, seed, released, buckets):
+    clients = {"Python": ROOT, "Python 0.7": released, "Node.js": ROOT, "Node.js 0.7": released}
+    run(tmp_path, clients, [Root(tmp_path / "root"), *buckets], Plan(seed, count=1_200, kills=5, is_thorough=True))
+
+
+class Plan:
+    """The races go on until `count` have ended, the leader was killed in their midst, and each had both orders.
+
+    With `is_thorough`, each race must have had both orders with each client, and in each store.
+    """
+
+    def __init__(self, seed, *, count, kills, is_thorough=False):
+        self._seed = seed
+        self._count = count
+        self._kills = kills
+        self._is_thorough = is_thorough
+        self._running = set()
+        self._ended = 0
+        self._orders = Counter()
+        self._missing = set()
+        self._aims_s = defaultdict(float)
+        """Each side that comes first begins later the next time, so that the two meet."""
+        self._overtaken = []
+        """For each kill, the number of races that were running before it, and ended under a later leader."""
+        self.erased = set()
+
+    async def carry_out(self, cluster, truck, programs, stores):
+        line_up = [(kind, program, store) for store in stores for kind in kinds_in(store) for program in programs]
+        random.Random(self._seed).shuffle(line_up)
+        for kind, program, store in line_up:
+            if kind is not Race.after_the_mark:
+                self._missing.update(self._cases(kind, program, store, PROGRAM_FIRST))
+            self._missing.update(self._cases(kind, program, store, ERASURE_FIRST))
+        turns = enumerate(itertools.cycle(line_up))
+
+        async def race_on():
+            while self._missing or self._ended < self._count or len(self._overtaken) < self._kills:
+                number, (kind, program, store) = next(turns)
+                await self._race(truck, number, kind, program, store)
+
+        async with asyncio.TaskGroup() as group:
+            for _ in range(AT_ONCE):
+                group.create_task(race_on())
+            for _ in range(self._kills):
+                await self._kill_leader_after(cluster, self._ended + self._count // (self._kills + 2))
+        assert all(self._overtaken), "a kill has hit no race"
+
+    def describe(self):
+        lines = [f"{self._ended:,} races, {len(self.erased):,} contents erased"]
+        lines.append(f"races that each kill of the leader overtook: {self._overtaken}")
+        lines += [f"{count:7,} {kind}: {order}" for (kind, order), count in sorted(self._orders.items())]
+        lines += [f"never seen: {each}" for each in sorted(self._missing)]
+        return "\n".join(lines)
+
+    def _cases(self, kind, program, store, order):
+        among = (program.name, store.name) if self._is_thorough else ("",)
+        return {(kind.__name__, order, each) for each in among}
+
+    async def _race(self, truck, number, kind, program, store):
+        race = Race(truck, program, store, number, random.Random(f"{self._seed}/{number}"), self._aims_s[kind, store])
+        self._running.add(number)
+        try:
+            async with asyncio.timeout(RACE_S_MAX):
+                order = await kind(race)
+        except Exception as error:
+            error.add_note(f"in race {number}: {kind.__name__} on {program.name}, in {store.name}")
+            raise
+        self._running.remove(number)
+        self._ended += 1
+        self._aims_s[kind, store] += AIM_STEPS_S[order]
+        self._orders[kind.__name__, order] += 1
+        self._missing -= self._cases(kind, program, store, order)
+        self.erased |= race.erased
+
+    async def _kill_leader_after(self, cluster, ended):
+        await eventually(lambda: self._ended >= ended, LONG_RUN_S_MAX, period_s=0.05)
+        leader = await cluster.leader()
+        running = {*self._running}
+        cluster.signal(leader, signal.SIGKILL)
+        await cluster.leader(not_=leader)
+        self._overtaken.append(len(running & self._running))
+        cluster.serve(leader)
+        await cluster.until_status(leader, lambda status: sum(each.reachable for each in status.nodes) == cluster.size)
+
+
+def kinds_in(store):
+    return (*IN_ANY_STORE, Race.after_the_mark, *(IN_A_ROOT if isinstance(store, Root) else ()))
+
+
+def run(folder, clients, stores, plan):
+    handlers = folder / "handlers.toml"
+    handlers.write_text("".join(each.handler_toml for each in stores))
+    with LocalCluster(folder / "cluster", environ=RAFT, handlers=handlers) as cluster:
+        try:
+            asyncio.run(_race(cluster, clients, stores, plan))
+        finally:
+            print(plan.describe())
+    for store in stores:
+        left = [where for content, where in store.find_contents().items() if content in plan.erased]
+        assert not left, f"these were called erased, and are in {store.name} at the end"
+
+
+async def _race(cluster, clients, stores, plan):
+    await cluster.until_all_serve()
+    async with AsyncExitStack() as stack:
+        truck = await stack.enter_async_context(garbagetruck.connect(cluster.endpoints, timeout=PATIENCE_S))
+        await truck.namespaces.set(cleanup=CleanupSettings(grace_ms_min=0))
+        programs = [
+            await stack.enter_async_context(running_program(name, code, cluster.endpoints))
+            for name, code in clients.items()
+        ]
+        await plan.carry_out(cluster, truck, programs, stores)
