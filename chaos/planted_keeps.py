@@ -29,7 +29,7 @@ def plant_keeps(path: Path, count: int, resident_mib: Callable[[], float]) -> fl
     before_mib = resident_mib()
     for number in range(count):
         cleanup = CleanupSpec(template.cleanup.handler, (), f"{template.cleanup.target}-kept-{number}")
-        keeps.remember(state, replace(template, name=f"kept-{number}", cleanup=cleanup))
+        keeps.remember(state, replace(template, name=f"/kept-{number}", cleanup=cleanup))
         state.digest.flush_if_needed()
     grown_mib = resident_mib() - before_mib
     framing = Framing(header)

@@ -616,10 +616,10 @@ class Attempt:
     def _give_up_if_out_of_attempts(self, report: ReportCleanup) -> ReportCleanup:
         """Make a failure permanent if the handler's `attempts_max` is reached.
 
-        A trial attempt under an open circuit breaker is exempt, because it only tests the handler.
+        A trial attempt under an open circuit breaker is exempt, because it only tests the handler. So is an erasure.
         """
         attempts_max = self._registered.settings.attempts_max
-        if report.result is not ReportResult.FAILED or attempts_max is None:
+        if report.result is not ReportResult.FAILED or attempts_max is None or self._resource.erasure_id:
             return report
         if self._resource.failures + 1 < attempts_max or self._context.ledger.has_breaker(self._spec.handler):
             return report

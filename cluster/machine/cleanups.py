@@ -301,16 +301,17 @@ def _apply_failure_report(
 ) -> CleanupReported:
     """Apply the report of a failed attempt: schedule a retry, or make the cleanup a dead letter."""
     result = operation.result
-    again_in_ms = _clamp_delay_ms(operation.again_in_ms)
+    not_before_ms = state.clock_ms + _clamp_delay_ms(operation.again_in_ms)
     are_commits_known = operation.batches is not None and operation.batches.is_exact
     if not (operation.untouched or are_commits_known):
         resources.record_late_attempt(state, resource, current_claim)
     if result is ReportResult.FAILED_FOR_GOOD:
         changed = _make_dead_letter(state, resource, error)
+    elif resource.erasure_id:  # An erasure outlasts any outage of its store.
+        state.answers.discard(resource.key)
+        changed = _schedule_retry(state, resource, current_claim, error, failed=True, not_before_ms=not_before_ms)
     else:
-        changed = _retry_or_dead_letter(
-            state, resource, current_claim, error, not_before_ms=state.clock_ms + again_in_ms
-        )
+        changed = _retry_or_dead_letter(state, resource, current_claim, error, not_before_ms=not_before_ms)
     if not operation.of_target and (result is ReportResult.FAILED or operation.last):
         _mark_for_auto_retry(state, changed)
     return CleanupReported(changed.state, changed.due_ms)
@@ -1072,6 +1073,8 @@ def _retry_with_new_target(
     old = resource.cleanup
     if old is None or old.target == target or not _can_retry(state, resource):
         return _retry_now(state, resource, operation.actor, operation.reason)
+    if resource.erasure_id:  # The old target would stay, and be called erased.
+        return erasure_marks.build_cancel_first_refusal(resource)
     embargo = state.embargoes.get(resource.key)
     embargo_until_ms = 0 if embargo is None else embargo.until_ms
     late_until_ms = max(resources.late_attempts_end_ms(state, resource), embargo_until_ms)
@@ -1082,8 +1085,6 @@ def _retry_with_new_target(
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", max(1, late_until_ms - state.clock_ms))
     if refusal := _check_operator_may_remove(state, resource) or resources.check_target_available(state, target):
         return refusal
-    if resource.erasure_id and keeps.is_kept(state, target):
-        return erasure_marks.build_cancel_first_refusal(resource)
     if keeps.contains_kept(state, target):
         why = f"the new target {target!r} contains something that was kept; discard the cleanup instead"
         return Refused(Reason.CLEANUP_CONFLICT, why, "resource")

@@ -11,15 +11,22 @@ Invariants:
 from msgspec.structs import replace
 
 from garbagetruck.base.kinds import HEARTBEAT, TIMER, LeaseKind, kind_after_renewal
-from garbagetruck.cluster.machine import comebacks, keeps, kinds
+from garbagetruck.cluster.machine import comebacks, doubts, keeps, kinds, lockouts
 from garbagetruck.cluster.machine.model import Lease, LeaseEnds, Renewal, Resource, Why
 from garbagetruck.cluster.machine.operations import AcquireLease, RenewLeases
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.outcomes import NO_RETRY, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
 CANCEL_COMMAND = "erase --cancel"
 RETRY_MS = 1_000
 """The retry delay for a caller that wants a name whose erasure has not ended."""
+COMEBACK_MS_MAX = 60_000
+"""How much of its grace an erasure leaves to a holder whose session has expired.
+
+Such a holder comes back by itself if it was only cut off. A proxy that restarts looks like the exit of a program.
+"""
+BRAKE_MS_MAX = 2_000
+"""The same for a heartbeat without a session. This is time enough for a brake to engage, if many holders are lost."""
 ASK_AGAIN_MS_MAX = 30_000
 """The longest time after which a handler that delays an erasure is asked again, unless thousands are waiting."""
 ASK_AGAIN_MS_PER_ERASURE = 4
@@ -37,6 +44,23 @@ def finishes_first(state: State, lease: Lease) -> bool:
 def _is_relied_on(kind: LeaseKind, ttl_ms: int) -> bool:
     """A timer counts if it is short enough to be a heartbeat that has not been renewed yet."""
     return kind is HEARTBEAT or (kind is TIMER and kind_after_renewal(ttl_ms) is HEARTBEAT)
+
+
+def note_end_of_lease(state: State, resource: Resource, lease: Lease, end: LeaseEnds) -> Resource:
+    """Return the resource with the time until which a program may still use it, although it has lost this lease.
+
+    This is recorded whether or not the resource is marked, because the mark may come a moment later.
+    """
+    until_ms = 0
+    if end.relied_until_ms and finishes_first(state, lease):
+        until_ms = end.relied_until_ms
+    elif end.expired and kinds.kind_of(state, lease) is HEARTBEAT:
+        grace_ms = state.grace_ms(replace(resource, erasure_id=0) if resource.erasure_id else resource)
+        wait_ms = min(grace_ms, COMEBACK_MS_MAX if lease.session_id else BRAKE_MS_MAX)
+        until_ms = state.clock_ms + wait_ms if wait_ms else 0
+    if not (until_ms or end.relied_until_ms):
+        return resource
+    return replace(resource, in_use_until_ms=max(resource.relied_on_by_program_until_ms, until_ms))
 
 
 def list_leases(state: State, resource: Resource) -> tuple[str, ...]:
@@ -77,7 +101,7 @@ def ask_again_in_ms(state: State, waited_ms: int) -> int:
 # -- Refusals ----------------------------------------------------------------------------------------------------------
 
 
-def check_acquire(state: State, operation: AcquireLease) -> Refused | None:
+def refuse_acquire(state: State, operation: AcquireLease) -> Refused | None:
     """Return a refusal if the acquire would protect something that is being erased, or else None."""
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
@@ -85,15 +109,31 @@ def check_acquire(state: State, operation: AcquireLease) -> Refused | None:
         return None
     if resource is not None and resource.erasure_id:
         is_other_generation = operation.generation not in (0, resource.generation)
-        return None if is_other_generation else build_refusal(state, resource)
+        return None if is_other_generation else hold_if_in_doubt(state, resource, build_refusal(state, resource))
     requested = () if operation.cleanup is None else (operation.cleanup, *operation.later)
     for each in (*requested, *(resource.cleanups if resource is not None else ())):
         if (owner := find_marked_owner(state, each.target)) is not None:
-            return build_target_refusal(owner, each.target)
+            return hold_if_in_doubt(state, owner, build_target_refusal(owner, each.target))
     if state.erasures.kept_fingerprints and keeps.is_any_kept_under_name(state, key, state.erasures.kept_fingerprints):
         why = f"what was kept under the name {operation.resource!r} is being erased, so it cannot be leased"
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", RETRY_MS, (("erasure", "yes"),))
     return None
+
+
+def hold_if_in_doubt(state: State, resource: Resource, refusal: Refused) -> Refused:
+    """Place a hold if a lease or keep is refused for a mark that a restore has brought back. Return the refusal.
+
+    The erasure may have ended after the backup was made. The file may then be one that somebody wants to keep (I12).
+    """
+    if not doubts.is_in_doubt(state, resource):
+        return refusal
+    lockouts.place_hold_for_displaced_holder(state, resource)
+    why = (
+        f"{refusal.message}; a restore has brought this erasure back, and it now waits behind a hold, because it may"
+        f" have ended since the backup; if so, run `{CANCEL_COMMAND}`"
+    )
+    metadata = (*refusal.metadata, ("in_doubt", "yes"), ("advice", CANCEL_COMMAND))
+    return replace(refusal, message=why, retry_after_ms=NO_RETRY, metadata=metadata)
 
 
 def _replaces_lost_lease(state: State, operation: AcquireLease) -> bool:

@@ -41,6 +41,7 @@ The limit is needed because one log entry may contain a thousand acquires. Any f
 background.
 """
 BLOCKS_EVICTED_PER_BATCH_MAX = 8
+_ERASE_READERS = "erase that resource by its name instead, or try again when those leases have ended"
 
 
 @dataclass(frozen=True, slots=True)
@@ -429,16 +430,15 @@ def check_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[Clean
             why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
             return Refused(Reason.CLEANUP_CONFLICT, why, "unkeep")
         if any(_has_other_readers(state, fingerprint, own_reading) for fingerprint in fingerprints):
-            return _build_readers_refusal(each.target, "unkeep", "unkeep")
+            return _build_readers_refusal(each.target, "unkeep it when those leases have ended", "unkeep")
     return None if operation.unkeep_all else _check_keeps_of_other_names(state, key, cleanups)
 
 
-def _build_readers_refusal(target: str, verb: str, field: str) -> Refused:
+def _build_readers_refusal(target: str, remedy: str, field: str) -> Refused:
     why = (
         f"the target {target!r}, or something within it, was kept through another resource, and that"
         " resource still has leases"
     )
-    remedy = f"{verb} it when those leases have ended"
     return Refused(Reason.TARGET_IN_USE, f"{why}; {remedy}", field, metadata=(("target", target),))
 
 
@@ -520,9 +520,9 @@ def check_erasure(
         if keepers - {key[0]}:
             return build_other_namespace_refusal(each.target)
         if any(_has_other_readers(state, fingerprint, own_reading) for fingerprint in fingerprints):
-            return _build_readers_refusal(each.target, "erase", "thing")
+            return _build_readers_refusal(each.target, _ERASE_READERS, "thing")
         if of_any_name and (folder := _find_folder_with_readers(state, each.target, own_reading)):
-            return _build_readers_refusal(folder, "erase", "thing")
+            return _build_readers_refusal(folder, _ERASE_READERS, "thing")
         if is_kept(state, each.target) and _has_several_names(state, key[0], fingerprints, own_name, of_any_name):
             why = f"{each.target!r}, or something within it, is kept under another name, whose user may still need it"
             remedy = "if nobody does, first end all of its keeps with a lease that has `--unkeep-all`"

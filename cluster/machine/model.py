@@ -905,7 +905,7 @@ class Resource(Record, frozen=True):
     erasure_id: int = 0
     """The id of the erasure for which the resource is marked, or 0: see `erasures`. Added in feature level 13."""
     in_use_until_ms: int | None = None
-    """`ends.relied_until_ms`, but without tickets and long timers. None if that was not recorded.
+    """Until when a program may use the resource although it has lost its lease, or None if that was not recorded.
 
     Read it through `relied_on_by_program_until_ms`. Added in feature level 13.
     """
@@ -986,14 +986,14 @@ class Resource(Record, frozen=True):
 
     @property
     def relied_on_by_program_until_ms(self) -> int:
-        """Until when a running program may rely on a lease that somebody else has released, or 0."""
+        """Until when a running program may rely on a lease that it has not released itself, or 0."""
         if self.in_use_until_ms is not None:
             return self.in_use_until_ms
         return 0 if self.ends is None else self.ends.relied_until_ms
 
     @property
     def relied_until_ms(self) -> int:
-        """Until when leases that somebody else has released delay the cleanup, or 0."""
+        """Until when leases that have ended without their holders' consent delay the cleanup, or 0."""
         if self.erasure_id:
             return self.relied_on_by_program_until_ms
         return 0 if self.ends is None else self.ends.relied_until_ms

@@ -409,8 +409,7 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
     elif resource.only_protects:
         yield Obstacle(Wait.NO_CLEANUP, "its leases only protect it, and rows decide when it is deleted")
     if resource.relied_until_ms >= max(1, state.clock_ms):
-        why = "somebody else released a lease on which its holder may still rely"
-        yield Obstacle(Wait.RELEASED, why, resource.relied_until_ms)
+        yield _build_reliance_obstacle(resource)
     match resource.state:
         case ResourceState.LIVE:
             yield _build_lease_obstacle(state, [state.leases[each] for each in resource.leases])
@@ -436,6 +435,15 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
             pass
 
 
+def _build_reliance_obstacle(resource: Resource) -> Obstacle:
+    """Return the obstacle that describes a lease which has ended, although its holder may still rely on it."""
+    if resource.erasure_id:
+        why = "a program has lost its lease, but may still be running"
+    else:
+        why = "somebody else released a lease on which its holder may still rely"
+    return Obstacle(Wait.RELEASED, why, resource.relied_until_ms)
+
+
 def _build_dead_letter_obstacle(resource: Resource) -> Obstacle:
     """Return the obstacle that describes a dead letter."""
     awaits_handler = resource.revival is Revival.AWAITED
@@ -459,7 +467,9 @@ def list_dead_letter_advice(resource: Resource) -> tuple[str, ...]:
 
 def _build_grace_obstacle(state: State, resource: Resource) -> Obstacle:
     """Return the obstacle that describes the remaining grace period of an orphan."""
-    if resource.grace_ended or resource.erasure_id:
+    if resource.erasure_id:
+        return Obstacle(Wait.GRACE, "it is erased as soon as no program can still be using it", resource.due_ms)
+    if resource.grace_ended:
         return Obstacle(Wait.GRACE, "an operator ended its grace", resource.due_ms)
     last = "hold" if resource.held_until_ms > resource.orphaned_ms else "lease"
     why = f"it is left alone for {format_remaining(state.grace_ms(resource))} after its last {last}"

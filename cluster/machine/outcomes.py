@@ -1,8 +1,8 @@
 """The outcomes that `Machine.apply` returns, one for each operation.
 
 A refusal is a value, not an exception: it means that the operation was not carried out, and gives the reason. A refused
-operation changes nothing, with one exception. If a client repeats an acquire or a keep that a restore has lost, the
-targets are protected from deletion even if the operation is refused.
+operation changes nothing, with one exception. After a restore, a refused acquire or keep may protect its targets from
+deletion: if it repeats one that the restore has lost, or meets an erasure that the restore has brought back.
 
 The leader sends outcomes to the node that submitted the operation, so they are wire messages, like the operations.
 """

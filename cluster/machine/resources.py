@@ -388,9 +388,8 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
         aside_ends = _merge_lease_end(state, state.erasures[key].aside_ends, end)
         erasure_marks.note_end_of_set_aside(state, lease, aside_ends, why)
         return
-    if end.relied_until_ms and state.features.erasures:
-        relied_ms = end.relied_until_ms if erasure_marks.finishes_first(state, lease) else 0
-        resource = replace(resource, in_use_until_ms=max(resource.relied_on_by_program_until_ms, relied_ms))
+    if (end.expired or end.relied_until_ms) and state.features.erasures:
+        resource = erasure_marks.note_end_of_lease(state, resource, lease, end)
     if keep and resource.only_protects:
         resource = transitions.set_only_protects(state, resource, only_protects=False)
     if keep and resource.holds and state.features.lockouts:

@@ -50,7 +50,7 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
             if not found.contains_owned or is_from_before_restore:
                 lockouts.place_hold_for_displaced_holder(state, each)
     if owner is not None and is_erased:
-        return erasure_marks.build_target_refusal(owner, target)
+        return erasure_marks.hold_if_in_doubt(state, owner, erasure_marks.build_target_refusal(owner, target))
     if owner is not None and found.is_going:
         return resources.being_cleaned_refusal(state, owner)
     is_safe = found.is_kept or (owner is not None and not state.will_be_cleaned(owner))

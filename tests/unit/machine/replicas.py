@@ -92,13 +92,13 @@ class Replicas:
         return applied
 
     def _apply_accepted(self, batch: Batch, applied: Applied) -> None:
-        kept = [
-            operation
-            for operation, outcome in zip(batch.operations, applied.outcomes, strict=True)
-            if not isinstance(outcome, Refused)
-        ]
+        def has_effect(outcome):
+            return not isinstance(outcome, Refused) or ("in_doubt", "yes") in outcome.metadata
+
+        pairs = zip(batch.operations, applied.outcomes, strict=True)
+        kept = [operation for operation, outcome in pairs if has_effect(outcome)]
         said = self.without_refusals.apply(self._encoded(replace(batch, operations=tuple(kept))))
-        assert said.outcomes == tuple(each for each in applied.outcomes if not isinstance(each, Refused))
+        assert said.outcomes == tuple(filter(has_effect, applied.outcomes))
         assert self.without_refusals.digest() == self.leader.digest(), "I11: a refusal left a trace"
 
     def _note_promises(self, batch: Batch, applied: Applied, owed: dict[Key, int]) -> None:

@@ -15,6 +15,7 @@ from garbagetruck.cluster.machine.model import (
     LeaseState,
     ReportResult,
     ResourceState,
+    Succession,
     Tombstone,
 )
 from garbagetruck.cluster.machine.operations import KeepTarget, OperatorVerdict
@@ -27,9 +28,10 @@ from garbagetruck.cluster.machine.outcomes import (
     TargetKept,
 )
 from garbagetruck.cluster.machine.queries import LeaseFilter
+from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support import integrity
 from tests.support.integrity import state_of
-from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced
+from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced
 
 PHOTO = file("photo")
 ROW = CleanupSpec("sql", (), "sql:/rows/7")
@@ -136,6 +138,21 @@ def test_i1_holder_comes_back_after_its_lease_has_expired(log):
     assert log.resource().erasure_id
 
 
+@pytest.mark.parametrize("is_marked_first", [False, True])
+@pytest.mark.parametrize(("in_session", "wait_ms"), [(True, 60_000), (False, 2_000)])
+def test_i1_holder_whose_heartbeat_has_expired_gets_a_part_of_its_grace(log, is_marked_first, in_session, wait_ms):
+    log.wait_for_silence(0)
+    acquire(log, **({"ttl_ms": 0, "session_id": log.session().id} if in_session else {"renewed": True}))
+    if is_marked_first:
+        log.erase()
+    log.outlast(10_000)
+    log.erase()
+    log.advance(wait_ms)
+    refused(log.one(log.claiming()), Reason.CLEANUP_NOT_DUE)
+    log.advance(1)
+    accepted(log.one(log.claiming()), CleanupClaimed)
+
+
 def test_i1_revoked_lease_delays_only_if_a_program_may_rely_on_it(log):
     timer, heartbeat = acquire(log, ttl_ms=MONTH_MS), acquire(log, renewed=True)
     log.one(log.revoking(timer.id, heartbeat.id))
@@ -230,6 +247,35 @@ def test_i20_no_other_command_ends_it(log):
         assert_refused_as_erased(log.one(asked))
     accepted(log.one(log.settling(OperatorVerdict.NOW)), ResourceChanged)
     assert not log.resource().grace_ended
+
+
+def test_i20_erasure_outlasts_any_number_of_failures(log):
+    log.erase("r", PHOTO)
+    for _ in range(20):
+        clean(log, result=ReportResult.FAILED)
+        log.advance(300_000)
+    accepted(log.one(log.claiming()), CleanupClaimed)
+
+
+def test_i20_erasure_cannot_be_pointed_at_another_target(log):
+    log.erase("r", PHOTO)
+    clean(log, result=ReportResult.FAILED_FOR_GOOD, untouched=True)
+    assert_refused_as_erased(log.one(log.retargeting("file:/elsewhere")))
+
+
+@pytest.mark.parametrize("is_wanted", [False, True])
+def test_i20_restored_erasure_stands_but_is_held_if_somebody_wants_the_file(log, is_wanted):
+    log.erase("r", PHOTO)
+    begin_incarnation(state_of(log.machine), Succession(2, (MEMBER,), source="a test"))
+    log.enter_epoch()
+    if is_wanted:
+        assert "erase --cancel" in refused(log.one(keeping_target(log)), Reason.RESOURCE_BEING_CLEANED).message
+    log.many(log.resuming(), log.resuming(log.namespace, end_wait=True))
+    log.advance(HOUR_MS)
+    if is_wanted:
+        refused(log.one(log.claiming()), Reason.HOLD_CONFLICT)
+    else:
+        accepted(log.one(log.claiming()), CleanupClaimed)
 
 
 def test_repeating_it_retries_a_dead_letter(log):

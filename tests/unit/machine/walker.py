@@ -438,6 +438,7 @@ class Walker:
             flags["batches"] = self.rng.choice(BATCH_REPORTS)
         if batches := flags.get("batches"):
             flags["untouched"] = batches.is_untouched  # the executor derives one from the other
+            flags["put_off"] |= batches.is_untouched  # and a store that has accepted a deletion is touched
         flags["is_referenced"] = result is ReportResult.KEEP and self.finds_reference()
         return ReportCleanup(
             namespace, name, token, result, "no such host", again_in_ms, **flags, trash_until_ms=until_ms
