@@ -132,12 +132,12 @@ class Race:
         async def replace():
             await self._keep_as(new, self._named)
             contents[:] = self._written
-            return True
+            return TOO_LATE if self.erased else PROGRAM_FIRST
 
         async with self._temp_file() as new:
-            _, is_replaced = await self._race(erase(), replace())
-        await self._erase(self._named if is_replaced else new.location)
-        return PROGRAM_FIRST if is_replaced else ERASURE_FIRST
+            _, order = await self._race(erase(), replace())
+        await self._erase(self._named if order else new.location)
+        return order or ERASURE_FIRST
 
     async def keep_as_from_it(self):
         """If the file has got away under another name, the erasure must not succeed."""
