@@ -303,7 +303,8 @@ class NotErased(PreconditionFailed):
     """`erase` has marked the thing, but it is not erased. The erasure stands, unless somebody has cancelled it.
 
     Attributes:
-        erasure: The erasure as it was last seen. Its `state` is "waiting" or "cancelled".
+        erasure: The erasure as it was last seen. Its `state` is "waiting" or "cancelled". `erase(error.erasure)`
+            waits for it again, whereas a new call with the name erases whatever has the name then.
         obstacles: What it waits for.
     """
 

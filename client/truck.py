@@ -178,16 +178,17 @@ class Truck(Leases, TemporaryCalls, Openable):
         """
         return Session(self._caller, self, holder=holder, ttl=to_seconds(ttl, "ttl"), resume=resume)
 
-    async def erase(self, thing: Erasable, *, reason: str, timeout: Duration | None = None) -> Erasure:
+    async def erase(self, thing: Erasable | Erasure, *, reason: str = "", timeout: Duration | None = None) -> Erasure:
         """Delete a thing for good, with its copies in the trash and its versions in a bucket, and wait for that.
 
-        From now on, new leases, tickets and keeps of the thing are refused. Open blocks, renewed leases and timers
-        of up to an hour finish first, so call this after your own block. Holds, pauses and rows that hold the thing
-        delay it, too. Repeating the call is harmless. It needs a grant with the verb `operate`.
+        From now on, new leases, tickets and keeps of the thing are refused. Open blocks, locks, heartbeats and timers
+        of up to an hour finish first, so call this after your own block. Holds, pauses, brakes and rows that hold the
+        thing delay it, too. Each call erases whatever has the name then. It needs a grant with the verb `operate`.
 
         Args:
-            thing: A path, an `s3://` URL, the name of a resource, or the `Temporary` of a block.
-            reason: Why the thing is erased, for the history.
+            thing: A path, an `s3://` URL, the name of a resource, or the `Temporary` of a block. Given the
+                `erasure` of a `NotErased`, the call marks nothing, and only waits for that erasure.
+            reason: Why the thing is erased, for the history. It is required, except to wait for an erasure.
             timeout: The limit for the whole call, in seconds or as a string such as "5m". The default is 30 seconds.
 
         Returns:
@@ -199,7 +200,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             InvalidArgument: An argument is not valid, or the thing cannot be erased, such as an untracked folder.
             PreconditionFailed: Another namespace or resource has the thing, or a part of it.
             Unavailable: The cluster or the store did not answer, and the thing is not marked.
-            OutcomeUnknown: The thing may or may not be marked or erased. Call again.
+            OutcomeUnknown: The thing may or may not be marked or erased. If it is still there, call again.
 
         Example:
             async with garbagetruck.connect() as truck:

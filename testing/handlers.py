@@ -14,7 +14,7 @@ from garbagetruck.base.roots import ANY_BUCKET, ID_FILE, TemporaryRoot
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
-from garbagetruck.cluster.handlers.erasing import TraceFinder
+from garbagetruck.cluster.handlers.erasing import TraceFinder, Traces
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     NOT_OBSERVED,
@@ -81,6 +81,16 @@ class Recorder(Handler):
         return CleanupResult.done()
 
 
+class Buckets(Recorder):
+    """The stub for `s3`. It stores nothing, so `erase` finds only the objects of which the cluster has a record."""
+
+    def __init__(self) -> None:
+        super().__init__("s3", TemporaryRoot(location=ANY_BUCKET, parameters={}))
+
+    async def find_traces(self, parameters: Mapping[str, str], namespace: str) -> Traces:  # noqa: ARG002
+        return Traces()
+
+
 class FunctionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     may_keep: bool = False
 
@@ -131,7 +141,7 @@ class AnyHandlers(HandlerRegistry):
 
     def __init__(self, files: Recorder) -> None:
         super().__init__(())
-        self._stand_ins = {"file": files, "s3": Recorder("s3", TemporaryRoot(location=ANY_BUCKET, parameters={}))}
+        self._stand_ins = {"file": files, "s3": Buckets()}
 
     @property
     @override
@@ -152,7 +162,7 @@ class AnyHandlers(HandlerRegistry):
 
     @override
     def find_trace_finder(self, name: str) -> TraceFinder | None:
-        """Also offer the portable handlers for files. A function that replaces the stub has the stub's folders."""
+        """Also offer the stubs for files and buckets. A function that replaces a stub has that stub's store."""
         known = self.find(name)
         if known is not None and known.built_in:
             return super().find_trace_finder(name)

@@ -19,6 +19,7 @@ from garbagetruck.cli.arguments.flags import (
 )
 from garbagetruck.cli.calling import run_with_client
 from garbagetruck.cli.erasing import report
+from garbagetruck.cli.erasing.deletions import Deletions, read_deletions
 from garbagetruck.cli.erasing.items import Item, choose_exit_code
 from garbagetruck.cli.erasing.steps import Steps
 from garbagetruck.cli.output.render import print_note
@@ -77,8 +78,11 @@ def erase(
     A thing may be leased, kept, untracked or in the trash. It is deleted without a grace, together with its copies in
     the trash and its versions in a bucket. From now on, new leases, tickets and keeps of it are refused.
 
-    Open blocks, renewed leases and timers of up to an hour finish first. Holds, pauses and rows that hold the thing
-    delay it, too. After --timeout, the command says what each thing waits for, and the erasure goes on without it.
+    Open blocks, locks, heartbeats and timers of up to an hour finish first. Tickets and longer timers do not, even if
+    they are renewed. Holds, pauses, brakes and rows that hold the thing delay it.
+
+    After --timeout, the command says what each thing waits for, and the erasure goes on without it. Follow it with
+    `resource explain`, because a new `erase` erases whatever has the name then.
 
     Exit code 0: all things are erased, 4: there is no trace of one, 5: one is refused, or is not erased yet.
     """
@@ -98,11 +102,12 @@ def erase(
         job.erase(named)
     report.print_report(invocation, job.items, dry_run=dry_run, cancels=cancel)
     if prefix and not cancel:
+        report.print_earlier_deletions(job.deletions.list_left_by(job.items), has_tracked=job.has_tracked)
         report.print_limits_of_prefix(invocation, prefix)
     if dry_run:
         print_note("Nothing was changed.")
     else:
-        report.print_how_to_go_on(invocation, job.items, prefix, reason)
+        report.print_how_to_go_on(invocation, job.items, prefix)
     raise typer.Exit(choose_exit_code(job.items))
 
 
@@ -130,10 +135,14 @@ class Job:
     prefix: str
     reason: str
     items: list[Item] = field(default_factory=list)
+    has_tracked: bool = False
+    """True if the prefix had a tracked resource at the start."""
+    deletions: Deletions = field(default_factory=Deletions)
 
     def plan(self, named: list[Item]) -> None:
         self.items = [*named, *self._list_first_resources()]
         self._run(lambda steps: steps.plan(self.items))
+        self._judge_prefix_without_resources()
 
     def cancel(self, named: list[Item], *, dry_run: bool) -> None:
         listed = self._list_new_resources()
@@ -150,9 +159,10 @@ class Job:
             self._run(lambda steps: steps.wait(self.items))
         except (typer.Exit, typer.Abort):
             if self.items:
-                print_note("The command did not finish. The erasures that it has begun stand; repeat it to see them.")
-                report.print_how_to_go_on(self.invocation, self.items, self.prefix, self.reason)
+                report.print_interruption(self.invocation)
+                report.print_how_to_go_on(self.invocation, self.items, self.prefix)
             raise
+        self._judge_prefix_without_resources()
 
     def _mark_until_none_is_left(self, unmarked: list[Item]) -> None:
         for _ in range(LISTINGS_MAX):
@@ -181,14 +191,23 @@ class Job:
         self.invocation.confirm(f"{counted(len(planned), f'{further}thing')} will be deleted {FOR_GOOD}.")
 
     def _list_first_resources(self) -> list[Item]:
-        """Return the resources under the prefix. If there is no trace of any, return an item that says so."""
+        """Return the resources under the prefix, and note what was deleted there earlier."""
         listed = self._list_new_resources()
-        if listed or not self.prefix:
-            return listed
-        if self._run(lambda steps: steps.has_deletion(self.prefix)):
+        self.has_tracked = bool(listed)
+        if self.prefix:
+            self.deletions = self._run(lambda steps: read_deletions(steps.truck, self.prefix))
+        return listed
+
+    def _judge_prefix_without_resources(self) -> None:
+        """A prefix without a tracked resource is "not found", unless all that is on record under it was erased."""
+        if self.has_tracked or not self.prefix:
+            return
+        if not self.deletions.has_any:
+            self.items.append(self._build_unmatched_prefix("no resource"))
+        elif self.deletions.list_left_by(self.items):
+            self.items.append(self._build_unmatched_prefix("no tracked resource"))
+        else:
             print_note(f"No tracked resource is left whose name starts with {self.prefix}.")
-            return []
-        return [self._build_unmatched_prefix("no resource")]
 
     def _list_new_resources(self) -> list[Item]:
         """Return the resources under the prefix that this run has not dealt with yet."""

@@ -1,5 +1,6 @@
 """Prints what `garbagetruck erase` would do or has done: sentences for people, or an object for scripts."""
 
+import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -8,13 +9,14 @@ from garbagetruck.base.commands import flag_words
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.printing import printable
 from garbagetruck.base.tickets import with_tickets_hidden
+from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cli.arguments.flags import Invocation, Output
 from garbagetruck.cli.erasing.items import Item
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import add_full_commands, format_command, format_inline_command
 from garbagetruck.cli.output.errors import describe_error
 from garbagetruck.cli.output.render import print_data, print_note, print_record, print_rows
-from garbagetruck.client import Erasure, ErasureState, ErasureTarget, errors
+from garbagetruck.client import Erasure, ErasureState, ErasureTarget, PendingCleanup, errors
 from garbagetruck.client.erasing.calls import UNANSWERED
 
 NO_ERASURE: shapes.Fields = {
@@ -28,6 +30,8 @@ NO_ERASURE: shapes.Fields = {
 }
 """The JSON of a thing about which the cluster has only sent an error."""
 ERASURE_SHAPE = shapes.Shape(null_if_empty="id actor reason")
+DELETIONS_NAMED_MAX = 20
+LIST_ERASURES = "resource list --state erasing"
 
 
 def print_report(invocation: Invocation, items: Sequence[Item], *, dry_run: bool, cancels: bool) -> None:
@@ -67,8 +71,15 @@ def _describe_success(invocation: Invocation, item: Item, *, dry_run: bool, canc
     elif dry_run:
         yield from describe_plan(invocation, item)
     else:
-        others = [name for name in map(_name_target, item.erasure.targets) if name != item.given]
-        yield f"{item.given} is erased" + (f": {', '.join(others)}" if others else ".")
+        yield _describe_erased(item.given, item.erasure)
+
+
+def _describe_erased(given: str, erasure: Erasure) -> str:
+    targets = [_name_target(each) for each in erasure.targets]
+    others = ", ".join(each for each in targets if each != given)
+    if not others:
+        return f"{given} is erased."
+    return f"{given} is erased, together with {others}" if given in targets else f"{given} is erased: {others}"
 
 
 def describe_plan(invocation: Invocation, item: Item) -> Iterator[str]:
@@ -125,7 +136,8 @@ def describe_problem(invocation: Invocation, item: Item, *, cancels: bool = Fals
         if item.is_waiting:
             return list(_describe_waiting(invocation, item, error.erasure, error.metadata.get(UNANSWERED, "")))
     if isinstance(error, errors.OutcomeUnknown):
-        return [f"Error: {item.given}: {error.message}. Repeating the command is harmless."]
+        explain = format_inline_command(invocation, "resource explain", item.given)
+        return [f"Error: {item.given}: {error.message}. {explain} shows what has become of it."]
     if isinstance(error, errors.ResourceNotFound):
         lines = [f"{error.message} [{error.reason}]"]
     else:
@@ -156,20 +168,42 @@ def _describe_late_cancellation(invocation: Invocation, item: Item, erasure: Era
 # -- Advice ------------------------------------------------------------------------------------------------------------
 
 
-def print_how_to_go_on(invocation: Invocation, items: Sequence[Item], prefix: str, reason: str) -> None:
-    """If some things wait, say that their erasures stand, and how to wait again or cancel them."""
+def print_how_to_go_on(invocation: Invocation, items: Sequence[Item], prefix: str) -> None:
+    """If some things wait, say that their erasures stand, and how to follow or cancel them.
+
+    This never advises `erase`, because a new file may have the name by the time that somebody runs it.
+    """
     waiting = [each for each in items if each.is_waiting]
     if not waiting:
         return
     things = [each.given for each in waiting if not each.is_listed]
     selection = flag_words("--prefix", prefix) if len(things) < len(waiting) else ()
-    again = format_command(invocation, "erase", *things, flags=(*selection, *flag_words("--reason", reason)))
-    cancel = format_command(invocation, "erase --cancel", *things, flags=selection)
-    stands = "The erasure stands, and goes on" if len(waiting) == 1 else "These erasures stand, and go on"
-    print_note(f"{stands} without this command.", f"  To wait again: {again}", f"  To cancel:     {cancel}")
-    if first := waiting[0].erasure:
-        explain = format_inline_command(invocation, "resource explain", first.resource)
-        print_note(f"{explain} shows the leases and holds{' of the first one' if len(waiting) > 1 else ''}.")
+    if len(waiting) == 1 and waiting[0].erasure:
+        explain = format_command(invocation, "resource explain", waiting[0].erasure.resource)
+        print_note("The erasure stands, and goes on without this command.", f"  To see how far it is: {explain}")
+    else:
+        listing = format_command(invocation, LIST_ERASURES)
+        print_note("These erasures stand, and go on without this command.", f"  To see which still wait: {listing}")
+    print_note(f"  To cancel: {format_command(invocation, 'erase --cancel', *things, flags=selection)}")
+
+
+def print_interruption(invocation: Invocation) -> None:
+    listing = format_inline_command(invocation, LIST_ERASURES)
+    print_note(f"The command did not finish. The erasures that it has begun stand; {listing} shows those that wait.")
+
+
+def print_earlier_deletions(left: Sequence[PendingCleanup], *, has_tracked: bool) -> None:
+    """Name what was deleted under the prefix, but not erased. With `has_tracked`, name only what is in a trash."""
+    if has_tracked:
+        now_ms = time.time() * MS_PER_S
+        left = [each for each in left if each.trash_until_wall_ms > now_ms]
+    if not left:
+        return
+    copies = "may still be in a trash" if has_tracked else "may have left copies"
+    print_note(f"Warning: these were deleted earlier, and {copies}. To erase them, name them:")
+    print_note(*(f"  {each.resource} ({each.target})" for each in left[:DELETIONS_NAMED_MAX]))
+    if len(left) > DELETIONS_NAMED_MAX:
+        print_note(f"  and up to {len(left) - DELETIONS_NAMED_MAX:,} more")
 
 
 def print_limits_of_prefix(invocation: Invocation, prefix: str) -> None:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from garbagetruck.cli.calling import PAGE_ITEMS_MAX, run_concurrently
 from garbagetruck.cli.erasing.items import Item
-from garbagetruck.client import Erasure, ResourceState, Truck, errors
+from garbagetruck.client import Erasure, Truck, errors
 from garbagetruck.client.connection.failures import is_outage
 from garbagetruck.client.erasing.calls import ANSWER_S_MAX, UNANSWERED, Deadline
 from garbagetruck.client.erasing.things import require_nodes_root
@@ -36,12 +36,6 @@ class Steps:
         """Return an item for each tracked resource whose name starts with `prefix`."""
         listing = self.truck.resources.list(name_prefix=prefix, page_size=PAGE_ITEMS_MAX)
         return [Item(each.name, Thing(text=each.name, generation=each.generation)) async for each in listing]
-
-    async def has_deletion(self, prefix: str) -> bool:
-        """Return True if the record of deletions has a resource whose name starts with `prefix`."""
-        async for _ in self.truck.cleanups.list(states=[ResourceState.CLEANED], name_prefix=prefix, page_size=1):
-            return True
-        return False
 
     async def _locate(self, item: Item, deadline: Deadline) -> Thing:
         if item.thing is None:

@@ -50,6 +50,7 @@ NEEDS_RESOURCE: dict[str, Words] = {
     "cleanup retry": (),
     "cleanup discard": (),
     "cleanup history": (),
+    "erase": ("--reason", "try again"),
     "erase --cancel": (),
     "cleanup now": ("--reason", "not in use"),
 }

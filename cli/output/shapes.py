@@ -110,7 +110,7 @@ SHAPES: Mapping[type, Shape] = {
         inlined="cleanup",
         null_if_empty="due_ms blocked_by blocked_because last_error outcome_detail last_holder new_target",
         only_if_set="steps in_doubt locked erasure",
-        left_out="step_outcomes fencing_token cleaned_ms cleaned_at trash_until_at",
+        left_out="step_outcomes fencing_token cleaned_ms cleaned_at trash_until_at erasure_id",
     ),
     client.Hold: Shape(null_if_empty="until_ms"),
     client.ExpectedEnd: Shape(null_if_empty="at_ms", only_if_set="asks_first", moment=_format_with_milliseconds),
@@ -159,7 +159,7 @@ DONE = Shape(
     null_if_empty="last_holder fencing_token",
     only_if_set="trash_until_at",
     left_out="orphaned_ms orphaned_at due_ms due_at due_in_ms blocked_by blocked_because blocked_advice last_error"
-    " claim revision new_target steps step_outcomes expected_end labels in_doubt locked erasure",
+    " claim revision new_target steps step_outcomes expected_end labels in_doubt locked erasure erasure_id",
 )
 """The shape of a finished cleanup, as `cleanup list --state done` prints it."""
 

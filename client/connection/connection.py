@@ -287,7 +287,9 @@ class CallBackoff:
         return retry_after_s + delay_s * 0.1 if retry_after_s else delay_s
 
 
-def attempt_timeout_s(timeout_s: float, remaining_s: float, endpoints: int, *, renews: bool = False) -> float:
+def attempt_timeout_s(
+    timeout_s: float, remaining_s: float, endpoints: int, *, renews: bool = False, extra_s: float = 0.0
+) -> float:
     """Return the timeout of one attempt, in seconds.
 
     The call's timeout is divided among the endpoints, so that a hanging node cannot use all of it. One extra share lets
@@ -300,10 +302,10 @@ def attempt_timeout_s(timeout_s: float, remaining_s: float, endpoints: int, *, r
     failure leads to deletions (I15).
     """
     attempt_count = RENEWAL_ATTEMPTS if renews and endpoints == 1 else endpoints + 1
-    share = max(ATTEMPT_S_MIN, timeout_s / attempt_count)
+    share = max(ATTEMPT_S_MIN, (timeout_s - extra_s) / attempt_count)
     if endpoints > 1:  # A short timeout only helps if there is another node to try.
         share = min(ATTEMPT_S_MAX, share)
-    return min(remaining_s, share)
+    return min(remaining_s, share + extra_s)
 
 
 # -- Connection --------------------------------------------------------------------------------------------------------
@@ -564,6 +566,7 @@ class Connection:
         mutates: bool,
         renews: bool = False,
         uncertain_ns: int | None = None,
+        extra_s: float = 0.0,
     ) -> Reply[ResponseT]:
         """Make one unary call, and retry it for up to `timeout_s` seconds.
 
@@ -574,6 +577,7 @@ class Connection:
             mutates: Whether the call changes the cluster's state.
             renews: Whether the call is a renewal, which gets more attempts (see `attempt_timeout_s`).
             uncertain_ns: The send time of an earlier call that may already have applied the same request.
+            extra_s: How much longer each attempt may take, because the node has slow work to do before it answers.
 
         Raises:
             Refused: A node refused the request. This is raised immediately.
@@ -591,7 +595,7 @@ class Connection:
                 attempts: Attempts[ResponseT]
                 async with Attempts(uncertain_ns) as attempts:
                     reply = await self._call_with_retries(
-                        select, request, attempts, timeout_s, mutates=mutates, renews=renews
+                        select, request, attempts, timeout_s, mutates=mutates, renews=renews, extra_s=extra_s
                     )
                 if not mutates and self._should_skip_empty_node(reply.message):
                     reply = await self._read_from_other_nodes(select, request, deadline) or reply
@@ -610,6 +614,7 @@ class Connection:
         *,
         mutates: bool,
         renews: bool,
+        extra_s: float,
     ) -> Reply[ResponseT]:
         """Make attempts until one succeeds, one fails with a non-retryable error, or the timeout passes."""
         loop = asyncio.get_running_loop()
@@ -621,7 +626,7 @@ class Connection:
         while remaining_s > 0:
             endpoint = self._endpoints.current
             sent_ns = self.world.boottime_ns()
-            within_s = attempt_timeout_s(timeout_s, remaining_s, len(self._endpoints), renews=renews)
+            within_s = attempt_timeout_s(timeout_s, remaining_s, len(self._endpoints), renews=renews, extra_s=extra_s)
             failure: grpc.aio.AioRpcError | None = None
             error: GarbageTruckError | None
             try:

@@ -39,6 +39,10 @@ Run = Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
 
 TIMEOUT_S_DEFAULT = 30.0
 TIMEOUT_S_MAX = 365 * 86_400.0
+SEARCH_S_MAX = 4.0
+"""Before a node marks a thing, it may search the store and its trash. An attempt gets this much more time for that."""
+SEARCH_SHARE_MAX = 0.25
+"""The largest share of a call's time that is added for the search, so that there is time left for other nodes."""
 POLL_S_MAX = 2.0
 """How long one request asks a node to wait for the end of an erasure."""
 ANSWER_S_MAX = 2.0
@@ -50,6 +54,8 @@ TOO_OLD = "erase needs version 0.8 on every node; upgrade the cluster"
 UNANSWERED = "unanswered"
 """The key in the metadata of `NotErased` that says why the last request for the state has failed."""
 ITS_TURN = "its turn, or for its deletion to finish"
+NEW_CALL = "a new call with the name erases whatever has the name then"
+TO_WAIT = f"To wait longer, call erase(error.erasure); {NEW_CALL}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +114,8 @@ class Erasing:
         return connection.run_blocking(self.wait(erasure, deadline, asks_once=run_cleanups is not None))
 
     async def _locate_and_mark(self, given: object, reason: object, deadline: Deadline, run: Run) -> Erasure:
+        if isinstance(given, Erasure):  # It is only waited for.
+            return given
         if not isinstance(reason, str) or not reason.strip():
             raise invalid("reason", f"is {reason!r}; say why the thing is erased, for the history")
         thing = await self.locate(given, deadline, run)
@@ -147,7 +155,8 @@ class Erasing:
         request = self._caller.build_request(
             EraseRequest, thing=thing, reason=reason, actor=user_at_host(), dry_run=dry_run
         )
-        return await self._send(lambda stubs: stubs.erasure.Erase, request, request_id, deadline)
+        search_s = min(SEARCH_S_MAX, deadline.left_s * SEARCH_SHARE_MAX)
+        return await self._send(lambda stubs: stubs.erasure.Erase, request, request_id, deadline, search_s)
 
     async def cancel(
         self, thing: Thing, reason: str, deadline: Deadline, *, dry_run: bool = False, request_id: str = ""
@@ -159,12 +168,17 @@ class Erasing:
         return await self._send(lambda stubs: stubs.erasure.CancelErasure, request, request_id, deadline)
 
     async def _send(
-        self, select: Any, request: EraseRequest | CancelErasureRequest, request_id: str, deadline: Deadline
+        self,
+        select: Any,
+        request: EraseRequest | CancelErasureRequest,
+        request_id: str,
+        deadline: Deadline,
+        extra_s: float = 0.0,
     ) -> Erasure:
         request.request_id = request_id or self._caller.world.new_request_id()
         try:
             reply: Any = await self._caller.connection.call(
-                select, request, timeout_s=deadline.left_s, mutates=not request.dry_run
+                select, request, timeout_s=deadline.left_s, mutates=not request.dry_run, extra_s=extra_s
             )
         except FeatureNotBuilt as error:
             raise FeatureNotBuilt(TOO_OLD) from error
@@ -238,7 +252,7 @@ def require_erased(erasure: Erasure, failure: GarbageTruckError | None = None) -
             silence = (
                 f" That may be out of date, because the last request failed: {failure.message}." if failure else ""
             )
-            message = f"{name} is not erased yet, but its erasure stands. {waits}.{silence} To wait longer, call again"
+            message = f"{name} is not erased yet, but its erasure stands. {waits}.{silence} {TO_WAIT}"
             raise NotErased(message, erasure=erasure, metadata={UNANSWERED: failure.message} if failure else {})
         case _:
             raise OutcomeUnknown(f"the erasure of {name} has a state that this client does not know; upgrade it")
@@ -247,5 +261,5 @@ def require_erased(erasure: Erasure, failure: GarbageTruckError | None = None) -
 def _build_lost_error(erasure: Erasure) -> OutcomeUnknown:
     return OutcomeUnknown(
         f"it is not known whether {name_erased_thing(erasure)} is erased: the cluster no longer knows the erasure, as"
-        " after a restore from an earlier backup; erase it again"
+        f" after a restore from an earlier backup. If the thing is still there, erase it again; {NEW_CALL}"
     )

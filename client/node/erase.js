@@ -26,7 +26,8 @@ const THING = ["a path, a URL or a resource's name", (value) => isText(value) &&
 /** @type {Rule} */
 const REASON = ["a text that says why, for the history", (value) => isText(value) && value.trim() !== ""];
 const TOO_OLD = "erase needs version 0.8 on every node; upgrade the cluster";
-const STANDS = "The erasure stands and goes on; call erase again to wait for it";
+const NEW_CALL = "a new call with the name erases whatever has the name then";
+const STANDS = `The erasure stands and goes on. To wait for it, call erase(error.erasure); ${NEW_CALL}`;
 
 /** @typedef {import("./bridge").Thread} Thread */
 /** @typedef {import("./leasing").Leasing} Leasing */
@@ -54,19 +55,28 @@ async function erase(leasing, thing, options) {
   const given = checkOptions(/** @type {{}} */ (options), { ...CALL, reason: TEXT });
   const { reason, timeoutMs = TIMEOUT_MS_DEFAULT } = /** @type {{ reason?: string, timeoutMs?: number }} */ (given);
   const deadline = performance.now() + timeoutMs;
+  if (isErasure(thing)) return waitUntilErased(thread, thing, deadline);
   const text = textOfThing(thing);
   check("reason", reason, REASON);
   const place = await findPlace(leasing, text);
   const request = { thing: { text, place }, reason, actor: await thread.run("defaultHolder") };
   if (place?.rootId) await refuseCopyOfRoot(place, await mark(thread, { ...request, dryRun: true }, deadline));
-  const erasure = await waitForEnd(thread, await mark(thread, request, deadline), deadline);
-  if (erasure.state !== "erased") throw errorOfEnd(erasure);
+  const erasure = await waitUntilErased(thread, await mark(thread, request, deadline), deadline);
   const locations = erasure.targets.map((each) => each.location);
   for (const name of [erasure.resource, ...locations]) thread.post("forgetKeep", [name]); // or a restore repeats it
   return erasure;
 }
 
 // -- Which thing is meant ---------------------------------------------------------------------------------------------
+
+/**
+ * @param {unknown} thing
+ * @returns {thing is Erasure}
+ */
+function isErasure(thing) {
+  const { id, resource, state, obstacles } = Object(thing);
+  return Number.isSafeInteger(id) && isText(resource) && isText(state) && Array.isArray(obstacles);
+}
 
 /**
  * @param {unknown} thing
@@ -150,13 +160,13 @@ async function mark(thread, request, deadline) {
 }
 
 /**
- * Give the erasure once it no longer waits, or throw at the deadline. An outage before that does not end the wait.
+ * Give the erasure once the thing is erased, or else throw. An outage before the deadline does not end the wait.
  * @param {Thread} thread
  * @param {Erasure} marked
  * @param {number} deadline
  */
-async function waitForEnd(thread, marked, deadline) {
-  const { resource, id } = marked;
+async function waitUntilErased(thread, marked, deadline) {
+  const { namespace, resource, id } = marked;
   let erasure = marked;
   /** @type {ClientError | undefined} */
   let failure;
@@ -165,7 +175,7 @@ async function waitForEnd(thread, marked, deadline) {
     if (askedAt >= deadline) throw errorOfWait(erasure, failure);
     const waitMs = Math.ceil(Math.min(POLL_MS_MAX, deadline - askedAt));
     try {
-      erasure = await send(thread, "GetErasure", { resource, id, waitMs }, { deadline, waitMs });
+      erasure = await send(thread, "GetErasure", { namespace, resource, id, waitMs }, { deadline, waitMs });
       failure = undefined;
     } catch (error) {
       failure = /** @type {ClientError} */ (error);
@@ -174,6 +184,7 @@ async function waitForEnd(thread, marked, deadline) {
     }
     if (erasure.state === "waiting") await sleep(Math.max(0, askedAt + POLL_MS_MIN - performance.now()));
   }
+  if (erasure.state !== "erased") throw errorOfEnd(erasure);
   return erasure;
 }
 
@@ -217,7 +228,8 @@ function describeObstacles({ obstacles, hasBegun }) {
  */
 function errorOfLoss(erasure, failure) {
   const predicate = `may not be erased, because the cluster no longer knows its erasure (${failure.message})`;
-  return errorAbout("outcome-unknown", undefined, erasure, `${predicate}; call erase again`);
+  const advice = `If the thing is still there, erase it again; ${NEW_CALL}`;
+  return errorAbout("outcome-unknown", undefined, erasure, `${predicate}. ${advice}`);
 }
 
 /** @param {Erasure} erasure It has ended, but not as erased. */

@@ -348,13 +348,15 @@ export interface Truck extends TemporaryCalls, AsyncDisposable {
   /**
    * Delete a thing for good, whether it is leased, kept, untracked or in the trash. Pass its path, its URL or its
    * resource's name. New leases, tickets and keeps are refused from now on, and open blocks finish first. It resolves
-   * only when no copy is left in the store or its trash. Repeating it is harmless.
+   * only when no copy is left in the store or its trash. Each call erases whatever has the name then.
    *
    * After `timeoutMs` it rejects with NOT_ERASED. The erasure then stands, and the error's `erasure.obstacles` say what
    * it waits for. It also rejects with NOT_ERASED if an operator cancels the erasure, and with RESOURCE_NOT_FOUND if
    * there is no trace of the thing.
    */
   erase(thing: Location | Temporary, options: EraseOptions): Promise<Erasure>;
+  /** Wait again for the `erasure` of a NOT_ERASED error. This marks nothing, so it spares a new thing of that name. */
+  erase(erasure: Erasure, options?: Partial<EraseOptions>): Promise<Erasure>;
   /**
    * Run the cleanups of a handler of the kind `worker`, until `signal` is aborted or the client is closed. It then
    * waits for running functions, until their deadline at most. It outlasts outages, and keeps the process alive. It

@@ -500,6 +500,8 @@ class PendingCleanup:
     """
     erasure: str = ""
     """Who has marked the resource for erasure and why, in a phrase for people. Empty if it is not being erased."""
+    erasure_id: int = 0
+    """In the state CLEANED: the id of the erasure that this cleanup has completed, or 0 after any other deletion."""
 
 
 class Verdict(StrEnum):

@@ -455,6 +455,7 @@ def finished_cleanup_message(cleaned: Tombstone, machine: Queries) -> cleanup_pb
     if cleaned.labels:
         message.labels.update(dict(cleaned.labels))
     message.fencing_token = cleaned.claim_token
+    message.erasure_id = cleaned.erasure_id
     message.trash_until_wall_ms = cleaned.trash[-1] if cleaned.trash else 0
     message.cleaned_ms = cleaned.cleaned_ms
     message.cleaned_wall_ms = machine.time_of_day(cleaned.cleaned_ms)

@@ -17,6 +17,7 @@ from garbagetruck.cluster.machine.operations import AcquireLease, RenewLeases
 from garbagetruck.cluster.machine.outcomes import NO_RETRY, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
+ERASE_COMMAND = "erase"
 CANCEL_COMMAND = "erase --cancel"
 RETRY_MS = 1_000
 """The retry delay for a caller that wants a name whose erasure has not ended."""

@@ -40,7 +40,7 @@ from garbagetruck.cluster.machine import (
     scale_ins,
     sentences,
 )
-from garbagetruck.cluster.machine.erasure_marks import CANCEL_COMMAND
+from garbagetruck.cluster.machine.erasure_marks import CANCEL_COMMAND, ERASE_COMMAND
 from garbagetruck.cluster.machine.indexes import Queue
 from garbagetruck.cluster.machine.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.model import (
@@ -456,8 +456,8 @@ def list_dead_letter_advice(resource: Resource) -> tuple[str, ...]:
     """Return the commands that a dead letter's last error names."""
     if sentences.is_target_moved_error(resource.last_error):
         return ("cleanup retry --retarget",)
-    if resource.erasure_id:  # It cannot be discarded, and a retry is refused after a rename.
-        return (CANCEL_COMMAND,) if resource.was_renamed_to_keep else ("cleanup retry", CANCEL_COMMAND)
+    if resource.erasure_id:  # It cannot be discarded, and cannot be repeated after a rename.
+        return (CANCEL_COMMAND,) if resource.was_renamed_to_keep else (ERASE_COMMAND, CANCEL_COMMAND)
     if sentences.is_recreated_error(resource.last_error):
         return ("cleanup retry", "cleanup discard")
     if sentences.is_folder_in_place_error(resource.last_error):

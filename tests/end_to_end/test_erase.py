@@ -67,19 +67,34 @@ def test_i20_one_command_erases_a_kept_file_and_its_copy_in_the_trash(run, truck
     assert run.json(f"erase {root}/avatar --reason again --yes")["erasures"][0]["state"] == "erased"
 
 
-def test_the_advised_commands_cancel_an_erasure_and_finish_it(run, truck, root):
+def test_the_advised_commands_show_an_erasure_and_cancel_it(run, truck, root):
     name = "-held 'one'"
     ticket = lease(truck, root, name, "held")
     hold_id = truck.resources.hold(name, reason="audit")
     said = run("erase --reason request --yes --timeout 2s --", name, exits=5)[1]
     assert re.search(r"hold: .*audit", said)
-    again, cancel = (shlex.split(each) for each in re.findall(r"To [a-z ]+: +garbagetruck (.*)", said))
+    look, cancel = (shlex.split(each) for each in re.findall(r"To [a-z ]+: +garbagetruck (.*)", said))
+    assert "being erased" in run("", *look)[0]
     run("", *cancel)
     assert truck.get_lease(ticket.id).record.state == "active"
     truck.resources.unhold(name, hold_id)
+    assert "being erased" not in run("", *look)[0]
     assert copies(root, "held")
-    run("", *again)
-    assert not copies(root, "held")
+
+
+def test_i20_a_prefix_names_what_is_still_in_the_trash(run, truck, root):
+    for name in "ab":
+        truck.release(lease(truck, root, f"users/4/{name}", f"4{name}"))
+        until(lambda name=name: truck.resources.explain(f"users/4/{name}").resource.state == "cleaned")
+    erase = "erase --prefix users/4/ --reason request --yes"
+    assert re.search("users/4/a .*users/4/b ", run(erase, exits=4)[1], re.DOTALL)
+    lease(truck, root, "users/4/c", "4c")
+    assert re.search("still be in a trash.*users/4/a .*users/4/b ", run(erase)[1], re.DOTALL)
+    run(f"erase {root}/4a --reason request --yes")
+    assert "users/4/a" not in run(erase, exits=4)[1]
+    run(f"{erase} users/4/b")
+    run(erase)
+    assert copies(root, "4a") + copies(root, "4b") + copies(root, "4c") == []
 
 
 def test_a_prefix_covers_tracked_resources_only(run, truck, root):

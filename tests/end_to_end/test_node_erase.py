@@ -91,6 +91,19 @@ async def test_timeout_names_the_obstacles_and_says_that_the_erasure_stands(ask,
     assert len(scripted.requests("GetErasure")) <= 12, "a node that answers at once is not asked in a busy loop"
 
 
+async def test_i1_waiting_again_marks_nothing(ask, scripted):
+    scripted.answer("Erase", marked(namespace="shop"))
+    denied = refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED")
+    scripted.answer("GetErasure", denied, polled("ERASED"))
+    body = """
+        const error = await outcome(erase("upload", { reason }));
+        say([error.message, (await erase(error.erasure)).state]);
+    """
+    ((message, state),) = await ask(body)
+    assert ("erase(error.erasure)" in message, state, len(scripted.requests("Erase"))) == (True, "erased", 1)
+    assert [(each.namespace, each.id) for each in scripted.requests("GetErasure")] == [("shop", 9)] * 2
+
+
 async def test_only_erased_is_a_success(ask, scripted):
     lost = refusal(grpc.StatusCode.NOT_FOUND, "RESOURCE_NOT_FOUND")
     denied = refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED")

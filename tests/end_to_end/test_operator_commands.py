@@ -291,21 +291,31 @@ def keeps(operator):
     assert ((given_up / "kept").exists(), list(operator.app.resources.list())) == (True, [])
 
 
-@follows("erase --reason", "erase --cancel")
+@follows("resource explain", "erase --reason", "erase --cancel")
 def erasures(operator):
     def start(name):
         (operator.site.root / name).touch()
         operator.app.acquire(name, ttl="30d", cleanup=f"file:path={name}")
         said = operator.run(f"garbagetruck erase {name} --reason asked --yes --timeout 2s # exits 5")
-        return re.sub("(?m)^  To wait again: (.*)", r"`\1`", said)
+        return re.sub("(?m)^  To see how far it is: +(.*)", r"`\1`", said)
 
     operator.run("garbagetruck cleanup pause")
     waiting = start("erased")
     start("spared")
     operator.follow(operator.run("garbagetruck resource forget spared --reason x --yes # exits 5"), "erase --cancel")
     operator.run("garbagetruck cleanup resume --yes")
-    operator.follow(waiting, "garbagetruck erase")
-    assert [each.name for each in operator.site.root.glob("[!.]*")] == ["spared"]
+    until(lambda: operator.app.resources.explain("erased").resource.state == "cleaned")
+    (operator.site.root / "erased").write_text("a new file")
+    assert "asked for its erasure" in operator.follow(waiting, "resource explain")
+
+    (link := operator.site.root / "link").symlink_to("spared")
+    start("link")
+    dead_letter = operator.until_told("attempts are used up", "garbagetruck resource explain link")
+    assert "cleanup retry" not in dead_letter
+    link.unlink()
+    link.touch()
+    operator.follow(dead_letter, "erase --reason")
+    assert sorted(each.name for each in operator.site.root.glob("[!.]*")) == ["erased", "spared"]
 
 
 @follows("resource list --hold", "resource unhold --hold", "lease exec --ttl --existing --keep-resource")

@@ -121,6 +121,7 @@ class Cleanup(_message.Message):
     IN_DOUBT_FIELD_NUMBER: _builtins.int
     LOCKED_FIELD_NUMBER: _builtins.int
     ERASURE_FIELD_NUMBER: _builtins.int
+    ERASURE_ID_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     """The namespace of the resource."""
     resource: _builtins.str
@@ -184,6 +185,10 @@ class Cleanup(_message.Message):
     """A running program had locked it when its handler last looked. VERDICT_NOW overrules that. Since version 0.7."""
     erasure: _builtins.str
     """As in Resource."""
+    erasure_id: _builtins.int
+    """Only when CLEANED: the id of the erasure that this cleanup has completed, which covers all `steps`. 0 after any
+    other deletion, also by VERDICT_NOW. Since version 0.8.
+    """
     @_builtins.property
     def spec(self) -> _cleanup_spec_pb2.CleanupSpec:
         """Its handler and parameters."""
@@ -248,10 +253,11 @@ class Cleanup(_message.Message):
         in_doubt: _builtins.bool = ...,
         locked: _builtins.bool = ...,
         erasure: _builtins.str = ...,
+        erasure_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["claim", b"claim", "expected_end", b"expected_end", "spec", b"spec"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_advice", b"blocked_advice", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "erasure", b"erasure", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "in_doubt", b"in_doubt", "labels", b"labels", "last_error", b"last_error", "last_holder", b"last_holder", "locked", b"locked", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "blocked_advice", b"blocked_advice", "blocked_because", b"blocked_because", "blocked_by", b"blocked_by", "claim", b"claim", "cleaned_ms", b"cleaned_ms", "cleaned_wall_ms", b"cleaned_wall_ms", "due_in_ms", b"due_in_ms", "due_ms", b"due_ms", "due_wall_ms", b"due_wall_ms", "erasure", b"erasure", "erasure_id", b"erasure_id", "expected_end", b"expected_end", "fencing_token", b"fencing_token", "generation", b"generation", "in_doubt", b"in_doubt", "labels", b"labels", "last_error", b"last_error", "last_holder", b"last_holder", "locked", b"locked", "namespace", b"namespace", "new_target", b"new_target", "orphaned_ms", b"orphaned_ms", "orphaned_wall_ms", b"orphaned_wall_ms", "outcome", b"outcome", "outcome_detail", b"outcome_detail", "resource", b"resource", "revision", b"revision", "spec", b"spec", "state", b"state", "step_outcomes", b"step_outcomes", "steps", b"steps", "target", b"target", "trash_until_wall_ms", b"trash_until_wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -93,3 +93,22 @@ def test_concurrent_calls_run_asynchronous_functions(cluster):
     cluster.handle("rows", delete)
     asyncio.run(erase_rows())
     assert seen == dict.fromkeys("abc", True)
+
+
+def test_a_misspelt_url_is_not_found(cluster):
+    with garbagetruck.temp_file("s3://media/tmp/") as blob:
+        blob.keep()
+    for misspelt in (f"{blob}x", "s3://media/other/"):
+        with pytest.raises(ResourceNotFound):
+            garbagetruck.erase(misspelt, **FOR_EVER)
+    assert cluster.cleanups == []
+    assert [garbagetruck.erase(str(blob), **FOR_EVER).state for _ in range(2)] == ["erased"] * 2
+
+
+def test_i1_waiting_again_spares_a_new_file_of_that_name(cluster, calls):
+    with calls.temp_file() as file, pytest.raises(NotErased) as raised:
+        calls.erase(file, **FOR_EVER)
+    assert calls.erase(raised.value.erasure).state == "erased"
+    file.path.write_text("new")
+    assert calls.erase(raised.value.erasure).state == "erased"
+    assert file.path.read_text() == "new"

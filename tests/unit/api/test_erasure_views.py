@@ -128,7 +128,7 @@ async def test_nothing_is_advised_that_does_not_work(site):
     assert "cleanup now" not in await output_of(site.api, "status", None)
 
     attempt(site, ReportResult.FAILED_FOR_GOOD, "no right")
-    assert (await fields(site.api, "cleanup get a"))["blocked_advice"] == ["cleanup retry", "erase --cancel"]
+    assert (await fields(site.api, "cleanup get a"))["blocked_advice"] == ["erase", "erase --cancel"]
     assert "`garbagetruck erase --cancel --endpoints" in await output_of(site.api, "resource explain a")
     for path in "/r/default/a", "/cleanups":
         page = await site.get(path)

@@ -112,9 +112,15 @@ async def test_a_timeout_says_what_it_waits_for_and_how_to_go_on(node):
     ran = await erase(node, f"-n shop --reason 'a b' --yes --timeout 1s -- a '{name}'", 5)
     assert ran.stdout == "a is erased: /files/a\n"
     assert "hold: ann holds it: audit (in full: `garbagetruck resource unhold held h1 -n shop --yes`)" in ran.stderr
-    again, cancel = re.findall(r"To [a-z ]+: +garbagetruck (.*) -- \"\$\(printf", ran.stderr)
-    assert (again, cancel) == ("erase --reason 'a b' -n shop --yes", "erase --cancel -n shop")
-    assert "`garbagetruck resource explain -n shop -- " in ran.stderr
+    advised = re.findall(r"To [a-z ]+: +garbagetruck (.*) -- \"\$\(printf", ran.stderr)
+    assert advised == ["resource explain -n shop", "erase --cancel -n shop"]
+
+
+async def test_further_targets_of_a_path_are_named_as_such(node):
+    targets = [{"location": each} for each in ("/files/a", "/files/b")]
+    node.answer("Erase", pb.EraseResponse(erasure=erasure("a", "ERASED", targets=targets)))
+    assert (await erase(node, "/files/b --reason r --yes")).stdout == "/files/b is erased, together with /files/a\n"
+    assert (await erase(node, "a --reason r --yes")).stdout == "a is erased: /files/a, /files/b\n"
 
 
 @pytest.mark.long
@@ -184,8 +190,17 @@ async def test_a_prefix_that_keeps_growing_is_no_success(node):
 async def test_a_prefix_without_a_trace_is_not_found(node):
     node.answer("ListResources", listing())
     assert states(await erase(node, "--prefix p/ --reason r --yes -o json", 4)) == {"p/": "not_found"}
-    node.answer("ListCleanups", cleanup_pb2.ListCleanupsResponse(cleanups=[{"resource": "p/1"}]))
-    assert "Kept files have to be named" in (await erase(node, "--prefix p/ --reason r --yes")).stderr
+
+
+@pytest.mark.parametrize(("erasure_ids", "code"), [([0], 4), ([7], 0), ([0, 7], 0), ([7, 0], 4)])
+async def test_i20_a_prefix_without_resources_succeeds_only_after_final_erasures(node, erasure_ids, code):
+    record = [
+        {"resource": "p/1", "target": "file:/files/1", "erasure_id": each, "cleaned_ms": 5} for each in erasure_ids
+    ]
+    node.answer("ListResources", listing())
+    node.answer("ListCleanups", cleanup_pb2.ListCleanupsResponse(cleanups=record))
+    said = (await erase(node, "--prefix p/ --reason r --yes", code)).stderr
+    assert ("p/1 (file:/files/1)" in said, "Kept files have to be named" in said) == (code == 4, True)
 
 
 @pytest.mark.parametrize(

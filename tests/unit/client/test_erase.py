@@ -196,3 +196,33 @@ async def test_a_node_that_hangs_is_left_for_another(three, monkeypatch):
     async with truck_of(three, time.monotonic_ns) as truck:
         assert (await truck.erase("a", reason="why")).state == "erased"
     assert three[0].requests("GetErasure")
+
+
+async def test_i1_waiting_again_marks_nothing(node, clock):
+    async def answer_late(_request, _context):
+        clock.advance(60)
+        return read("WAITING")
+
+    node.answer("Erase", marked())
+    node.answer("GetErasure", answer_late, read("ERASED"))
+    async with truck_of([node], clock) as truck:
+        with pytest.raises(errors.NotErased, match=r"erase\(error.erasure\).*whatever has the name") as raised:
+            await truck.erase("a", reason="why")
+        done = await truck.in_namespace("other").erase(raised.value.erasure)
+        assert (done.state, await truck.erase(done)) == ("erased", done)
+    assert len(node.requests("Erase")) == 1
+    assert [(each.namespace, each.id) for each in node.requests("GetErasure")] == [("default", 7)] * 2
+
+
+async def test_a_slow_search_gets_its_time_after_a_node_that_hangs(three, monkeypatch):
+    async def search_slowly(_request, _context):
+        await asyncio.sleep(0.5)  # This is longer than an ordinary attempt may take.
+        return marked("ERASED")
+
+    monkeypatch.setattr("garbagetruck.client.connection.connection.ATTEMPT_S_MAX", 0.2)
+    three[0].answer("Erase", hang)
+    for each in three[1:]:
+        each.answer("Erase", search_slowly)
+    async with truck_of(three, time.monotonic_ns) as truck:
+        assert (await truck.erase("a", reason="why", timeout=4)).state == "erased"
+    assert three[0].requests("Erase")
