@@ -38,6 +38,8 @@ class ErasureTarget:
     """How many older versions, delete markers and unfinished uploads the bucket has of it."""
     is_partial: bool
     """True if there may be more copies or versions than were counted."""
+    is_folder: bool = False
+    """True if it is a folder or a prefix, which is erased with everything in it."""
 
 
 @dataclass(frozen=True, slots=True)

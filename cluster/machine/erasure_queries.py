@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from garbagetruck.cluster.machine import erasure_marks, erasures, keeps, requests
 from garbagetruck.cluster.machine.erasure_tables import EndedErasure, Erasure
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource
+from garbagetruck.cluster.machine.model import CleanupSpec, Resource, Tombstone
 from garbagetruck.cluster.machine.obstacles import Obstacle
 from garbagetruck.cluster.machine.operations import CancelErasure, EraseResource
 from garbagetruck.cluster.machine.outcomes import Outcome, Refused
@@ -64,3 +64,11 @@ class ErasureQueries:
         """Return the cleanups with which this name was last kept, if that was recently. They may be out of date."""
         recent = self._state.recent_keeps.get((namespace, name))
         return () if recent is None else recent.cleanups
+
+    def keeps_other_targets(self, resource: Resource) -> bool:
+        """Return True if a target that is not one of the resource's is kept under its name."""
+        return keeps.has_other_targets(self._state, resource)
+
+    def list_latest_deletions(self, namespace: str) -> Iterator[Tombstone]:
+        """Iterate over the namespace's finished cleanups in the record of deletions, the latest first."""
+        return (each for each in reversed(self._state.deletions.rows.values()) if each.namespace == namespace)

@@ -578,11 +578,23 @@ def find_keep_of_target_ms(state: State, namespace: str, target: str) -> int | N
 
 def select_targets_of_name(state: State, key: ResourceKey, guesses: Iterable[str]) -> list[str]:
     """Return the guessed targets that are kept under this name, or [] unless all of its targets are among them."""
-    name = _name_fingerprint(state, *key)
-    found = (each for block in state.keeps.blocks_containing(name) for each in unpack_keeps(block))
-    kept = {each.target for each in found if each.name == name} - {NOTHING}
+    kept = _find_targets_of_name(state, key)
     selected = [each for each in dict.fromkeys(guesses) if _target_fingerprints(state, each).itself in kept]
     return selected if len(selected) == len(kept) else []
+
+
+def has_other_targets(state: State, resource: Resource) -> bool:
+    """Return True if a target that is not one of the resource's is kept under its name."""
+    if not is_name_kept(state, *resource.key):
+        return False
+    own = {_target_fingerprints(state, each.target).itself for each in resource.cleanups}
+    return not _find_targets_of_name(state, resource.key) <= own
+
+
+def _find_targets_of_name(state: State, key: ResourceKey) -> set[bytes]:
+    name = _name_fingerprint(state, *key)
+    found = (each for block in state.keeps.blocks_containing(name) for each in unpack_keeps(block))
+    return {each.target for each in found if each.name == name} - {NOTHING}
 
 
 def remove_some_for_erasure(state: State, resource: Resource) -> bool:

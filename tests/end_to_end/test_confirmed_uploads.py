@@ -206,6 +206,23 @@ async def test_i14_a_kept_upload_is_erased_as_documented(world):
     assert await world.settled() == ({3: "kept"}, {3})
 
 
+async def test_i20_id_of_an_erased_upload_is_temporary_again(world):
+    await world.deliver([await world.plan(1), await world.plan(2)])
+    assert await world.settled() == (dict.fromkeys((1, 2), "kept"), {1, 2})
+    refusals = [garbagetruck.InvalidArgument("it was kept long ago")]
+
+    async def refuse_once(*arguments, **options):
+        if refusals:
+            raise refusals.pop()
+        await world.truck.erase(*arguments, **options)
+
+    for number, truck in (1, world.truck), (2, SimpleNamespace(erase=refuse_once, acquire=world.truck.acquire)):
+        await documented("erase")(truck, world.database, number, "test")
+    assert await world.settled() == ({}, set())
+    await world.deliver([await world.plan(each, dies_after="write") for each in (1, 2)])
+    assert await world.settled() == ({}, set())
+
+
 async def test_i20_interrupted_erasure_can_be_repeated(world):
     await world.deliver([await world.plan(1), await world.plan(2), await world.plan(3)])
     assert await world.settled() == (dict.fromkeys((1, 2, 3), "kept"), {1, 2, 3})

@@ -71,12 +71,17 @@ def to_bucket_place(url: str) -> temporary_pb2.Place:
 
 def _choose_store(call: Call, matches: Sequence[Match]) -> Address | None:
     """Return the one address that these matches stand for. Those that the grant covers are preferred."""
-    found = [_to_address(call, each) for each in matches]
+    found = [_to_address(call, each) for each in prefer_folders(matches)]
     found = [each for each in found if may_delete(call, each.cleanup)] or found
     if len({each.target for each in found}) > 1:
         problem = f"{found[0].location} is in the stores of several handlers"
         raise errors.invalid("thing", f"{problem}; name its resource, or list only one in your grant's `handlers`")
     return found[0] if found else None
+
+
+def prefer_folders(matches: Sequence[Match]) -> list[Match]:
+    """Return the matches with those first whose handler can delete folders, too."""
+    return sorted(matches, key=lambda each: not each.root.has_folders)
 
 
 def _to_address(call: Call, match: Match) -> Address:
@@ -118,6 +123,11 @@ def is_prefix(cleanup: CleanupSpec) -> bool:
 
 def is_file_or_object(cleanup: CleanupSpec) -> bool:
     return cleanup.target.startswith((f"{FILE_TARGETS}/", BUCKET_TARGETS))
+
+
+def is_stored(cleanup: CleanupSpec) -> bool:
+    """Return True if the cleanup deletes a file or an object, also in a worker's root, and not a row or the like."""
+    return is_file_or_object(cleanup) or bool(cleanup.host)
 
 
 def find_address_of(call: Call, cleanup: CleanupSpec) -> Address | None:

@@ -99,15 +99,24 @@ async def describe_plan(call: Call, plan: Plan, operation: EraseResource) -> era
     )
     resource = plans.find_tracked(call, plan.resource)
     message.has_begun = resource is not None and not resource.is_intact
+    failures = []
     for target, cleanup in zip(message.targets, plan.cleanups, strict=True):
         target.is_kept = machine.has_keeps_at(cleanup.target) or bool(resource and machine.kept_by(resource))
-        if found := (await traces.search(call, cleanup)).traces:
+        target.is_folder = locations.is_prefix(cleanup)
+        search = await traces.search(call, cleanup)
+        if found := search.traces:
+            target.is_folder = found.is_folder
             target.exists = found.exists
             target.trash_copies = found.trash_copies
             target.versions = found.versions
             target.is_partial = found.is_partial
+            address = locations.find_address_of(call, cleanup)
+            if address is not None and (failure := traces.foresee_failure(address, search)):
+                failures.append(failure)
     if not any(each.kind == Wait.NOT_YET for each in message.obstacles):
         message.obstacles.extend(await _foresee_rows(call, plan))
+    for each in failures:
+        message.obstacles.add(kind=Wait.DEAD_LETTER, description=f"it would fail, because {each}")
     return message
 
 

@@ -3,6 +3,7 @@
 Invariants:
 - The store is asked only about what the grant's `cleanups` cover, or about an erasure that the caller may see.
 - A folder or prefix that is there now is erased only if it has a resource, or was kept.
+- A path marks its resource only if that has no other file or object.
 - A refusal names only resources that the caller may see.
 """
 
@@ -36,20 +37,28 @@ async def find(call: Call, address: Address, leased_as: str = "") -> Found | Non
     return await _find_untracked(call, address, leased_as)
 
 
-async def has_trace(call: Call, address: Address) -> bool:
+async def has_trace(call: Call, address: Address, *, counts_links: bool) -> bool:
     """Return True if the caller may know of something at the address, or of a copy of it."""
     if plans.find_owner(call, address.target):
         return True
     if not call.rights.effective_grant.may_scan(address.target):
         return False
-    return call.node.machine.is_kept(address.target) or (await traces.search(call, address.cleanup)).has_found
+    if call.node.machine.is_kept(address.target):
+        return True
+    seen = (await traces.search(call, address.cleanup)).traces
+    return seen is not None and seen.are_found and (counts_links or not seen.is_link)
 
 
 def _plan_for_owner(call: Call, address: Address, owner: Resource) -> Plan:
     cleanup = next(each for each in owner.cleanups if each.target == address.target)
-    if address.is_prefix and not locations.is_prefix(cleanup):
-        raise _object_is_no_prefix_error(address)
-    return plans.plan_for_resource(call, owner, is_by_path=True)
+    if address.is_prefix != locations.is_prefix(cleanup):
+        raise plans.build_other_kind_error(address)
+    plan = plans.plan_for_resource(call, owner, is_by_path=True)
+    has_others = any(each.target != address.target and locations.is_stored(each) for each in owner.cleanups)
+    if has_others and not owner.erasure_id:
+        problem = f"{address.location} belongs to a resource that has other files or objects, too"
+        raise errors.invalid("thing", f"{problem}; to erase all of them, name the resource {owner.name!r}")
+    return plan
 
 
 async def _confirm_erasure(call: Call, address: Address) -> Tombstone | None:
@@ -64,9 +73,10 @@ async def _plan_for_keep(call: Call, address: Address, leased_as: str) -> Plan:
     address, found = await traces.search_recorded_target(call, address)
     key = locations.switch_key_and_prefix(call, address) if address.is_prefix else None
     if key is not None and (await traces.search(call, key.cleanup)).has_found:
-        raise _object_is_no_prefix_error(address)
+        raise plans.build_other_kind_error(address)
     is_folder = found.traces is not None and found.traces.is_folder
     plans.refuse_folder_of_place(call, address.cleanup, is_folder=is_folder)
+    plans.refuse_certain_failure(address, found)
     name, generation = plans.choose_name(call, address, leased_as)
     # The keep may be that of a prefix. It must not end as erased because there is no object of that name.
     may_mean_prefix = bool(found.failure) and address.match.is_in_bucket and not address.is_prefix
@@ -165,21 +175,14 @@ def _refuse_what_store_has(call: Call, address: Address, found: Search) -> None:
     seen = found.traces
     if seen is None:
         return
-    if seen.is_link:
-        problem = f"{address.location} is a symbolic link, and erasing it would leave the content"
-        raise errors.invalid("thing", f"{problem}; name the file's real path")
     if seen.exists and seen.is_folder:
         raise _untracked_folder_error(address)
     if seen.foreign_copies and not seen.are_found:
         raise plans.refuse_other_namespace(call, f"the trash's copy of {address.location}")
+    plans.refuse_certain_failure(address, found)
 
 
 def _untracked_folder_error(address: Address) -> CallError:
     what, parts = ("a prefix", "objects") if address.is_prefix else ("a folder", "files")
     problem = f"{address.location} is {what} that has no resource and was not kept"
     return errors.invalid("thing", f"{problem}; name the {parts} in it that are to be erased")
-
-
-def _object_is_no_prefix_error(address: Address) -> CallError:
-    problem = f"{address.location} is a prefix, but what was leased or kept there is an object"
-    return errors.invalid("thing", f"{problem}; leave out the slash at the end")

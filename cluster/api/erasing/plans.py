@@ -7,7 +7,7 @@ import xxhash
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.erasing import locations
+from garbagetruck.cluster.api.erasing import locations, traces
 from garbagetruck.cluster.api.erasing.locations import Address
 from garbagetruck.cluster.api.erasing.traces import Search
 from garbagetruck.cluster.api.errors import CallError
@@ -125,6 +125,20 @@ def require_right_to_delete(call: Call, cleanup: CleanupSpec, shown: str = "") -
         call.rights.deny(f"erase {shown}, which is not among its `cleanups`", grant.explained or grant.cleanups)
     elif not locations.may_delete(call, cleanup):
         call.rights.deny(f"erase {shown}, whose handler is not among its `handlers`", grant.handlers)
+
+
+def refuse_certain_failure(address: Address, found: Search) -> None:
+    """Refuse a thing without a resource whose erasure could only end as a dead letter."""
+    if problem := traces.foresee_failure(address, found):
+        raise errors.invalid("thing", problem)
+
+
+def build_other_kind_error(address: Address) -> CallError:
+    """Return the error for the object `a` where the prefix `a/` was leased or kept, or the reverse."""
+    named, known = ("a prefix", "an object") if address.is_prefix else ("an object", "a prefix")
+    other = address.location.removesuffix("/") if address.is_prefix else f"{address.location}/"
+    problem = f"{address.location} is {named}, but what was leased or kept there is {known}, which has to go first"
+    return errors.invalid("thing", f"{problem}; to erase that, name {other}")
 
 
 def refuse_folder_of_place(call: Call, cleanup: CleanupSpec, *, is_folder: bool = False) -> None:

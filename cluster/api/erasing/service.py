@@ -146,7 +146,7 @@ async def cancel_erasure(call: Call, request: erasure_pb2.CancelErasureRequest) 
     machine = call.node.machine
     outcome = None if request.dry_run else machine.find_first_outcome(asked)
     if outcome is None:
-        marked = things.find_marked(call, request.thing)
+        marked = await things.find_marked(call, request.thing)
         operation = replace(asked, entered_ms=call.entered_ms, resource=marked.name, erasure_id=marked.erasure_id)
         if request.dry_run:
             outcome = machine.check_cancellation(operation) or ErasureChanged(marked.erasure_id, marked.name)
@@ -159,7 +159,10 @@ async def _check_and_catch_up(call: Call, asked: EraseResource | CancelErasure) 
     call.check(asked)
     await call.require_namespace()
     if refusal := (await call.read()).machine.check_feature_level((asked,)):
-        raise errors.from_refusal(refusal)
+        behind = dict(refusal.metadata).get("members", "").replace(",", ", ")
+        remedy = f"upgrade {behind}" if behind else refusal.message
+        message = f"erasing needs the upgrade of the cluster to be finished; {remedy}"
+        raise errors.from_refusal(replace(refusal, message=message))
 
 
 async def _commit(call: Call, operation: EraseResource | CancelErasure) -> Outcome:

@@ -14,13 +14,13 @@ from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.access.grants import OPERATE
 from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.api.call import Call
-from garbagetruck.cluster.api.erasing import locations, names, paths, plans
+from garbagetruck.cluster.api.erasing import locations, names, paths, plans, traces
 from garbagetruck.cluster.api.erasing.locations import Address
-from garbagetruck.cluster.api.erasing.plans import Found
+from garbagetruck.cluster.api.erasing.plans import Found, Plan
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.errors import OperatingError
-from garbagetruck.cluster.machine.model import TOKEN_LIMIT, Resource, Tombstone
+from garbagetruck.cluster.machine.model import TOKEN_LIMIT, CleanupSpec, Resource, Tombstone
 from garbagetruck.cluster.machine.outcomes import Reason
 from garbagetruck.cluster.machine.validation import RESOURCE_BYTES_MAX
 from garbagetruck.v1.erasure_pb2 import Thing
@@ -75,13 +75,15 @@ async def find(call: Call, thing: Thing) -> Found:
     raise await _build_not_found_error(call, thing, address)
 
 
-def find_marked(call: Call, thing: Thing) -> Resource:
-    """Return the resource that carries the thing's mark. Raise `CallError` if there is none. This asks no store."""
+async def find_marked(call: Call, thing: Thing) -> Resource:
+    """Return the resource that carries the thing's mark. Raise `CallError` if there is none."""
     name = _get_visible_name(call, thing)
     candidates = [plans.find_tracked(call, name)]
     if not thing.generation:
         candidates += [plans.find_owner(call, each.target) for each in _list_addresses(call, thing)]
     marked = {each.name: each for each in candidates if each is not None and each.erasure_id}
+    if not (marked or thing.generation) and (joined := await _find_joined_erasure(call, thing)):
+        return joined
     if len(marked) > 1:
         problem = f"{describe(thing)!r} stands for the erasures of both {' and '.join(map(repr, marked))}"
         raise errors.invalid("thing", f"{problem}; name the resource from another folder, or give the absolute path")
@@ -94,6 +96,16 @@ def find_marked(call: Call, thing: Thing) -> Resource:
     is_erased = isinstance(record, Tombstone) and record.erasure_id
     state = "is erased already" if is_erased else f"is not marked for erasure in namespace {call.namespace!r}"
     raise errors.from_reason("RESOURCE_NOT_FOUND", f"{describe(thing)!r} {state}; nothing was cancelled", field="thing")
+
+
+async def _find_joined_erasure(call: Call, thing: Thing) -> Resource | None:
+    """Return the marked resource whose erasure `Erase` would repeat for this thing, although it has another name."""
+    try:
+        found = await find(call, thing)
+    except CallError:
+        return None
+    resource = plans.find_tracked(call, found.resource) if isinstance(found, Plan) else None
+    return resource if resource is not None and resource.erasure_id else None
 
 
 # -- Names -------------------------------------------------------------------------------------------------------------
@@ -122,6 +134,9 @@ async def _find_listed(call: Call, name: str, generation: int) -> Found:
 async def _find_for_resource(call: Call, resource: Resource) -> Found | None:
     """Return the plan for a resource with a cleanup. A guest owns no target, so it stands for its file."""
     assert resource.cleanup is not None
+    if not is_location(resource.name) and call.node.machine.keeps_other_targets(resource):
+        problem = f"{resource.name!r} is tracked, but other files were kept under this name earlier"
+        raise errors.invalid("thing", f"{problem}; name their paths or URLs, and then erase the name again")
     address = locations.find_address_of(call, resource.cleanup) if resource.is_guest else None
     return await paths.find(call, address) if address else plans.plan_for_resource(call, resource)
 
@@ -171,12 +186,24 @@ def _list_targets(found: Found) -> list[str]:
 
 
 async def _refuse_second_meaning(call: Call, thing: Thing, found: Found) -> None:
+    # If the text is a path with a link in it, the client has followed the link, and sent the result as the place.
+    counts_links = not is_location(thing.text)
+    cleanups = {each.target: each for each in plans.list_cleanups(found)}
     for each in _list_addresses(call, thing):
-        if each.target not in _list_targets(found) and await paths.has_trace(call, each):
+        if each.target in cleanups:
+            await _refuse_other_kind(call, each, cleanups[each.target])
+        elif await paths.has_trace(call, each, counts_links=counts_links):
             name = found.name if isinstance(found, Tombstone) else found.resource
             problem = f"{describe(thing)!r} may mean the resource {name!r}, or {each.location}, which is something else"
             remedy = f"give the absolute path or URL of the one that you mean, such as file://{each.location}"
             raise errors.invalid("thing", f"{problem}; {remedy if each.location.startswith('/') else 'name only one'}")
+
+
+async def _refuse_other_kind(call: Call, address: Address, cleanup: CleanupSpec) -> None:
+    """Refuse the URL of an object that is there, if it is also the name of a prefix's resource, and the reverse."""
+    is_other_kind = address.is_prefix != locations.is_prefix(cleanup)
+    if is_other_kind and (await traces.search(call, address.cleanup)).has_found:
+        raise plans.build_other_kind_error(address)
 
 
 def _changed_error(name: str) -> CallError:

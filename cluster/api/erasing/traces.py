@@ -6,6 +6,7 @@ Invariant: a store that does not answer is never taken for one that has nothing.
 import asyncio
 from dataclasses import dataclass
 
+from garbagetruck.base.commands import PROGRAM, format_inline
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.api import errors
@@ -68,6 +69,24 @@ async def search_recorded_target(call: Call, address: Address) -> tuple[Address,
         problem = f"{address.location} is no object, but there are objects below it"
         raise errors.invalid("thing", f"{problem}; to erase all of them, name {meant.location}")
     return meant, found
+
+
+def foresee_failure(address: Address, found: Search) -> str:
+    """Return why an erasure would fail at what the store has, with the remedy, or ""."""
+    seen = found.traces
+    if seen is None:
+        return ""
+    if seen.is_link:
+        problem = f"{address.location} is a symbolic link or leads through one, and erasing it would leave the content"
+        return f"{problem}; name the file's real path, and remove a link that has replaced a leased or kept file"
+    if seen.is_folder and not address.match.root.has_folders:
+        problem = f"{address.location} is a folder, and the handler {address.cleanup.handler!r} deletes only files"
+        return f"{problem}; name the files in it, or set the handler's option `directories`"
+    if seen.foreign_copies:
+        listing = format_inline(PROGRAM, "trash", "list", "--root", address.match.root.location)
+        problem = f"the trash has a copy of {address.location} that belongs to another namespace"
+        return f"{problem}; find it with {listing}, and if its owner agrees, remove it with `{PROGRAM} trash purge`"
+    return ""
 
 
 def build_no_answer_error(address: Address, found: Search) -> CallError:

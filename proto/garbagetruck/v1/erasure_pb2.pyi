@@ -165,6 +165,7 @@ class ErasureTarget(_message.Message):
     TRASH_COPIES_FIELD_NUMBER: _builtins.int
     VERSIONS_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    IS_FOLDER_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """In the handler's canonical form."""
     location: _builtins.str
@@ -179,6 +180,8 @@ class ErasureTarget(_message.Message):
     """How many older versions, delete markers and unfinished uploads the bucket has of it."""
     is_partial: _builtins.bool
     """There may be more than were counted."""
+    is_folder: _builtins.bool
+    """It is a folder or a prefix, which is erased with everything in it."""
     def __init__(
         self,
         *,
@@ -189,10 +192,11 @@ class ErasureTarget(_message.Message):
         trash_copies: _builtins.int = ...,
         versions: _builtins.int = ...,
         is_partial: _builtins.bool = ...,
+        is_folder: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists", "is_kept", b"is_kept", "is_partial", b"is_partial", "location", b"location", "target", b"target", "trash_copies", b"trash_copies", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_exists", b"_exists", "exists", b"exists", "is_folder", b"is_folder", "is_kept", b"is_kept", "is_partial", b"is_partial", "location", b"location", "target", b"target", "trash_copies", b"trash_copies", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__exists: _TypeAlias = _typing.Literal["exists"]  # noqa: Y015
     _WhichOneofArgType__exists: _TypeAlias = _typing.Literal["_exists", b"_exists"]  # noqa: Y015

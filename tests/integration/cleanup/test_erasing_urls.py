@@ -4,6 +4,7 @@ import pytest
 
 from garbagetruck.cluster.api.erasing import traces
 from garbagetruck.cluster.handlers.settings import HandlerSettings
+from garbagetruck.cluster.machine import sweep
 from tests.integration.cleanup.stores import CREDENTIALS, bucket_of
 from tests.support.history import Recorded, row
 from tests.unit.api.buckets import DRAWN
@@ -40,7 +41,10 @@ async def test_untracked_prefix_and_root_are_refused(site):
         assert (await site.refuse(f"{site.url}{slash}")).startswith("INVALID_ARGUMENT")
 
 
-async def test_i20_kept_prefix_is_never_taken_for_an_absent_object(site):
+async def test_i20_kept_prefix_is_never_taken_for_an_absent_object(site, monkeypatch):
+    await site.keep("recent", blob(prefix="tmp/recent/"))
+    assert list_locations(await site.erase("recent", dry_run=True)) == [f"{site.url}/recent/"]
+    monkeypatch.setattr(sweep, "RECENT_KEEPS_BYTES_MAX", 0)
     await site.bucket.write("tmp/job/1")
     await site.keep("job", blob(prefix="tmp/job/"))
     target = (await site.erase(f"{site.url}/job/", dry_run=True)).targets[0].target
@@ -80,7 +84,7 @@ async def test_i1_absent_object_never_stands_for_the_objects_below_it(site):
 async def test_i20_object_is_never_taken_for_an_empty_prefix(site, standing):
     await site.bucket.write("tmp/a")
     await getattr(site, standing)("a", blob(key="tmp/a"))
-    assert "leave out the slash" in await site.refuse(f"{site.url}/a/")
+    assert (await site.refuse(f"{site.url}/a/")).endswith(f"name {site.url}/a")
 
 
 async def test_cleaned_prefix_loses_its_old_versions(site):
@@ -90,3 +94,18 @@ async def test_cleaned_prefix_loses_its_old_versions(site):
     await site.clean("job", blob(prefix="tmp/job/"))
     for thing in "job", f"{site.url}/job/":
         assert list_locations(await site.erase(thing, dry_run=True)) == [f"{site.url}/job/"]
+
+
+async def test_i1_object_never_stands_for_the_leased_prefix_of_its_name(site):
+    await site.lease("job", blob(prefix="tmp/job/"))
+    assert f"name {site.url}/job/" in await site.refuse(f"{site.url}/job")
+    assert (await site.erase(f"{site.url}/job/")).state == WAITING
+    assert f"name {site.url}/job/" in await site.refuse(f"{site.url}/job")
+
+
+async def test_prefix_is_found_by_a_name_without_the_slash_unless_that_is_an_object(site):
+    name = f"{site.url}/job"
+    await site.lease(name, blob(prefix="tmp/job/"))
+    assert list_locations(await site.erase(name, dry_run=True)) == [f"{name}/"]
+    await site.bucket.write("tmp/job")
+    assert f"name {name}/" in await site.refuse(name)

@@ -22,6 +22,7 @@ WAITING = erasure_pb2.ERASURE_STATE_WAITING
 ERASED = erasure_pb2.ERASURE_STATE_ERASED
 CANCELLED = erasure_pb2.ERASURE_STATE_CANCELLED
 HOST = "web-0123456789abcdef"
+INDEX = {"handler": "index", "parameters": {"path": "rows/1"}}
 FILES = {"trash": "7d", "directories": True}
 
 

@@ -4,9 +4,7 @@ import pytest
 
 from garbagetruck.cluster.machine import sweep
 from tests.support.history import Recorded, row
-from tests.unit.api.erasing.site import ERASED, HOST, WAITING, list_locations
-
-INDEX = {"handler": "index", "parameters": {"path": "rows/1"}}
+from tests.unit.api.erasing.site import ERASED, HOST, INDEX, WAITING, list_locations
 
 
 async def record(site, name, *paths, outcome="kept"):
@@ -74,7 +72,69 @@ async def test_i20_kept_name_is_refused_unless_all_of_it_is_found(site):
     assert "name the paths" in await site.refuse("photo")
 
 
-async def test_kept_name_with_more_than_files_is_refused(site):
+async def test_recently_kept_name_is_erased_with_all_of_its_cleanups(site):
+    await site.keep("photo", INDEX, "a")
+    erasure = await site.erase("photo")
+    assert [each.target for each in erasure.targets] == ["worker:/index/rows/1", f"file:{site.root}/a"]
+    for _ in erasure.targets:
+        site.finish("photo")
+    assert not site.machine.is_name_kept("default", "photo")
+
+
+async def test_i20_tracked_name_that_keeps_another_file_is_refused(site):
+    old = site.write("v1")
+    await site.keep("avatar", "v1")
+    await site.lease("avatar", "v2")
+    assert "paths" in await site.refuse("avatar")
+    await site.erase(old)
+    site.finish(old)
+    assert list_locations(await site.erase("avatar")) == [f"{site.root}/v2"]
+
+
+@pytest.mark.parametrize("kept", [[], ["a"]])
+async def test_tracked_name_that_keeps_no_other_file_is_erased(site, kept):
+    await site.keep("avatar", *kept)
+    await site.lease("avatar", "a")
+    assert (await site.erase("avatar")).state == WAITING
+
+
+@pytest.mark.parametrize("standing", ["keep", "clean"])
+async def test_name_cancels_the_erasure_that_it_has_joined(site, standing):
+    path = site.write("a")
+    await getattr(site, standing)("photo", "a")
+    first = await site.erase(path)
+    assert (await site.erase("photo")).id == first.id
+    assert (await site.cancel("photo")).id == first.id
+    assert "is not marked" in await site.refuse("photo", "CancelErasure")
+
+
+async def test_i1_erased_name_leaves_the_copy_of_a_later_resource(site):
+    await site.call("Release", lease_id=(await site.lease("alice", "a")).id)
+    await site.erase("alice")
+    site.finish("alice")
+    site.write("a")
+    await site.clean("bob", "a")
+    with site.api.untouched():
+        assert (await site.erase("alice")).state == ERASED
+
+
+@pytest.mark.parametrize("source", ["tombstone", "history"])
+@pytest.mark.parametrize(("first", "second"), [("a/f", "a/f"), ("a", "a/f"), ("a/f", "a")])
+async def test_i1_cleaned_name_leaves_the_copy_of_a_later_resource(site, source, first, second):
+    for name, path in ("alice", first), ("bob", second):
+        site.write("a/f")
+        await (site.clean(name, path) if source == "tombstone" else site.throw_away(path))
+    if (site.root / "a").exists():
+        (site.root / "a").rmdir()
+    if source == "history":
+        alice = row("alice", target=f"file:{site.root}/{first}")
+        await Recorded(site.api).add(alice, row("bob", 1, target=f"file:{site.root}/{second}"))
+    assert "another resource was cleaned" in await site.refuse("alice")
+    assert (await site.erase("bob")).state == WAITING
+
+
+@pytest.mark.usefixtures("without_recent_keeps")
+async def test_name_that_was_kept_long_ago_with_more_than_files_is_refused(site):
     await site.keep("photo", "a", INDEX)
     rows = (
         row("photo", target=f"file:{site.root}/a"),
@@ -82,6 +142,12 @@ async def test_kept_name_with_more_than_files_is_refused(site):
     )
     await Recorded(site.api).add(*rows)
     assert "not only with files or objects" in await site.refuse("photo")
+    await site.lease("photo", "a", INDEX, ttl_ms=7_200_000)
+    erasure = await site.erase("photo")
+    assert not erasure.obstacles
+    for _ in erasure.targets:
+        site.finish("photo")
+    assert not site.machine.is_name_kept("default", "photo")
 
 
 async def test_kept_file_of_a_worker_is_found_by_its_name(site):

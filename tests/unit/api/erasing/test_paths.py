@@ -5,21 +5,84 @@ from dataclasses import replace
 
 import pytest
 
+from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.references import NoReferences
 from tests.support.waiting import eventually
 from tests.unit.api.declared import PHOTOS
-from tests.unit.api.erasing.site import ERASED, HOST, WAITING, list_locations
+from tests.unit.api.erasing.site import ERASED, HOST, INDEX, WAITING, list_locations, served
 
 SPELLINGS = ["{root}/a b", "{root}//./a b/", "file://{root}/a%20b", "file:{root}/a b"]
 
 
 @pytest.mark.parametrize("spelling", SPELLINGS)
 async def test_path_marks_its_owner_with_all_cleanups(site, spelling):
-    await site.lease("job", "a b", "thumbnail")
+    await site.lease("job", "a b", INDEX)
     erasure = await site.erase(spelling.format(root=site.root))
     assert (erasure.state, erasure.resource, erasure.actor, erasure.reason) == (WAITING, "job", "me", "asked for")
-    assert list_locations(erasure) == [f"{site.root}/a b", f"{site.root}/thumbnail"]
+    assert list_locations(erasure) == [f"{site.root}/a b", ""]
     assert site.resource("job").erasure_id == erasure.id
+
+
+@pytest.mark.parametrize("other", ["b", {"handler": "scratch", "parameters": {"host": HOST, "path": "b"}}])
+async def test_i1_path_does_not_erase_the_other_files_of_its_resource(site, other):
+    await site.lease("job", "a", other)
+    assert "name the resource 'job'" in await site.refuse(site.root / "a")
+    erasure = await site.erase("job")
+    assert (await site.erase(site.root / "a")).id == erasure.id
+    assert (await site.cancel(site.root / "a")).id == erasure.id
+
+
+async def test_path_through_a_link_is_the_file_that_the_client_has_found(site):
+    path = site.write("real/f")
+    (site.root / "cur").symlink_to("real")
+    assert list_locations(await site.erase(site.root / "cur/f", place=site.place("real/f"))) == [path]
+
+
+@pytest.mark.parametrize("thing", ["{root}/album", "album"])
+async def test_kept_folder_gets_the_handler_that_deletes_folders(tmp_path, thing):
+    root = tmp_path.resolve() / "shared"
+    (root / "album").mkdir(parents=True)
+    options = {"a": {}, "b": {"directories": True}, "c": {}}
+    handlers = [
+        HandlerSettings(name=name, kind="file", options={"roots": [str(root)], **more})
+        for name, more in options.items()
+    ]
+    async with served(tmp_path.resolve() / "root", *handlers) as site:
+        await site.keep("album", {"handler": "b", "parameters": {"path": "album"}})
+        erasure = await site.erase(thing.format(root=root))
+        assert site.resource(erasure.resource).cleanup.handler == "b"
+
+
+async def test_dry_run_says_that_a_kept_file_has_become_a_folder(site):
+    path = site.write("a")
+    await site.keep("photo", "a")
+    assert not (await site.erase(path, dry_run=True)).targets[0].is_folder
+    (site.root / "a").unlink()
+    site.write("a/other")
+    assert (await site.erase(path, dry_run=True)).targets[0].is_folder
+
+
+@pytest.mark.parametrize("thing", ["{root}/a", "photo"])
+async def test_link_at_a_kept_path_is_refused(site, thing):
+    await site.keep("photo", "a")
+    (site.root / "a").symlink_to(site.write("real"))
+    assert "symbolic link" in await site.refuse(thing.format(root=site.root))
+    (site.root / "a").unlink()
+    assert (await site.erase(thing.format(root=site.root))).state == WAITING
+
+
+@pytest.mark.parametrize("standing", ["untracked", "kept", "cleaned", "leased"])
+async def test_copy_of_another_namespace_is_named_before_marking(site, standing):
+    site.write("a")
+    await site.throw_away("a", "shop")
+    path = site.write("a")
+    if standing != "untracked":
+        await {"kept": site.keep, "cleaned": site.clean, "leased": site.lease}[standing]("photo", "a")
+    for thing in [path] if standing == "untracked" else [path, "photo"]:
+        if standing == "leased":
+            assert "trash purge" in (await site.erase(thing, dry_run=True)).obstacles[-1].description
+        else:
+            assert "trash purge" in await site.refuse(thing)
 
 
 @pytest.mark.parametrize("standing", ["kept", "untracked", "trashed", "cleaned"])

@@ -48,7 +48,8 @@ async def test_bad_input_names_its_field(site, fields, field):
 async def test_older_cluster_says_so(tmp_path):
     async with served(tmp_path / "root", level=12) as site:
         for method in "Erase", "CancelErasure":
-            assert (await site.refuse("unknown", method)).startswith("FEATURE_NOT_ENABLED")
+            said = await site.refuse("unknown", method)
+            assert said.startswith("FEATURE_NOT_ENABLED: erasing needs the upgrade of the cluster to be finished")
 
 
 async def test_i6_retry_never_marks_a_newer_thing(site):
