@@ -103,6 +103,8 @@ def _name_target(target: ErasureTarget) -> str:
 
 
 def _list_facts(target: ErasureTarget) -> Iterator[str]:
+    if target.is_folder:
+        yield "a folder, with everything in it"
     if target.is_kept:
         yield "kept"
     if target.exists is False:

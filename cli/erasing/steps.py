@@ -152,8 +152,8 @@ class Steps:
 
 
 def _require_same_targets(shown: Erasure, now: Erasure) -> None:
-    def list_targets(erasure: Erasure) -> list[tuple[str, bool]]:
-        return [(each.target, each.is_kept) for each in erasure.targets]
+    def list_targets(erasure: Erasure) -> list[tuple[str, bool, bool]]:
+        return [(each.target, each.is_kept, each.is_folder) for each in erasure.targets]
 
     if list_targets(shown) != list_targets(now):
         raise errors.ResourceChanged("it has changed since it was shown, and was not marked; run the command again")

@@ -139,6 +139,12 @@ async def test_after_an_outage_the_remaining_things_are_not_tried(node):
     assert len(marks(node)) == CONCURRENT_CALLS_MAX
 
 
+async def test_a_dry_run_says_that_a_target_is_a_folder(node):
+    target = {"location": "/files/a", "is_kept": True, "exists": True, "is_folder": True}
+    node.answer("Erase", pb.EraseResponse(erasure=erasure("a", "PLANNED", targets=[target])))
+    assert "  /files/a (a folder, with everything in it, kept)" in (await erase(node, "a --dry-run")).stdout
+
+
 async def test_a_dry_run_lists_what_would_go_and_what_it_would_wait_for(node):
     target = {"location": "/files/a", "is_kept": True, "exists": True, "trash_copies": 2, "versions": 1}
     node.answer("Erase", pb.EraseResponse(erasure=erasure("held", "PLANNED", targets=[target])))
