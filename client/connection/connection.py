@@ -641,8 +641,7 @@ class Connection:
                     return _build_reply(*answer, attempts)
             except grpc.aio.AioRpcError as failed:
                 error = error_from_rpc(failed)
-                override = self._error_if_outdated_or_other_cluster(endpoint, incarnation_from_error(error))
-                override = override or self._error_if_other_cluster(endpoint, incarnation_from_error(error), failures)
+                override = self._find_overriding_error(endpoint, error, failures)
                 error = override or error
                 failure = failed if override is None else None
             # Retry `RequestTooOld` only if no attempt can have been applied: the cluster may have forgotten the id.
@@ -667,6 +666,14 @@ class Connection:
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         self.outage.record_call_timeout(last, timeout_s, deadline, renews=renews)
         raise _choose_timeout_error(last, attempts, mutates=mutates)
+
+    def _find_overriding_error(
+        self, endpoint: Endpoint, error: GarbageTruckError, failures: int
+    ) -> GarbageTruckError | None:
+        """Return the error that replaces a node's own, if the node is outdated or belongs to another cluster."""
+        incarnation = incarnation_from_error(error)
+        outdated = self._error_if_outdated_or_other_cluster(endpoint, incarnation)
+        return outdated or self._error_if_other_cluster(endpoint, incarnation, failures)
 
     def _should_skip_empty_node(self, response: object) -> bool:
         """Return True if the responding node has no cluster state yet, and there are other nodes to try."""

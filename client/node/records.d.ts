@@ -141,6 +141,8 @@ export interface CleanupRecord extends CleanupProgress {
   inDoubt: boolean;
   /** True if a running program had locked the target at the handler's last check. */
   locked: boolean;
+  /** Once it is cleaned: the id of the erasure that it has completed, or 0 after any other deletion. */
+  erasureId: number;
 }
 
 export interface Obstacle {
