@@ -1,6 +1,7 @@
-"""Counts and purges the copies that a root's trash has of one path (I20).
+"""Counts and purges the copies that a root and its trash have of one path (I20).
 
-A *copy* is an entry with that path, an entry below it, or the part of a trashed folder that had that path.
+A *copy* is an entry with that path, an entry below it, or the part of a trashed folder that had that path. A remnant
+(remnants.py) is a copy too, and so is the part of a remnant that had that path.
 
 Invariants:
 
@@ -25,6 +26,7 @@ from garbagetruck.base.commands import PROGRAM, format_inline
 from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_trash_permission_advice
+from garbagetruck.cluster.handlers.file.remnants import Spot, find_spots
 from garbagetruck.cluster.handlers.file.sizes import compute_freed_file_bytes
 from garbagetruck.cluster.handlers.file.trash import (
     PURGING,
@@ -42,11 +44,10 @@ from garbagetruck.cluster.handlers.file.walk import (
     Descent,
     ForbiddenError,
     StoppedError,
-    closing,
     device_of,
     empty_tree,
     lstat_at,
-    open_directory,
+    read_descriptor_path,
 )
 from garbagetruck.cluster.handlers.interface import CleanupCall
 
@@ -58,7 +59,7 @@ COUNTED_MAX = 10_000
 
 @dataclass(slots=True)
 class CopyCount:
-    """How many copies of a path the trash has."""
+    """How many copies of a path there are."""
 
     own: int = 0
     own_within: int = 0
@@ -69,7 +70,7 @@ class CopyCount:
 
 
 def count_copies(root: int, owner: int | None, contents: TrashContents, place: Place, namespace: str) -> CopyCount:
-    """Count the copies of `place` in the trash of the open folder `root`, and change nothing."""
+    """Count the copies of `place` in the open folder `root` and its trash, and change nothing."""
     count = CopyCount(doubt=_explain_gaps(contents, place))
     names = contents.find_related(place.path)
     if len(names) > COUNTED_MAX:
@@ -92,7 +93,21 @@ def count_copies(root: int, owner: int | None, contents: TrashContents, place: P
         else:
             count.own += 1
             count.own_within += _is_below(note.path, place.path)
+    try:
+        remnants = list_remnant_owners(root, place, namespace)
+    except OSError as error:
+        count.doubt = _explain_unsearched_remnants(error, place)
+    else:
+        count.own += remnants.count(True)
+        count.foreign += remnants.count(False)
     return count
+
+
+def list_remnant_owners(root: int, place: Place, namespace: str) -> list[bool]:
+    """Return for each remnant with a copy of `place` whether it belongs to `namespace`. Raises `OSError`."""
+    with contextlib.ExitStack() as opened:
+        spots = find_spots(opened, root, [*place.parents, place.name])
+        return [each.label.is_of(namespace) for each in spots if each.label is not None and _exists(each)]
 
 
 class CopyPurge:
@@ -114,15 +129,17 @@ class CopyPurge:
         self._call = call
         self._owner = owner
         self._names: list[str] = []
+        self._are_remnants_due = False
         self._descent = Descent()
         self._turn_ends_s = 0.0
 
     @property
     def has_work(self) -> bool:
-        return bool(self._names)
+        return bool(self._names) or self._are_remnants_due
 
     def begin_round(self, contents: TrashContents, _batch: Batch) -> None:
         self._names = contents.find_related(self._place.path)
+        self._are_remnants_due = True
         self.obstacle = _explain_gaps(contents, self._place)
         self.needs_another_round = False
 
@@ -147,6 +164,36 @@ class CopyPurge:
                 self._names.pop()
             if time.monotonic() >= self._turn_ends_s:
                 return
+        # These come last, because `trash restore` may move a folder that has remnants out of the trash.
+        try:
+            self._purge_remnants(root)
+        except StoppedError:
+            return
+        except FileNotFoundError:
+            self.needs_another_round = True
+        except OSError as error:
+            self.obstacle = _explain_unsearched_remnants(error, self._place)
+        self._are_remnants_due = False
+
+    def _purge_remnants(self, root: int) -> None:
+        self._descent = Descent()
+        with contextlib.ExitStack() as opened:
+            for spot in find_spots(opened, root, [*self._place.parents, self._place.name]):
+                if spot.label is None:
+                    continue
+                if spot.label.is_of(self._call.namespace):
+                    self._purge_remnant(spot)
+                elif _exists(spot):
+                    self.obstacle = _explain_foreign_remnant(spot)
+
+    def _purge_remnant(self, spot: Spot) -> None:
+        try:
+            while not self._remove_unless_full(spot):
+                self._empty(spot)
+        except FileNotFoundError:
+            self.needs_another_round = True
+        except (OSError, ForbiddenError) as error:
+            self.obstacle = f"a copy is left at {_format_spot(spot)}: {_describe_error(error)}"
 
     def _purge_copy(self, trash: Trash, name: str) -> bool:
         """Purge what the entry or note `name` has of the path. Return False if that needs another call."""
@@ -184,22 +231,31 @@ class CopyPurge:
 
     def _purge_part_of_folder(self, shard: Shard, key: str, note: Note) -> bool:
         """Remove the path from a trashed folder. Return False if it is a folder that has only been emptied so far."""
-        name = self._place.name
         with contextlib.ExitStack() as opened:
             with shard.locked():
                 entry = _find_entry(shard, key, note)
-                parent = None if entry is None else _open_parent_in_entry(opened, shard, entry, note, self._place)
-                if parent is None or (status := lstat_at(parent, name)) is None:
-                    return True
-                self._require_claim()
-                if _remove_unless_full(parent, name, status):
-                    self._record_removal(status)
-                    return True
+                spots = [] if entry is None else _find_spots_in_entry(opened, shard, entry, note, self._place)
+                full = [each for each in spots if not self._remove_unless_full(each)]
             # This may take long, and the lock would delay the cleanups that move files into this shard.
-            device = device_of(os.fstat(shard.descriptor))
+            for each in full:
+                self._empty(each)
+        return not full
+
+    def _remove_unless_full(self, spot: Spot) -> bool:
+        """Remove whatever is at `spot`, and its label. Return False for a folder that is not empty."""
+        if (status := lstat_at(spot.parent, spot.name)) is not None:
+            self._require_claim()
+            if not _remove_file_or_empty_folder(spot.parent, spot.name, status):
+                return False
+            self._record_removal(status)
+        spot.update_label()
+        return True
+
+    def _empty(self, spot: Spot) -> None:
+        if (status := lstat_at(spot.parent, spot.name)) is not None:
+            device = device_of(os.fstat(spot.parent))
             root = self._place.root.real
-            empty_tree(parent, name, status.st_ino, device, self._may_continue, self._record_removal, root)
-        return False
+            empty_tree(spot.parent, spot.name, status.st_ino, device, self._may_continue, self._record_removal, root)
 
     def _require_claim(self) -> None:
         if not self._call.may_proceed():
@@ -248,25 +304,23 @@ def _read_note_of_copy(shard: Shard, name: str, place: Place) -> Note | None:
     if not _is_below(place.path, note.path):
         return None
     with contextlib.ExitStack() as opened:
-        parent = _open_parent_in_entry(opened, shard, entry, note, place)
-        return None if parent is None or lstat_at(parent, place.name) is None else note
+        spots = _find_spots_in_entry(opened, shard, entry, note, place)
+        return note if any(map(_exists, spots)) else None
 
 
-def _open_parent_in_entry(
+def _find_spots_in_entry(
     opened: contextlib.ExitStack, shard: Shard, entry: str, note: Note, place: Place
-) -> int | None:
-    """Open the folder in a trashed folder that would contain `place`. Return None if there is none, or only a link."""
+) -> list[Spot]:
+    """Return where a trashed folder may have a copy of `place`."""
     depth = note.path.count("/") + 1
-    folder = shard.descriptor
-    for name in (entry.encode(), *place.parents[depth:]):
-        try:
-            folder = opened.enter_context(closing(open_directory(folder, name)))
-        except (FileNotFoundError, NotADirectoryError):
-            return None
-    return folder
+    return find_spots(opened, shard.descriptor, [entry.encode(), *place.parents[depth:], place.name])
 
 
-def _remove_unless_full(parent: int, name: bytes, status: os.stat_result) -> bool:
+def _exists(spot: Spot) -> bool:
+    return lstat_at(spot.parent, spot.name) is not None
+
+
+def _remove_file_or_empty_folder(parent: int, name: bytes, status: os.stat_result) -> bool:
     """Remove a file or an empty folder. Return False for a folder that is not empty."""
     remove = os.rmdir if stat.S_ISDIR(status.st_mode) else os.unlink
     try:
@@ -321,9 +375,28 @@ def _explain_foreign_copy(place: Place, note: Note) -> str:
     return f"the trash has {what}, which this erasure may not purge; if its owner agrees, run {purge}"
 
 
+def _explain_foreign_remnant(spot: Spot) -> str:
+    return (
+        f"a cleanup of another namespace has left a copy at {_format_spot(spot)}, which this erasure may not delete; "
+        "if its owner agrees, delete it yourself"
+    )
+
+
+def _explain_unsearched_remnants(error: OSError, place: Place) -> str:
+    return f"{place.target}: it is not known whether an earlier cleanup has left a copy: {_describe_error(error)}"
+
+
+def _format_spot(spot: Spot) -> str:
+    return f"{read_descriptor_path(spot.parent)}/{os.fsdecode(spot.name)}"
+
+
+def _describe_error(error: OSError | ForbiddenError) -> str:
+    return str(getattr(error, "strerror", None) or error)
+
+
 def _explain_failure(error: OSError | ForbiddenError, place: Place, name: str) -> str:
     entry = trash_entry_path(place.root.real, name)
-    reason = str(getattr(error, "strerror", None) or error)
+    reason = _describe_error(error)
     has_advice = isinstance(error.__cause__, PermissionError)  # `Shard.purge` adds it.
     if isinstance(error, PermissionError) and not has_advice:
         reason = add_trash_permission_advice(reason, entry)

@@ -18,7 +18,8 @@ These steps run under the root's lock (fence.py), with every name relative to th
    even a program without a lease loses nothing if it replaces the file between the comparison and the rename.
    On NFS a rename can arrive minutes late, so the target is also renamed back if its folder has moved meanwhile.
 5. Remove the tombstone. A directory is emptied outside the lock, and then removed under it. Emptying stops after
-   `TURN_S_MAX` with the verdict `GOES_ON`, and the next turn or attempt continues at step 2.
+   `TURN_S_MAX` with the verdict `GOES_ON`, and the next turn or attempt continues at step 2. A tombstone that is not
+   removed at once gets a label (remnants.py), by which an erasure finds it if this cleanup is given up.
 6. If the operator has enabled it, remove the parent folders that are now empty, up to the root. This step is skipped
    inside a kept folder, because the keep covers its subfolders, and no cleanup has named them.
 
@@ -66,6 +67,7 @@ from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, Purger, wall_ms
+from garbagetruck.cluster.handlers.file.remnants import Label
 from garbagetruck.cluster.handlers.file.roots import find_mount, find_mount_within
 from garbagetruck.cluster.handlers.file.sizes import compute_freed_file_bytes, measure_folder_bytes
 from garbagetruck.cluster.handlers.file.trash import (
@@ -228,6 +230,7 @@ class Removal:
         self._removed = False
         self._renamed = False
         self._has_tombstone = False
+        self._may_have_label = call.attempt > 1 and call.identity == ABSENT
         self._untouched = True
         """True as long as this attempt has changed nothing, and has found no trace of an earlier attempt's changes."""
         self._progressed = False
@@ -361,17 +364,32 @@ class Removal:
             if self._directories and not is_file_identity(self.call.identity):
                 batch.unlock()
                 self._reject_nested_mounts(parent)
-            while (inode := self._run_locked_steps(batch, parent)) is not None:
-                batch.unlock()
-                root = self.place.root.real
-                empty_tree(
-                    parent, self._tombstone, inode, self._device, self._may_continue, self._record_progress, root
-                )
+            self._remove_from_folder(batch, parent)
         if self._to_erase:
             batch.unlock()
             self._erase_from_trash(batch.folders.root())
             if self.call.erase and self.call.identity != ABSENT:  # A new file may be at the path by now.
                 self._remove_target(batch)
+
+    def _remove_from_folder(self, batch: Batch, parent: int) -> None:
+        try:
+            while (inode := self._run_locked_steps(batch, parent)) is not None:
+                self._unlock_and_update_label(batch, parent)
+                root = self.place.root.real
+                empty_tree(
+                    parent, self._tombstone, inode, self._device, self._may_continue, self._record_progress, root
+                )
+        except (AttemptError, StoppedError, OSError):
+            if not self._untouched:
+                self._unlock_and_update_label(batch, parent)
+            raise
+        if self._may_have_label:
+            self._unlock_and_update_label(batch, parent)
+
+    def _unlock_and_update_label(self, batch: Batch, parent: int) -> None:
+        batch.unlock(free_now=True)
+        self._may_have_label = True
+        Label.build(self.place.name, self.call.idempotency_key, self.call.namespace).update(parent)
 
     def _may_continue(self) -> bool:
         """Return True if the attempt may proceed and its current time slice has not ended."""
@@ -441,6 +459,7 @@ class Removal:
         noted = table.admit_token(self.place.target, self.call.fencing_token)
         if (left := lstat_at(parent, self._tombstone)) is not None:
             self._untouched = False
+            self._may_have_label = True
             table.flush()
             if (inode := self._finish_earlier_attempt(parent, left, table, noted)) is not None:
                 return inode

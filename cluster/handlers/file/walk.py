@@ -31,6 +31,7 @@ from garbagetruck.base.nfs import is_nfs, refresh_cached_name, refresh_cached_pa
 from garbagetruck.base.platforms import IS_LINUX, O_PATH
 from garbagetruck.base.privileged import is_root, pin_folder
 from garbagetruck.base.roots import DRAWN_NAME
+from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.interface import ObservationError
 
@@ -207,6 +208,12 @@ Once those subfolders have been removed, the folder is listed again.
 """
 SHOWN_CHARACTERS_MAX = 120
 """The maximum length of a path in an error message. Only the end of a longer path is shown."""
+
+LABELS_PREFIX = f"{RESERVED_PREFIX}left-".encode()
+"""The name prefix of the folders that label remnants (remnants.py).
+
+They are removed after their neighbours, and not after a failure, so that a remnant that stays keeps its label.
+"""
 
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _STILL_OPEN = re.compile(rb"\.(nfs|fuse_hidden)[0-9a-f]{16,}")
@@ -589,12 +596,16 @@ class _TreeRemover:
                         )
                         self._first_error = OSError(errno.EBUSY, problem)
                 elif name not in level.unremovable:
-                    level.subfolders.append(name)
+                    position = 0 if name.startswith(LABELS_PREFIX) else len(level.subfolders)
+                    level.subfolders.insert(position, name)
                     if len(level.subfolders) == LISTED_MAX:
                         return
         level.listed = True
 
     def _descend(self, name: bytes) -> None:
+        if self._first_error is not None and name.startswith(LABELS_PREFIX):
+            self._levels[-1].unremovable.add(name)
+            return
         self._check_may_proceed()
         try:
             with _enter_subfolder(self._current, name, self._device) as below:

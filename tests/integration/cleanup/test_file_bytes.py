@@ -79,7 +79,7 @@ async def test_i13_the_attempts_at_a_folder_add_up(tmp_path, monkeypatch):
     for name in ("1", "2", "3", "stuck"):
         write(tmp_path, f"tree/{name}", "x" * 10)
     async with file_handler(tmp_path, directories=True) as handler:
-        has_time = lambda: 30.0 * (len(list(tmp_path.glob("*/*"))) == 4)  # noqa: E731
+        has_time = lambda: 30.0 * (len(list(tmp_path.glob("*/[123]"))) == 3)  # noqa: E731
         with monkeypatch.context() as patch:
             patch.setattr(os, "unlink", refuse_one)
             results = [await handler.clean(await call_for(handler, "tree", remaining_s=has_time))]

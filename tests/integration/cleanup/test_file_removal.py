@@ -138,7 +138,7 @@ async def test_i1_replaced_file_is_kept_if_name_is_taken(
     result = await clean(handler, "uploads/42")
     assert (result.verdict, result.retryable) == (Verdict.FAILED, False)
     assert target.read_text() == "the third"
-    (kept,) = target.parent.glob(".garbagetruck-*")
+    (kept,) = target.parent.glob(".garbagetruck-[0-9a-f]*")
     assert kept.name in result.error
     assert kept.read_text() == "the second"
 
@@ -158,6 +158,6 @@ async def test_i8_retry_finishes_after_stop_past_rename(handler: FileHandler, ro
     call = call_of(handler, HERE, identity=await handler.observe(HERE), still_leading=lambda: next(answers))
     assert (await handler.clean(call)).verdict is Verdict.FAILED
     assert not target.exists()
-    assert len(names_in(root)) == 2, "the tombstone"
+    assert len(names_in(root)) == 4, "the tombstone, and its label in a folder"
     assert await clean(handler, "uploads/42", token=101, attempt=2) == DELETED
     assert names_in(root) == {"uploads"}

@@ -225,7 +225,7 @@ async def test_link_to_a_folder_with_a_copied_id_is_not_followed(root, tmp_path)
 # -- Folders are swapped or moved while they are walked ----------------------------------------------------------------
 
 
-@pytest.mark.parametrize("moved", ["a", "a/*", "a/*/b"], ids=["parent", "target", "subfolder"])
+@pytest.mark.parametrize("moved", ["a", "a/.garbagetruck-[0-9a-f]*", "a/*/b"], ids=["parent", "target", "subfolder"])
 async def test_folder_that_leaves_the_root_is_emptied_no_further(root, tmp_path, monkeypatch, moved):
     (root / "a/target/b").mkdir(parents=True)
     for number in range(5):
