@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -12,16 +12,17 @@ from structlog.typing import EventDict
 
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.hosts import HostError
+from garbagetruck.base.traces import Traces
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
 from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory
 from garbagetruck.cluster.handlers.file.batch import Batch
-from garbagetruck.cluster.handlers.file.erasure import finish_erasure
+from garbagetruck.cluster.handlers.file.copies import list_remnant_owners
+from garbagetruck.cluster.handlers.file.erasure import SEARCH_AGAIN_S, STILL_SEARCHING, find_traces, finish_erasure
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
-from garbagetruck.cluster.handlers.file.paths import Root, locate
+from garbagetruck.cluster.handlers.file.paths import Place, Root, locate
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
-from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.trash_index import TrashIndex
 from garbagetruck.cluster.handlers.file.uses import require_no_write_after_release, require_unused
 from garbagetruck.cluster.handlers.file.walk import (
@@ -46,6 +47,15 @@ from garbagetruck.cluster.handlers.interface import (
 from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
 from garbagetruck.v1.worker_pb2 import TASK_OUTCOME_ALREADY_GONE, TASK_OUTCOME_DONE, TaskAnswer
 
+ONCE_A_FOLDER = ":formerly:directory"
+"""Appended to the identity of a path that the trash knows only as a folder, because it has files from below it.
+
+The leader then treats the path as a folder, which it refuses to erase unless that was leased or kept.
+"""
+STILL_THERE = "the command has succeeded, but something is still at the path; let the command remove it"
+SEARCH_SHARE = 0.5
+"""The share of an observation's remaining time that the search of the trash may take."""
+
 
 class FileCleaner:
     """Adapts the `file` handler to a worker's two callbacks, `observe` and `clean`."""
@@ -58,11 +68,15 @@ class FileCleaner:
 
         If the cleanup must wait or cannot succeed, record that in the task and return None.
         """
-        parameters = {"path": task.path}
+        parameters: Mapping[str, str] = {"path": task.path}
         try:
-            if task.quiet_ms is None:
-                return await self._handler.observe(parameters)
-            return await self._handler.observe(Doubted(parameters, task.quiet_ms, task.orphaned_for_ms))
+            is_final_folder = task.is_final and await _was_only_a_folder(
+                task, self._handler.find_traces(parameters, task.namespace)
+            )
+            if task.quiet_ms is not None:
+                parameters = Doubted(parameters, task.quiet_ms, task.orphaned_for_ms)
+            found = await self._handler.observe(parameters)
+            return found + ONCE_A_FOLDER if is_final_folder else found
         except NotYet as answer:
             _postpone_task(task, answer)
         except InvalidParametersError as error:
@@ -82,6 +96,15 @@ class FileCleaner:
                 task.keep(str(keep))
 
 
+async def _was_only_a_folder(task: Task, search: Awaitable[Traces]) -> bool:
+    """Return True if all copies of the task's path lie below it. Raises `NotYet` or `ObservationError`."""
+    try:
+        async with asyncio.timeout(task.remaining * SEARCH_SHARE):
+            return (await search).is_only_within
+    except TimeoutError:
+        raise NotYet(STILL_SEARCHING, again_in_s=SEARCH_AGAIN_S) from None
+
+
 @contextmanager
 def _open_call(task: Task, target: str, within_kept: str = "") -> Iterator[CleanupCall]:
     """Yield the task as a call of the `file` handler, which may proceed until the block ends."""
@@ -97,7 +120,7 @@ def _open_call(task: Task, target: str, within_kept: str = "") -> Iterator[Clean
             target=target,
             fencing_token=task.fencing_token,
             idempotency_key=task.idempotency_key,
-            identity=task.identity or "",
+            identity=(task.identity or "").removesuffix(ONCE_A_FOLDER),
             attempt=task.attempt,
             remaining_s=lambda: task.remaining,
             still_leading=lambda: not ended.is_set(),
@@ -136,34 +159,78 @@ def postpone_if_in_use(root: HostRoot, task: Task) -> str:
 
 
 class LeftoverTrash:
-    """Completes the erasures of a worker that runs a command, in a root that still has a trash from before."""
+    """Completes the erasures of a worker that runs a command, in a root that may have copies from before."""
 
     def __init__(self, root: HostRoot, clean: Callable[[Task], Awaitable[None]]) -> None:
+        self._host_root = root
         self._root = Root("", root.real, root.real)
         self._clean = clean
         self._index = TrashIndex(None)
         self._run = GatheredCalls(asyncio.to_thread, self._open_root, calls_per_hop=1)
 
+    async def observe(self, task: Task) -> str | None:
+        """Inspect the task's path as `postpone_if_in_use` does, and for an erasure also the trash."""
+        found = await asyncio.to_thread(postpone_if_in_use, self._host_root, task)
+        if not task.is_final or task.answer is not None:
+            return found
+        try:
+            if (place := await self._locate_if_copies_possible(task)) is None:
+                return found
+            search = find_traces(place, task.namespace, self._index, self._run)
+            return found + ONCE_A_FOLDER if await _was_only_a_folder(task, search) else found
+        except NotYet as answer:
+            _postpone_task(task, answer)
+        except ObservationError as error:
+            task.failed(str(error), retry=error.retryable, of_target=error.of_target)
+        return None
+
     async def clean(self, task: Task) -> None:
         """Run the command. If it has succeeded for an erasure, purge the path's copies."""
         self._index.forget_if_idle()
+        path = Path(self._root.real, task.path)
+        was_absent = task.is_final and await asyncio.to_thread(_is_absent, path)
         await self._clean(task)
         outcome = TASK_OUTCOME_DONE if task.answer is None else task.answer.outcome
         if not task.is_final or outcome not in (TASK_OUTCOME_DONE, TASK_OUTCOME_ALREADY_GONE):
             return
-        if not await asyncio.to_thread(os.path.lexists, f"{self._root.real}/{TRASH}"):
-            return
+        # A command such as `rm -f` succeeds for a misspelt path too.
+        has_removed = outcome == TASK_OUTCOME_DONE and not was_absent
+        if (place := await self._locate_if_copies_possible(task)) is not None:
+            removal = CleanupResult.done() if has_removed else CleanupResult.already_gone()
+            task.answer = None
+            with _open_call(task, place.target) as call:
+                _set_task_outcome(task, await finish_erasure(place, call, removal, self._index, self._run))
+        elif await asyncio.to_thread(os.path.lexists, path):
+            task.failed(STILL_THERE, of_target=True)
+        elif not has_removed:
+            task.already_gone()
+
+    async def _locate_if_copies_possible(self, task: Task) -> Place | None:
+        """Return the task's place, or None if the root has neither a trash nor a remnant of it."""
         try:
             place = locate({"path": task.path}, [self._root])
         except InvalidParametersError:
-            return  # No file can have had this path.
-        removal = CleanupResult.done() if outcome == TASK_OUTCOME_DONE else CleanupResult.already_gone()
-        task.answer = None
-        with _open_call(task, place.target) as call:
-            _set_task_outcome(task, await finish_erasure(place, call, removal, self._index, self._run))
+            return None  # No file can have had this path.
+
+        def may_have_copies(batch: Batch) -> bool:
+            # The command may reach what this process cannot. No earlier cleanup has left anything there either.
+            with suppress(OSError):
+                return batch.has_trash() or bool(list_remnant_owners(batch.folders.root(), place, task.namespace))
+            return False
+
+        return place if await self._run(may_have_copies) else None
 
     def _open_root(self) -> Batch:
         return Batch(Folders(self._root, read_root_device_and_inode(self._root.real)))
+
+
+def _is_absent(path: Path) -> bool:
+    """Return True if it is certain that nothing is at `path`."""
+    try:
+        path.lstat()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
 
 
 def _postpone_task(task: Task, answer: NotYet) -> None:

@@ -127,15 +127,14 @@ class RunningWorker:
         from garbagetruck.cli.processes.worker_files import (
             LeftoverTrash,
             make_root_checker,
-            postpone_if_in_use,
             start_file_cleaner,
         )
 
         clean = partial(self._clean_and_report, make_root_checker(self.root))
         if self.argv:
-            uses = partial(postpone_if_in_use, self.root)
-            observe = partial(self._inspect_target_and_report, lambda task: asyncio.to_thread(uses, task))
-            await work(partial(clean, LeftoverTrash(self.root, command.clean).clean), observe=observe)
+            leftovers = LeftoverTrash(self.root, command.clean)
+            observe = partial(self._inspect_target_and_report, leftovers.observe)
+            await work(partial(clean, leftovers.clean), observe=observe)
             return
         async with start_file_cleaner(self.root, self.name, self.trash_ms, self.free_space_min) as files:
             await work(

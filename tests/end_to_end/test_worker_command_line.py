@@ -141,6 +141,24 @@ def test_i20_erase_leaves_no_copy_in_a_workers_trash(run, start, root):
     run("erase --cancel --yes", str(root / "folder"))
 
 
+def test_i1_erase_refuses_a_folder_of_which_a_workers_trash_has_only_parts(run, start, root):
+    start("host", "--root", "scratch", "--trash", "7d")
+    write(root, "users/x")
+    orphan(run, "part", "host:path=users/x", "--root", str(root))
+    until(lambda: outcome(run, "part") == "deleted")
+    (root / "users").rmdir()
+    until(lambda: "is a folder" in "".join(run("erase --reason test --yes --timeout 3s", str(root / "users"), exits=5)))
+    assert in_trash(root) == ["users/x"]
+    run("erase --cancel --yes", str(root / "users"))
+
+
+def test_i20_a_misspelt_path_is_not_found_by_a_worker_with_a_command(run, start, root):
+    start("host", "--root", "scratch", "--", "sh", "-c", 'rm -f "$CLEANUP_ROOT/$CLEANUP_PATH"')
+    run("erase --reason test --yes", str(write(root, "there")))
+    run("erase --reason test --yes", str(root / "misspelt-for-rm"), exits=4)
+    assert not (root / "there").exists()
+
+
 def test_i20_erase_waits_until_a_worker_of_0_7_is_upgraded(run, start, root, tmp_path):
     (tmp_path / "release").mkdir()
     release = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code_of("bae022cc", tmp_path / "release"))}

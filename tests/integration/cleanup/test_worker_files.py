@@ -1,5 +1,7 @@
 """What a worker takes from the `file` handler: sizes, a floor of free space, and erasures."""
 
+import os
+
 import pytest
 import structlog
 from typer.testing import CliRunner
@@ -7,7 +9,8 @@ from typer.testing import CliRunner
 from garbagetruck.cli.app import app
 from garbagetruck.cli.processes.worker_files import LeftoverTrash, postpone_if_in_use, start_file_cleaner
 from garbagetruck.client import Task
-from garbagetruck.cluster.handlers.file.walk import is_folder_identity
+from garbagetruck.cluster.handlers.file.remnants import Label
+from garbagetruck.cluster.handlers.file.walk import closing, is_folder_identity
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import NOT_OBSERVED
 from garbagetruck.v1 import worker_pb2
@@ -97,3 +100,64 @@ def test_a_worker_with_a_command_shows_a_folder_to_an_erasure(tmp_path):
     assert is_folder_identity(postpone_if_in_use(host, erasing("folder")))
     for task in (Task(path="folder"), erasing("folder/file"), erasing("no file")):
         assert postpone_if_in_use(host, task) == NOT_OBSERVED
+
+
+async def succeed(_task):
+    """A command that exits with 0, and deletes nothing."""
+
+
+@pytest.mark.parametrize("has_command", [False, True])
+async def test_i1_a_worker_shows_a_folder_of_which_its_trash_has_only_parts(tmp_path, monkeypatch, has_command):
+    monkeypatch.setattr(structlog, "configure", lambda **_settings: None)
+    (host := HostRoot(str(tmp_path), "scratch")).open()
+    for path in ("users/1/x", "job/early", "job/late", "now-a-file/x"):
+        write(tmp_path, path)
+    async with start_file_cleaner(host, "scratch", 60_000) as files:
+        for number, path in enumerate(["users/1/x", "job/early", "job", "now-a-file/x"]):
+            task = Task(path=path, namespace="default", idempotency_key=f"{number:032x}", clock=lambda: 30.0)
+            task.identity = await files.observe(task)
+            await files.clean(task)
+        for folder in ("users/1", "users", "now-a-file"):
+            (tmp_path / folder).rmdir()
+        write(tmp_path, "now-a-file")
+        cleaner = LeftoverTrash(host, succeed) if has_command else files
+        for path, is_folder in {"users": True, "now-a-file": True, "users/1/x": False, "job": False}.items():
+            assert is_folder_identity(await cleaner.observe(erasing(path))) == is_folder, path
+        for path in ("job", "now-a-file"):  # The leader allows the second if it was leased.
+            task = erasing(path)
+            task.identity = await files.observe(task)
+            await files.clean(task)
+            assert task.answer is None
+    assert in_trash(tmp_path) == ["users/1/x"]
+
+
+@pytest.mark.parametrize("has_trash", [False, True])
+async def test_i20_a_command_that_succeeds_has_not_found_a_misspelt_path(tmp_path, has_trash):
+    async def remove(task):
+        (tmp_path / task.path).unlink(missing_ok=True)
+
+    if has_trash:
+        await throw_away(tmp_path, "other")
+    write(tmp_path, "42")
+    cleaner = LeftoverTrash(HostRoot(str(tmp_path), "scratch"), remove)
+    await cleaner.clean(misspelt := erasing("24"))
+    await cleaner.clean(right := erasing("42"))
+    assert (misspelt.answer.outcome, right.answer) == (worker_pb2.TASK_OUTCOME_ALREADY_GONE, None)
+
+
+async def test_i20_a_worker_with_a_command_erases_a_remnant_from_before(tmp_path):
+    label = Label.build(b"job", "a" * 32, "default")
+    write(tmp_path, f"{label.tombstone.decode()}/secret")
+    with closing(os.open(tmp_path, os.O_RDONLY)) as root:
+        label.update(root)
+    await LeftoverTrash(HostRoot(str(tmp_path), "scratch"), succeed).clean(task := erasing("job"))
+    assert (task.answer, list(tmp_path.iterdir())) == (None, [])
+
+
+@pytest.mark.parametrize("has_trash", [False, True])
+async def test_i20_a_command_that_succeeds_and_leaves_the_file_has_not_erased_it(tmp_path, has_trash):
+    if has_trash:
+        await throw_away(tmp_path, "other")
+    write(tmp_path, "42")
+    await LeftoverTrash(HostRoot(str(tmp_path), "scratch"), succeed).clean(task := erasing("42"))
+    assert task.answer.outcome == worker_pb2.TASK_OUTCOME_FAILED
