@@ -64,6 +64,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.model import (
     AbsentHost,
     BatchProgress,
+    CleanupOutcome,
     CleanupSpec,
     HostKey,
     Resource,
@@ -366,6 +367,13 @@ class NodeLedger(Ledger, ApplyListener):
         return self._machine.erasure(resource)
 
     @override
+    def has_deleted(self, namespace: str, cleanup: CleanupSpec) -> bool:
+        return any(
+            each.outcome is CleanupOutcome.DELETED and _is_same_thing(each.cleanup, cleanup)
+            for each in self._machine.deletions_of_target(namespace, cleanup.target)
+        )
+
+    @override
     def has_guests(self, resource: Resource) -> bool:
         return self._machine.has_guests(resource)
 
@@ -420,3 +428,8 @@ class NodeLedger(Ledger, ApplyListener):
     def on_progress(self) -> None:
         if self._leadership.leading and self._machine.has_ready_cleanups():
             self._work.set()
+
+
+def _is_same_thing(one: CleanupSpec, other: CleanupSpec) -> bool:
+    """Return True if two cleanups delete the same thing. The object `a` and the prefix `a/` only share a target."""
+    return one.target == other.target and ("prefix" in dict(one.parameters)) == ("prefix" in dict(other.parameters))

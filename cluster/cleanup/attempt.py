@@ -185,7 +185,11 @@ class Attempt:
         if (quiet_ms := context.ledger.quiet_ms(resource)) is not None:
             orphaned_for_ms = context.ledger.orphaned_for_ms(resource)
             self.observe_parameters = Doubted(
-                self.parameters, quiet_ms, orphaned_for_ms, is_erasure=resource.erasure_id > 0
+                self.parameters,
+                quiet_ms,
+                orphaned_for_ms,
+                is_erasure=resource.erasure_id > 0,
+                has_existed=partial(_has_existed, resource, context.ledger),
             )
         self.batch_key = (resource.namespace, id(registered.settings))
         """The batching key: only attempts with equal keys share a batch.
@@ -692,6 +696,14 @@ class Attempt:
             "handler": self._spec.handler,
             "last_holder": self._resource.last_holder,
         }
+
+
+def _has_existed(resource: Resource, ledger: Ledger) -> bool:
+    """Return True if an attempt has seen the current cleanup's target, or an earlier cleanup has deleted it."""
+    if was_target_found(resource.first_identity):
+        return True
+    assert resource.cleanup is not None, "a resource that is due must have a cleanup"
+    return ledger.has_deleted(resource.namespace, resource.cleanup)
 
 
 def _describe_held_erasure(keep: Keep) -> str:

@@ -11,7 +11,14 @@ from typing import Protocol
 
 from garbagetruck.cluster.machine.erasure_tables import Erasure
 from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import AbsentHost, BatchProgress, HostKey, Resource, ResourceKey
+from garbagetruck.cluster.machine.model import (
+    AbsentHost,
+    BatchProgress,
+    CleanupSpec,
+    HostKey,
+    Resource,
+    ResourceKey,
+)
 from garbagetruck.cluster.machine.operations import (
     ClaimCleanup,
     DiscardAbsent,
@@ -105,6 +112,9 @@ class Ledger(Protocol):
 
     def erasure(self, resource: Resource) -> Erasure | None:
         """Return the erasure for which the resource is marked, if there is one."""
+
+    def has_deleted(self, namespace: str, cleanup: CleanupSpec) -> bool:
+        """Return True if the record of deletions says that this cleanup's target was deleted. This scans the record."""
 
     def has_guests(self, resource: Resource) -> bool:
         """Return True if other resources protect a target of this one. It then cannot be claimed."""

@@ -3,7 +3,7 @@
 `machine/witnesses.py` decides when the handler must check for use. Other handlers see only ordinary parameters.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Self
 
 from garbagetruck.cluster.handlers.interface import NotYet
@@ -23,15 +23,23 @@ class Doubted(dict[str, str]):
     The cleanup must wait if the target is locked, or has changed within the last `quiet_ms`. If the target is a folder,
     the cleanup must also wait while the folder is still being written after its last lease ended. That lease ended
     `orphaned_for_ms` ago. With `is_erasure`, the observation is for a call that `is_final`.
+    `has_existed` then tells whether the cluster knows that the target was there at some time. It may be slow.
     """
 
     def __init__(
-        self, parameters: Mapping[str, str], quiet_ms: int, orphaned_for_ms: int = 0, *, is_erasure: bool = False
+        self,
+        parameters: Mapping[str, str],
+        quiet_ms: int,
+        orphaned_for_ms: int = 0,
+        *,
+        is_erasure: bool = False,
+        has_existed: Callable[[], bool] = lambda: False,
     ) -> None:
         super().__init__(parameters)
         self.quiet_ms = quiet_ms
         self.orphaned_for_ms = orphaned_for_ms
         self.is_erasure = is_erasure
+        self.has_existed = has_existed
 
 
 class CachedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots

@@ -9,6 +9,7 @@ Invariants:
 - A bucket counts as having no versions only if the store says so. A denied request proves nothing.
 - Everything whose deletion is requested is part of the identity that the claim committed. That identity is marked as
   unfenced unless each deletion names an id that no later write can get (I1, I5).
+- A target that is absent because its data is under another name is not called erased, and that data is not deleted.
 - An erasure uses no listing that other cleanups share, because those may lack versions.
 """
 
@@ -18,9 +19,17 @@ from typing import Self
 
 import msgspec
 
+from garbagetruck.base.roots import BUCKET_SCHEME
 from garbagetruck.cluster.handlers import build_identity_changed_error
 from garbagetruck.cluster.handlers.erasing import Traces
-from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, SizedIdentity, Verdict
+from garbagetruck.cluster.handlers.interface import (
+    ABSENT,
+    CleanupCall,
+    CleanupResult,
+    ObservationError,
+    SizedIdentity,
+    Verdict,
+)
 from garbagetruck.cluster.handlers.s3.batches import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
@@ -34,6 +43,14 @@ from garbagetruck.cluster.handlers.s3.store import Store
 from garbagetruck.cluster.handlers.settings import UNFENCED
 
 SOFT_DELETE_MAY_REMAIN = "Google keeps a soft-deleted copy for some days, unless the bucket has soft delete turned off"
+OBJECTS_ARE_BELOW = (
+    "there is no object with this key, but there are objects below it, which were not deleted; cancel this erasure. "
+    "To erase them, let this resource be cleaned, then lease this prefix and erase it:"
+)
+UPLOAD_MAY_BE_COMPLETE = (
+    "the upload is gone, but its key has an object, which it may have become and which was not deleted; cancel this "
+    "erasure. To erase that object, let this resource be cleaned, then erase:"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,9 +96,16 @@ class Eraser:
         self._by_generation = Deleter.build(connection, GenerationStore(connection), options)
         self._find_fence_problem = find_fence_problem
 
-    async def observe(self, place: Place) -> str:
-        """Return the identity of all that is left of a target. Raise `NotYet` while locks keep it."""
+    async def observe(self, place: Place, has_existed: Callable[[], bool]) -> str:
+        """Return the identity of all that is left of a target. Raise `NotYet` while locks keep it.
+
+        Raise `ObservationError` for a key that was only ever used as a prefix.
+        """
         deleter, listing = await self._list(place)
+        if listing.is_empty and not (place.is_prefix or place.upload_id):
+            below = Place(place.bucket, f"{place.key}/")
+            if await self._has_data(below) and not has_existed():
+                raise ObservationError(f"{OBJECTS_ARE_BELOW} {_format_url(below)}", retryable=False, of_target=True)
         await deleter.locks.raise_if_locked(place, listing.identity)
         identity = _identify(listing)
         is_size_known = listing.found and listing.is_complete and not listing.uploads
@@ -91,6 +115,15 @@ class Eraser:
 
     async def clean(self, place: Place, call: CleanupCall) -> CleanupResult:
         """Delete what was observed before the claim, and check that nothing is left."""
+        result = await self._delete(place, call)
+        if place.upload_id and result.verdict is Verdict.ALREADY_GONE:
+            whole = Place(place.bucket, place.key)
+            if await self._has_data(whole):
+                problem = f"{UPLOAD_MAY_BE_COMPLETE} {_format_url(whole)}"
+                return CleanupResult.failed(problem, retryable=False, of_target=True, untouched=True)
+        return result
+
+    async def _delete(self, place: Place, call: CleanupCall) -> CleanupResult:
         deleter, listing = await self._list(place)
         if (identity := _identify(listing)) != call.identity:
             return build_identity_changed_error(call.identity, identity).result(untouched=True)
@@ -117,6 +150,11 @@ class Eraser:
             versions=len(listing.found) - len(current) + len(listing.uploads),
             is_partial=not listing.is_complete,
         )
+
+    async def _has_data(self, place: Place) -> bool:
+        """Return True if a key or prefix may have an object or an old version."""
+        _, listing = await self._list(place)
+        return any(not each.is_marker for each in listing.found) or not listing.is_complete
 
     async def _verify(self, removed: Contents) -> CleanupResult | None:
         """List a target again after its deletions. Return None if nothing is left, and otherwise the result."""
@@ -184,6 +222,10 @@ class Eraser:
                 raise
             return False
         return True
+
+
+def _format_url(place: Place) -> str:
+    return f"{BUCKET_SCHEME}{place.bucket}/{place.key}"
 
 
 def _identify(listing: Contents) -> str:

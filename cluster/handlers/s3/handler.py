@@ -224,8 +224,9 @@ class S3Handler(BatchHandler):
             raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
 
     async def _observe_erasure(self, parameters: Mapping[str, str]) -> str:
+        assert isinstance(parameters, Doubted), "only such parameters can belong to an erasure"
         try:
-            return await self._eraser.observe(parse_location(parameters, self._options.buckets))
+            return await self._eraser.observe(parse_location(parameters, self._options.buckets), parameters.has_existed)
         except StoreError as error:
             raise await self._explain_failed_observation(parameters, error) from error
 

@@ -98,6 +98,9 @@ class MachineLedger(Ledger):
     def erasure(self, resource: Resource):
         return self.driver.machine.erasure(resource)
 
+    def has_deleted(self, namespace, cleanup) -> bool:
+        return False
+
     def has_guests(self, resource: Resource) -> bool:
         return self.driver.machine.has_guests(resource)
 

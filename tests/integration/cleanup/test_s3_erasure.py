@@ -204,8 +204,36 @@ async def test_i1_objects_below_a_key_stay_and_are_named(minio):
     await minio.write(KEY)
     async with minio.handler("none") as handler:
         assert await erase(handler) == [Verdict.DONE]
-        assert "objects remain below the key" in (await try_erasing(handler)).error
+        identity = await handler.observe(Doubted(HERE, 0, is_erasure=True, has_existed=lambda: True))
+        again = await handler.clean(final_call(handler, HERE, identity))
+        assert (again.verdict, "objects remain below the key" in again.error) == (Verdict.ALREADY_GONE, True)
     assert [key for key, _ in await minio.versions()] == [f"{KEY}/part"]
+
+
+@pytest.mark.parametrize("is_hidden", [False, True])
+async def test_i20_key_that_was_used_as_a_prefix_is_not_called_erased(minio, is_hidden):
+    await minio.write(f"{KEY}/part-0")
+    if is_hidden:
+        await hide(minio, f"{KEY}/part-0")
+    before = await minio.versions()
+    async with minio.handler("none") as handler:
+        with pytest.raises(ObservationError, match=f"cancel this erasure.* s3://{minio.name}/{KEY}/$") as raised:
+            await try_erasing(handler)
+    assert (raised.value.retryable, raised.value.of_target, await minio.versions()) == (False, True, before)
+
+
+async def test_i20_completed_upload_is_not_called_erased(minio):
+    upload = {"Bucket": minio.name, "Key": KEY, "UploadId": await minio.begin_upload(KEY)}
+    part = await minio.client.upload_part(**upload, PartNumber=1, Body=b"secret")
+    parts = {"Parts": [{"ETag": part["ETag"], "PartNumber": 1}]}
+    await minio.client.complete_multipart_upload(**upload, MultipartUpload=parts)
+    parameters = HERE | {"upload_id": upload["UploadId"]}
+    async with minio.handler("none") as handler:
+        result = await try_erasing(handler, parameters)
+        assert (result.verdict, result.retryable, result.untouched) == (Verdict.FAILED, False, True)
+        assert (result.error.endswith(f" s3://{minio.name}/{KEY}"), await minio.keys()) == (True, {KEY})
+        assert await erase(handler) == [Verdict.DONE]
+        assert await erase(handler, parameters) == [Verdict.ALREADY_GONE]
 
 
 @pytest.mark.parametrize("parameters", [{"key": "tmp/job/a/1"}, {"key": "tmp/job/a/b/1"}, BELOW])

@@ -191,6 +191,9 @@ class FakeLedger(Ledger):
     def erasure(self, resource: Resource):
         return None
 
+    def has_deleted(self, namespace, cleanup) -> bool:
+        return False
+
     def has_guests(self, resource: Resource) -> bool:
         return False
 
