@@ -12,7 +12,7 @@ const MOMENT = /WallMs$|^(ended|renewed|orphaned|due|cleaned|since|until|embargo
 const RENAMED = { spec: "cleanup", cleanupOutcome: "outcome" };
 // A read would always deny these.
 const ONLY_IN_ACQUIRES = /^Lease\.(similarResource|kept|containsKept|generation|graceWarning)$/;
-const ONLY_IN_DRY_RUNS = /^ErasureTarget\.(isKept|exists|trashCopies|versions|isPartial)$/;
+const ONLY_IN_DRY_RUNS = /^ErasureTarget\.(isKept|exists|trashCopies|versions|isPartial|isFolder)$/;
 
 const api = new protobuf.Root();
 for (const [name, types] of require("./api.json")) api.define(name, types);
