@@ -644,10 +644,8 @@ class Connection:
                 override = self._find_overriding_error(endpoint, error, failures)
                 error = override or error
                 failure = failed if override is None else None
-            # Retry `RequestTooOld` only if no attempt can have been applied: the cluster may have forgotten the id.
             unknown = mutates and attempts.uncertain_since_ns is not None
-            may_retry = isinstance(error, RequestTooOld) and not unknown
-            may_retry |= error.reason in ACCESS_REASONS and self._endpoints.replace_refused_channel(endpoint)
+            may_retry = self._prepare_retry_after_refusal(endpoint, error, is_outcome_unknown=unknown)
             if failure is not None and not (may_retry or is_retryable(failure)):
                 if error.reason in NODE_LOCAL_REASONS | ACCESS_REASONS:
                     self._endpoints.mark_failed(endpoint)  # The next call, perhaps a heartbeat, must try another node.
@@ -666,6 +664,15 @@ class Connection:
         last = errors.popitem()[1] if errors else DeadlineExceeded(f"no answer within {timeout_s:g} s")
         self.outage.record_call_timeout(last, timeout_s, deadline, renews=renews)
         raise _choose_timeout_error(last, attempts, mutates=mutates)
+
+    def _prepare_retry_after_refusal(
+        self, endpoint: Endpoint, error: GarbageTruckError, *, is_outcome_unknown: bool
+    ) -> bool:
+        """Return True if the call may be sent again despite this refusal. Replace the channel if that is the remedy."""
+        if error.reason in ACCESS_REASONS:
+            return self._endpoints.replace_refused_channel(endpoint)
+        # Retry `RequestTooOld` only if no attempt can have been applied: the cluster may have forgotten the id.
+        return isinstance(error, RequestTooOld) and not is_outcome_unknown
 
     def _find_overriding_error(
         self, endpoint: Endpoint, error: GarbageTruckError, failures: int
