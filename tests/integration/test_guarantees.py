@@ -147,6 +147,9 @@ TRIED_BY = {
     ("An operator can cause", "An operator can also"): (
         "i15_operator_close_is_final_despite_resume ending_grace_keeps_holds_and_pauses"
     ),
+    ("An erasure overrules",): (
+        "tickets_and_long_timers_stay_on_record_but_delay_nothing i14_keep_under_another_name_ends_only_by_path"
+    ),
     ("The cluster has a",): "keep_size_estimate_matches_memory_use",
     ("When that memory is", "Forgetting a file does", "But if a program"): ("full_table_evicts_from_largest_namespace"),
     ("`garbagetruck status` warns you in",): "status_warns_as_keep_budget_fills",
