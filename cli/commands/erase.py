@@ -199,7 +199,7 @@ class Job:
         return listed
 
     def _judge_prefix_without_resources(self) -> None:
-        """A prefix without a tracked resource is "not found", unless all that is on record under it was erased."""
+        """Report a prefix without a tracked resource as "not found", unless all on record under it was erased."""
         if self.has_tracked or not self.prefix:
             return
         if not self.deletions.has_any:

@@ -45,7 +45,7 @@ def _select_not_erased(oldest_first: Iterable[PendingCleanup]) -> list[PendingCl
 
 
 async def _is_erased_under_other_name(truck: Truck, deleted: PendingCleanup) -> bool:
-    """A file that is erased by its path gets a resource whose name is that path."""
+    """Return True if the target was erased later. An erasure by path uses a resource whose name is that path."""
     async for each in truck.cleanups.list(states=[ResourceState.CLEANED], target=deleted.target):
         if each.erasure_id and each.target == deleted.target and each.cleaned_ms > deleted.cleaned_ms:
             return True

@@ -43,7 +43,7 @@ def finishes_first(state: State, lease: Lease) -> bool:
 
 
 def _is_relied_on(kind: LeaseKind, ttl_ms: int) -> bool:
-    """A timer counts if it is short enough to be a heartbeat that has not been renewed yet."""
+    """Return True for a heartbeat, and for a timer that is short enough to become one when it is renewed."""
     return kind is HEARTBEAT or (kind is TIMER and kind_after_renewal(ttl_ms) is HEARTBEAT)
 
 
