@@ -1,4 +1,4 @@
-"""Nothing that was called erased can be read, and no open block loses its file, in races with a killed leader (I20)."""
+"""In races with a killed leader, nothing called erased can be read, and no leased or locked file is lost (I20)."""
 
 import asyncio
 import itertools
