@@ -144,6 +144,11 @@ class Election:
 
     # -- This node's rounds --------------------------------------------------------------------------------------------
 
+    @property
+    def deadline_ns(self) -> int:
+        """The time at which the election timer expires, unless a leader is heard from before."""
+        return self._deadline_ns
+
     def start_prevote_if_due(self, now: ElectionState, reachable: frozenset[str]) -> PreVote | None:
         """Start a PreVote round if the election timer has expired and a majority is `reachable`.
 

@@ -98,7 +98,7 @@ class Watchdog:
     """
 
     def __init__(self, settings: RaftSettings, monotonic_ns: Callable[[], int]) -> None:
-        self._turn_ns_max = settings.heartbeat_ms * NS_PER_MS
+        self._turn_ns_max = settings.idle_tick_ms * NS_PER_MS
         self._silence_ns_max = settings.main_loop_hang_timeout_ms * NS_PER_MS
         self._monotonic_ns = monotonic_ns
         self._turned_ns = monotonic_ns()
@@ -246,6 +246,11 @@ class Exchange:
         It is approximate, because two threads update it without a lock.
         """
 
+    @property
+    def is_waiting(self) -> bool:
+        """True while a confirmation, a leadership transfer or a voter change is under way. Each tick polls those."""
+        return self._round is not None or self._transfer is not None or self._changer.is_waiting
+
     def put(self, request: Request) -> bool:
         """Queue a request for the next tick. Return False if it is a proposal and was dropped because the queue is
         full.
@@ -345,7 +350,7 @@ class Exchange:
                     voters=self._voters,
                 )
                 if consensus.role is Role.LEADER:
-                    transport.mark_heartbeats_due()  # a read on a follower waits to learn the commit index
+                    transport.heartbeats.mark_due()  # a read on a follower waits to learn the commit index
                     self._send_probes(self._round, transport)
             case Transfer(to):
                 candidates = transport.connected & self._voters.others

@@ -201,6 +201,11 @@ class VoterChanger:
         self._pending = _Pending(request.sequence, request.term, consensus.journal.last_index)
         return None
 
+    @property
+    def is_waiting(self) -> bool:
+        """True while `poll_outcome` has yet to return the result of a proposed change."""
+        return self._pending is not None
+
     def poll_outcome(self, consensus: Consensus) -> Changed | None:
         """Return the result of the pending voter change once it is known, and otherwise None.
 

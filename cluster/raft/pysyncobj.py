@@ -441,7 +441,7 @@ class Consensus(SyncObj):  # type: ignore[misc]  # pysyncobj is published withou
     def _build_conf(self, settings: RaftSettings) -> SyncObjConf:
         return SyncObjConf(
             autoTick=False,
-            appendEntriesPeriod=settings.heartbeat_ms / 1_000,
+            appendEntriesPeriod=settings.tick_ms / 1_000,  # so that `Heartbeats` holds one whenever it is due
             raftMinTimeout=NEVER_S,
             raftMaxTimeout=2 * NEVER_S,
             connectionTimeout=2 * NEVER_S,  # unused, but pysyncobj requires it to be at least raftMaxTimeout

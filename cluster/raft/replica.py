@@ -2,7 +2,7 @@
 
 `Replica` implements `ReplicatedLog` and `LogCursor` on the loop that called `start`. `Engine` runs on the Raft thread,
 and builds the log's components. It runs one *turn* (a tick of the Raft library pysyncobj, and the work around it) after
-every event, and at least every `tick_ms`.
+every event, and on a timer when no event comes (`Engine._choose_sleep_ms`).
 
 Invariants:
 
@@ -42,6 +42,7 @@ from garbagetruck.cluster.raft.exchange import (
     Transfer,
     Transferred,
 )
+from garbagetruck.cluster.raft.heartbeats import Heartbeats
 from garbagetruck.cluster.raft.journal.writer import ThreadFactory
 from garbagetruck.cluster.raft.log import Change, Confirmation, LogListener, LogStatus, Role
 from garbagetruck.cluster.raft.membership import Changed, ChangeVoters, Membership, VoterChanger
@@ -58,7 +59,7 @@ from garbagetruck.cluster.raft.transport import GuardedTransport
 _log = structlog.get_logger(__name__)
 ResultT = TypeVar("ResultT")
 
-READ_AFTER_PAUSE_S = 0.002
+READ_AFTER_PAUSE_MS = 2
 """The delay before the next tick after the process was suspended, which lets pending messages be read first."""
 STARVED_S = 10
 """The period within which two long stalls of the Raft thread count as CPU starvation. See `Vitals.is_starved`."""
@@ -273,6 +274,7 @@ class Replica:
     async def take_snapshot(self) -> SnapshotHeader | None:
         answer: Future[SnapshotHeader | None] = Future()
         self._call_on_raft_thread(lambda engine: engine.schedule.request_snapshot(answer))
+        self._call_on_raft_thread(Engine.schedule_turn)
         return await asyncio.wrap_future(answer)
 
     def keep_from(self, index: int, journal_bytes_max: int) -> None:
@@ -479,6 +481,7 @@ class RaftLoop:
         self._loop = asyncio.get_running_loop()
         self._loop.set_exception_handler(self._log_error)
         self.ended: asyncio.Future[None] = self._loop.create_future()
+        self._timer: asyncio.TimerHandle | None = None
 
     def call_soon_threadsafe(self, callback: Callable[[], None]) -> None:
         """Schedule `callback` on the Raft thread. This may be called from any thread."""
@@ -491,8 +494,11 @@ class RaftLoop:
     def call_soon(self, callback: Callable[[], None]) -> None:
         self._loop.call_soon(self._run, callback)
 
-    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None:
-        self._loop.call_later(delay_s, self._run, callback)
+    def set_timer(self, delay_s: float, callback: Callable[[], None]) -> None:
+        """Schedule `callback` after `delay_s`, in place of the callback of the previous call."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._loop.call_later(delay_s, self._run, callback)
 
     def end(self, error: BaseException | None = None) -> None:
         if self.ended.done():
@@ -540,7 +546,8 @@ class Engine:
         self._settings = settings
         self._monotonic_ns = monotonic_ns
         self._loop = loop
-        self._turned_ns = monotonic_ns()
+        self._timer_ns = monotonic_ns()
+        """The time for which the timer of the next turn is set."""
         self._turn_due = self._advance_due = False
         self.vitals = Vitals()
         self._checked = 0
@@ -582,9 +589,10 @@ class Engine:
             GuardedTransport,
             settings=settings,
             election=self._election,
+            heartbeats=Heartbeats(settings, self._monotonic_ns),
             durability=self.journal,
             refusals=refusals,
-            on_work=self._schedule_turn,
+            on_work=self.schedule_turn,
         )
         self.consensus = Consensus(
             node_id=self._identity.node_id,
@@ -645,8 +653,8 @@ class Engine:
             self.journal.writer.start(thread_factory, f"journal-{self._identity.node_id}")
             await self.peering.start(network)
             on_open()  # this must precede the first tick, which may already deliver entries to the main loop
-            self._turned_ns = self._monotonic_ns()
-            self._on_timer()
+            self._timer_ns = self._monotonic_ns()
+            self.run_turn()
             await self._loop.ended
         finally:
             self._loop.end()
@@ -678,33 +686,28 @@ class Engine:
         self.vitals.matched = {each: self.consensus.matched_index(each) for each in outdated}
         self.vitals.is_space_low = self.journal.is_space_low
         self.vitals.is_full = self.journal.writer.free_bytes == 0
-        recent_pauses = [each for each in self._pauses_ns if self._turned_ns - each < STARVED_S * NS_PER_S]
+        recent_pauses = [each for each in self._pauses_ns if self._monotonic_ns() - each < STARVED_S * NS_PER_S]
         self.vitals.is_starved = len(recent_pauses) > 1
 
-    def _schedule_turn(self) -> None:
+    def schedule_turn(self) -> None:
         """Schedule `run_turn` after the events that are already queued, unless it is scheduled already."""
         if not self._turn_due:
             self._turn_due = True
             self._loop.call_soon(self.run_turn)
 
-    def _on_timer(self) -> None:
-        self._loop.call_later(self._settings.tick_ms / 1_000, self._on_timer)
-        self.transport.on_timer()
-        self.run_turn()
-
     def run_turn(self) -> None:
         """Run one tick of pysyncobj, along with the snapshot schedule. After a stall, postpone the tick briefly."""
         # The flag is cleared before the requests are read, so that a later `submit` wakes this thread again.
         self._turn_due = False
-        passed_ns = self._monotonic_ns() - self._turned_ns
-        self._turned_ns += passed_ns
-        if passed_ns > self._settings.heartbeat_ms * NS_PER_MS:
+        now_ns = self._monotonic_ns()
+        late_ns = now_ns - self._timer_ns
+        if late_ns > self._settings.heartbeat_ms * NS_PER_MS:
             # The process was paused. Read the pending messages before evaluating any timeout.
-            if passed_ns > self._settings.election_timeout_ms_min * NS_PER_MS:
-                self._pauses_ns = [*self._pauses_ns[-1:], self._turned_ns]
+            if late_ns > self._settings.election_timeout_ms_min * NS_PER_MS:
+                self._pauses_ns = [*self._pauses_ns[-1:], now_ns]
             self._election.on_process_paused()
             self.transport.connections.extend_timeouts()
-            self._loop.call_later(READ_AFTER_PAUSE_S, self.run_turn)
+            self._set_timer(now_ns, READ_AFTER_PAUSE_MS)
             return
         if self.consensus.voters.is_sole_voter:
             # With only one voter, pysyncobj commits the whole log in its next tick, so the log must be synced first.
@@ -712,6 +715,25 @@ class Engine:
         if self._snapshots is not None:
             self.schedule.on_tick(self.consensus.applied_index)
         self.transport.tick()
+        self._set_timer(now_ns, self._choose_sleep_ms(now_ns))
+
+    def _choose_sleep_ms(self, now_ns: int) -> int:
+        """Return the time until the next turn, for the case that no event comes first.
+
+        In a healthy cluster an event does come first: the leader's next round of confirmation.
+        """
+        settings = self._settings
+        if self.exchange.is_waiting or self.transport.has_slow_peers:
+            return settings.tick_ms
+        if self.consensus.role is Role.LEADER:
+            until_heartbeat_ms = (self.transport.heartbeats.due_ns - now_ns) // NS_PER_MS
+            return min(max(0, until_heartbeat_ms) + settings.tick_ms // 2, settings.idle_tick_ms)
+        until_election_ms = (self._election.deadline_ns - now_ns) // NS_PER_MS
+        return settings.idle_tick_ms if until_election_ms > settings.idle_tick_ms else settings.tick_ms
+
+    def _set_timer(self, now_ns: int, delay_ms: int) -> None:
+        self._timer_ns = now_ns + delay_ms * NS_PER_MS
+        self._loop.set_timer(delay_ms / 1_000, self.run_turn)
 
     def _run_between_apply_and_send(self) -> None:
         self.membership.origin.on_applied(self.consensus.applied)
@@ -730,7 +752,7 @@ class Engine:
         self._advance_due = False
         self.journal.process_completed_writes()
         if self.consensus.role is Role.LEADER and self.consensus.voters.is_sole_voter:
-            self._schedule_turn()  # without followers, no acknowledgement would trigger the tick that commits
+            self.schedule_turn()  # without followers, no acknowledgement would trigger the tick that commits
 
     def _on_snapshot(self, index: int, disks: Mapping[str, str] | None) -> None:
         leader = self.transport.connections.get(self.consensus.leader or "")
@@ -742,7 +764,12 @@ class Engine:
     def _run_in_background(self, job: Callable[[], ResultT], done: Callable[[ResultT], None], /) -> None:
         assert self._snapshots is not None, "a replica that has no state machine cannot work on snapshots"
         future = self._snapshots.executor.submit(job)
-        future.add_done_callback(lambda _: self._loop.call_soon_threadsafe(lambda: done(future.result())))
+
+        def finish() -> None:
+            done(future.result())
+            self.schedule_turn()
+
+        future.add_done_callback(lambda _: self._loop.call_soon_threadsafe(finish))
 
     def _decode_snapshot(self, chunks: Iterator[bytes]) -> object:
         assert self._snapshots is not None, "there is a snapshot, and no machine to restore"

@@ -160,10 +160,13 @@ class RaftSettings:
 
     @property
     def tick_ms(self) -> int:
-        """The longest time that the Raft thread sleeps between ticks, which limits how late a heartbeat or election can
-        be.
-        """
+        """The time between two ticks while the Raft thread waits for something. An election is at most that late."""
         return max(1, self.heartbeat_ms // 5)
+
+    @property
+    def idle_tick_ms(self) -> int:
+        """The longest time that the Raft thread sleeps. It exceeds `heartbeat_ms`, so that messages wake it first."""
+        return self.heartbeat_ms + self.tick_ms
 
     @property
     def handshake_ms_max(self) -> int:

@@ -45,6 +45,7 @@ from typing_extensions import override
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.connections import Connections, PeerConnection
 from garbagetruck.cluster.raft.election import Election, ElectionState
+from garbagetruck.cluster.raft.heartbeats import Heartbeats
 from garbagetruck.cluster.raft.journal.format import LogTuple
 from garbagetruck.cluster.raft.journal.log import Journal
 from garbagetruck.cluster.raft.log import Role
@@ -56,13 +57,6 @@ from garbagetruck.cluster.raft.wire import AppendEntries, Frame, NextIndex
 
 ENTRIES_MAX = 4_096
 """The maximum number of entries in one `AppendEntries`. Longer messages are split, so that each fits into a frame."""
-
-PROMPT_COMMITS_MAX = 16
-"""The number of consecutive commits that the leader announces to its followers immediately.
-
-After this many commits without a pause of one heartbeat interval, the cluster counts as busy, and the commit index is
-sent along with the next entries instead.
-"""
 
 _COUNTED_ANSWERS = (
     NextIndex,
@@ -236,27 +230,20 @@ class GuardedTransport(StockTransport):
         *,
         settings: RaftSettings,
         election: Election,
+        heartbeats: Heartbeats,
         durability: Journal,
         refusals: Refusals,
         on_work: Callable[[], None],
     ) -> None:
         super().__init__(consensus)
         self.election = election
+        self.heartbeats = heartbeats
         self.refusals = refusals
         self._settings = settings
         self._durability = durability
         self._on_work = on_work
         self._sent: defaultdict[str, SentEntries] = defaultdict(SentEntries)
         self._fitted: Fitted | None = None
-        self._suppress_answer = False
-        """True while handling an `AppendEntries` that only advances the commit index, which is not acknowledged."""
-        self._notices: dict[str, AppendEntries] = {}
-        """The queued `AppendEntries` without entries (heartbeats and commit index updates), by peer id.
-
-        A later message to the same peer replaces the queued one.
-        """
-        self._are_notices_due = False
-        self._noticed_index = self._index_at_timer = self._commits_in_a_row = 0
         self._paused: set[str] = set()
         """The slow peers, which pysyncobj treats as disconnected until their write buffers have drained."""
         self._awaiting_disk: set[str] = set()
@@ -268,6 +255,11 @@ class GuardedTransport(StockTransport):
     def connected(self) -> frozenset[str]:
         """The ids of the connected peers whose responses count: those with the expected node id and data folder."""
         return self.connections.connected
+
+    @property
+    def has_slow_peers(self) -> bool:
+        """True while a peer gets no entries because its write buffer is too full. Each tick checks that again."""
+        return bool(self._paused)
 
     def tick(self) -> None:
         """Check the timeouts, start an election if one is due, and run one tick of pysyncobj."""
@@ -287,46 +279,13 @@ class GuardedTransport(StockTransport):
             consensus.start_election()
         else:
             consensus.doTick(0.0)
-        self._send_queued_heartbeats()  # these are sent last, so that clients get their responses first
+        self._send_due_heartbeats()  # these are sent last, so that clients get their responses first
 
-    # -- Notices: heartbeats and commit index updates, which carry no entries ------------------------------------------
-
-    def mark_heartbeats_due(self) -> None:
-        """Send the queued heartbeats and commit index updates at the end of the next tick, even under load.
-
-        A read on a follower needs this, because the read waits for the new commit index.
-        """
-        self._are_notices_due = True
-
-    def on_timer(self) -> None:
-        """Mark the queued heartbeats as due if no entry was appended since the last call.
-
-        Call this method every `tick_ms`, before calling `tick`.
-        """
-        last_index = self._consensus.journal.last_index
-        if last_index == self._index_at_timer:
-            self.mark_heartbeats_due()
-        self._index_at_timer = last_index
-
-    def _send_queued_heartbeats(self) -> None:
-        """Send the queued heartbeats and commit index updates.
-
-        A busy leader holds these messages back until they are marked as due. Usually it sends new log entries before
-        then, and those carry the commit index anyway.
-        """
-        consensus = self._consensus
-        are_due = self._are_notices_due
-        self._are_notices_due = False
-        may_wait = self._commits_in_a_row >= PROMPT_COMMITS_MAX and consensus.role is Role.LEADER
-        if not self._notices or (may_wait and not are_due):
-            return
-        is_heartbeat = consensus.commit_index == self._noticed_index
-        self._commits_in_a_row = 0 if is_heartbeat else self._commits_in_a_row + 1
-        self._noticed_index = consensus.commit_index
-        notices = self._notices
-        self._notices = {}
-        for peer_id, message in notices.items():
-            self._send_entries(peer_id, message)
+    def _send_due_heartbeats(self) -> None:
+        if self._consensus.role is not Role.LEADER:
+            self.heartbeats.mark_due()  # a deposed leader still tells the followers what it has committed
+        for peer_id, heartbeat in self.heartbeats.take_due(self._consensus.commit_index).items():
+            self._send_entries(peer_id, heartbeat)
 
     # -- Sending -------------------------------------------------------------------------------------------------------
 
@@ -340,20 +299,19 @@ class GuardedTransport(StockTransport):
                 if starts_at_snapshot_placeholder(message):
                     self.on_snapshot_needed(node_id)
                     return False
-                self._notices.pop(node_id, None)
                 if message.entries:
+                    self.heartbeats.drop(node_id)
                     self._send_entries(node_id, message)
                 else:
-                    self._notices[node_id] = message
+                    self.heartbeats.hold(node_id, message)
             case NextIndex(success=False):
                 self.send_when_durable(
                     node_id,
                     rewind_to_last_matching_entry(message, self._consensus.journal, self._consensus.commit_index),
                 )
             case NextIndex():
-                if not self._suppress_answer:
-                    answer = message if self._fitted is None else self._fitted.limit_acknowledgement(message)
-                    self._acknowledge(node_id, answer)
+                answer = message if self._fitted is None else self._fitted.limit_acknowledgement(message)
+                self._acknowledge(node_id, answer)
             case wire.RequestVote():
                 self.send_when_durable(
                     node_id, replace(message, transfer=self.election.is_election_for_transfer(message.term))
@@ -491,7 +449,7 @@ class GuardedTransport(StockTransport):
         self.mark_disconnected(connection.peer_id)
         self.election.on_peer_disconnected(connection.peer_id)
         self._sent.pop(connection.peer_id, None)
-        self._notices.pop(connection.peer_id, None)
+        self.heartbeats.drop(connection.peer_id)
         self.snapshots.on_peer_disconnected(connection.peer_id)
         self._on_work()
 
@@ -530,14 +488,12 @@ class GuardedTransport(StockTransport):
             self.send_now(peer_id, wire.TermNotice(term))
             return
         self._fitted = drop_known_entries(message, self._consensus.journal)
-        self._suppress_answer = not message.entries and message.commit_index > consensus.commit_index
         try:
             self.deliver(peer_id, self._fitted.message)
         finally:
             self._fitted = None
-            self._suppress_answer = False
         self.election.on_leader_message(peer_id)
-        # While new entries keep arriving, the timer's next tick applies them as a batch, which is much cheaper.
+        # While new entries keep arriving, the next heartbeat has them applied as a batch, which is much cheaper.
         applies_now = not message.entries and consensus.commit_index > consensus.applied_index
         if applies_now or (term, leader) != (consensus.term, consensus.leader):
             self._on_work()

@@ -48,10 +48,8 @@ class FakeTransport:
         self.connected = frozenset({"n2", "n3"})
         self.election = SimpleNamespace(is_leader_alive=lambda leader: leader != "n1")
         self.probes: list[tuple[str, wire.Probe]] = []
-        self.are_notices_due = False
-
-    def mark_heartbeats_due(self) -> None:
-        self.are_notices_due = True
+        self.are_heartbeats_due = False
+        self.heartbeats = SimpleNamespace(mark_due=lambda: setattr(self, "are_heartbeats_due", True))
 
     def send_now(self, node_id: str, probe: wire.Probe) -> None:
         self.probes.append((node_id, probe))

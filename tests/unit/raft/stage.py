@@ -16,6 +16,7 @@ from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.connections import Admission, Connections
 from garbagetruck.cluster.raft.disk import RealDisk
 from garbagetruck.cluster.raft.election import Election
+from garbagetruck.cluster.raft.heartbeats import Heartbeats
 from garbagetruck.cluster.raft.journal.log import Journal
 from garbagetruck.cluster.raft.journal.writer import Owner, Site
 from garbagetruck.cluster.raft.log import Role
@@ -131,6 +132,7 @@ class StageNode:
                 consensus,
                 settings=SETTINGS,
                 election=self.election,
+                heartbeats=Heartbeats(SETTINGS, self._clock.monotonic_ns),
                 durability=self.durability,
                 refusals=self.refusals,
                 on_work=self._hear_news,
@@ -187,9 +189,9 @@ class StageNode:
         return sent
 
     def tick(self) -> None:
-        """A turn of the engine, as on its timer."""
+        """A turn of the engine at which the heartbeats are due."""
         if self._guarded:
-            self.guard.on_timer()
+            self.guard.heartbeats.mark_due()
             self.guard.tick()
         else:
             self.consensus.doTick(0.0)

@@ -7,9 +7,9 @@ import pytest
 from garbagetruck.chaos.simulator.disk import SimulatedDisk
 from garbagetruck.cluster.raft import wire
 from garbagetruck.cluster.raft.exchange import Propose
+from garbagetruck.cluster.raft.heartbeats import PROMPT_COMMIT_EVERY_NS, PROMPT_COMMITS_MAX
 from garbagetruck.cluster.raft.replica import Engine
 from garbagetruck.cluster.raft.storage import Storage
-from garbagetruck.cluster.raft.transport import PROMPT_COMMITS_MAX
 from tests.unit.raft.snapshots.follower import FOLDER, IDENTITY, MEMBERS, SETTINGS, Later
 from tests.unit.raft.stage import Stage, StageNode, appending
 
@@ -41,7 +41,7 @@ def appended(node: StageNode, peer_id: str) -> list[tuple[int, int]]:
 
 
 def commit_quickly(leader: StageNode, count: int) -> list[tuple[int, int]]:
-    """Commit entries one after another, between two turns of the timer. Returns what `n2` was sent."""
+    """Commit entries one after another, between two heartbeats. Returns what `n2` was sent."""
     for _ in range(count):
         leader.between = lambda: leader.consensus.propose(b"b")
         leader.guard.tick()
@@ -76,28 +76,29 @@ class TestALeader:
         leader.propose(b"b")
         assert appended(leader, "n2") == appended(leader, "n3") == [(1, last_index)]
 
-    def test_commit_notice_is_deferred_under_load(self, leader: StageNode) -> None:
+    def test_commit_notice_waits_for_the_heartbeat_under_load(self, stage: Stage, leader: StageNode) -> None:
         sent = commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
         assert 0 < sum(not entries for entries, _ in sent) <= PROMPT_COMMITS_MAX
         assert sent[-1] == (1, leader.consensus.commit_index - 1)
-        leader.tick()
+        stage.clock.now_ns += (SETTINGS.heartbeat_ms - 1) * 1_000_000
+        leader.guard.tick()
         assert appended(leader, "n2") == []
-        leader.tick()
+        stage.clock.now_ns += 1_000_000
+        leader.guard.tick()
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
 
     def test_commit_notices_are_prompt_again_after_load(self, stage: Stage, leader: StageNode) -> None:
         commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
-        leader.tick()
-        leader.tick()
-        leader.sent("n2")
-        stage.clock.now_ns += (SETTINGS.heartbeat_ms + 1) * 1_000_000
-        leader.tick()
+        stage.clock.now_ns += PROMPT_COMMIT_EVERY_NS
+        acknowledge(leader, "n2")
+        leader.guard.tick()
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
         assert commit_quickly(leader, 1)[-1] == (0, leader.consensus.commit_index)
+        assert commit_quickly(leader, 1)[-1] == (1, leader.consensus.commit_index - 1)
 
     def test_read_flushes_deferred_commit_notice(self, leader: StageNode) -> None:
         commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
-        leader.between = leader.guard.mark_heartbeats_due
+        leader.between = leader.guard.heartbeats.mark_due
         leader.guard.tick()
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
 
@@ -137,14 +138,12 @@ class TestAFollower:
         node.hear("n3", appending(2, 1, 0))
         assert node.news == 2
 
-    def test_commit_notice_alone_gets_no_reply(self, stage: Stage) -> None:
+    def test_heartbeat_with_a_new_commit_index_is_answered(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1]))
         assert len(node.sent("n2")) == 1
         node.hear("n2", appending(1, 2, 1, commit_index=2))
-        assert node.sent("n2") == []
         assert node.consensus.commit_index == 2
-        node.hear("n2", appending(1, 2, 1, commit_index=2))
         assert len(node.sent("n2")) == 1
 
     def test_mismatched_commit_notice_is_rejected(self, stage: Stage) -> None:

@@ -84,7 +84,7 @@ class Later:
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Turns are the test's own."""
 
-    def call_later(self, delay_s: float, callback: Callable[[], None]) -> None: ...
+    def set_timer(self, delay_s: float, callback: Callable[[], None]) -> None: ...
 
     def end(self, error: BaseException) -> None:
         raise error
