@@ -660,6 +660,12 @@ class Attempt:
                 raise AssertionError(f"a report had the unexpected outcome {other!r}")
         return Next.FREE
 
+    def list_handlers_left(self, then: Next) -> list[str]:
+        """Return the handlers that may have to go on with this resource, after the attempt has ended with `then`."""
+        steps = self._resource.steps
+        later = [] if steps is None else [each.handler for each in steps.later_cleanups]
+        return later if then is Next.CLEANED else [self._spec.handler, *later]
+
     def end(self) -> None:
         """Finish the attempt.
 

@@ -11,6 +11,7 @@ Invariants (I1, I4, I8):
   no slot is free, so the limits can be exceeded briefly.
 - While clients are writing, a handler's backlog is cleaned in small steps, unless the backlog grows or a disk has less
   free space than its configured floor.
+- Cleanups that become due one after another start together, at most `ROUND_NS` late. Those of workers do not wait.
 - A resource has at most one attempt at a time.
 - The backlog is read only as far as attempts start, so a long backlog costs nothing extra.
 - A cleanup whose handler is unknown or disabled on this node is never claimed. An unknown handler is logged once
@@ -24,7 +25,7 @@ import asyncio
 import contextlib
 import random
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -33,6 +34,7 @@ from typing import NamedTuple
 import structlog
 
 from garbagetruck.base.object_stores import OBJECT_STORES
+from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.cleanup.attempt import Attempt, AttemptContext, Next
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
@@ -43,7 +45,7 @@ from garbagetruck.cluster.cleanup.pipeline import Pipeline, SlotLoans
 from garbagetruck.cluster.cleanup.references.gate import Gate
 from garbagetruck.cluster.cleanup.references.watch import Watches
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
-from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog, Pace, Rates, Slots, Turns
+from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog, Pace, Rates, Rounds, Slots, Turns
 from garbagetruck.cluster.cleanup.workers.absences import AbsenceWatch
 from garbagetruck.cluster.cleanup.workers.dispatch import PATROL_EVERY_S, Dispatcher
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
@@ -80,6 +82,8 @@ class _Leadership:
     wake: asyncio.Event = field(default_factory=asyncio.Event)
     idle: bool = False
     """True if cleanups are waiting, but the last scheduling pass could not start any."""
+    next_round: asyncio.TimerHandle | None = None
+    """The timer that wakes the dispatch loop for cleanups that wait for their handler's next round."""
     unknown_handlers: set[str] = field(default_factory=set)
     """The unknown handlers that have already been logged."""
     loops: set[asyncio.Task[None]] = field(default_factory=set)
@@ -138,6 +142,7 @@ class CleanupExecutor:
         self._random = random
         self._slots = Slots(settings.slots_max, {}, settings.file_attempts_max)
         self._rates = Rates({}, monotonic_ns)
+        self._rounds = Rounds(monotonic_ns)
         self._running: Counter[str] = Counter()
         """The number of running attempts for each handler."""
         self._running_max: dict[str, int] = {}
@@ -235,6 +240,7 @@ class CleanupExecutor:
         if leadership is None:
             return
         leadership.over = True
+        self._wake_for_next_round(leadership, None)
         self.roster.close()
         self._dispatcher.reset()
         for task in (*leadership.loops, *leadership.batches):
@@ -265,6 +271,8 @@ class CleanupExecutor:
         """Start every cleanup that can start now, and return when no attempt is running or waiting before a retry."""
         while (leadership := self._leadership) is not None:
             self._dispatcher.check_for_overdue_cleanups()
+            for handler in self._ledger.waiting_counts():
+                self._rounds.record_work_left(handler)
             self._start_due_attempts(leadership)
             if not self._busy and not leadership.opening:
                 await self.absences.scan_resources(pause_s=0)
@@ -307,7 +315,7 @@ class CleanupExecutor:
     async def _run_periodic_checks(self, leadership: _Leadership) -> None:
         """Periodically lift the throttling of handlers that are low on disk space, and check for missing workers."""
         while True:
-            await asyncio.sleep(PATROL_EVERY_S)
+            await sleep_in_step(PATROL_EVERY_S)
             for handler, backlog in leadership.backlogs.items():
                 found = self._registry.find(handler)
                 if found and found.built_in and any(map(is_below_free_space_minimum, found.handler.list_space())):
@@ -346,7 +354,7 @@ class CleanupExecutor:
         before = self._throttle_backlogs(leadership, waiting)
         self._start_worker_attempts(leadership, waiting)
         if waiting and self._slots.free:
-            self._start_local_attempts(leadership)
+            self._start_rounds(leadership, waiting)
             leadership.idle = self.running == running
         for handler, backlog in leadership.backlogs.items():
             if started := self._running[handler] - before[handler]:
@@ -379,7 +387,37 @@ class CleanupExecutor:
         latest = takewhile(lambda each: each.at_ns > since_s * NS_PER_S, reversed(self._started.values()))
         return sum(each.handler == handler for each in latest)
 
-    def _start_local_attempts(self, leadership: _Leadership) -> None:
+    def _start_rounds(self, leadership: _Leadership, waiting: Mapping[str, int]) -> None:
+        """Start the due cleanups of each handler whose next round may begin, and set a timer for the others."""
+        # A handler starts attempts only while it is below its normal concurrency limit, even if it may exceed that.
+        # New attempts therefore start together in one batch, instead of staying scattered over small batches.
+        delays_s = {
+            each: self._rounds.seconds_until_next(each, waiting[each])
+            for each in self._registry.names
+            if each in waiting and self._has_slot_and_may_start(each)
+        }
+        self._wake_for_next_round(leadership, min(filter(None, delays_s.values()), default=None))
+        before = {each: self._running[each] for each, delay_s in delays_s.items() if not delay_s}
+        if before:
+            self._start_local_attempts(leadership, before)
+        for handler, running in before.items():
+            if self._running[handler] > running:
+                self._rounds.record_round(handler)
+            if not self._has_slot_and_may_start(handler):
+                self._rounds.record_work_left(handler)
+
+    def _has_slot_and_may_start(self, handler: str) -> bool:
+        return self._slots.has_slot(handler) and self._may_start_attempt(handler)
+
+    def _wake_for_next_round(self, leadership: _Leadership, delay_s: float | None) -> None:
+        """Replace the timer for the next round. With None, only cancel it."""
+        if leadership.next_round is not None:
+            leadership.next_round.cancel()
+        leadership.next_round = None
+        if delay_s is not None:
+            leadership.next_round = asyncio.get_running_loop().call_later(delay_s + BUSY_POLL_S, leadership.wake.set)
+
+    def _start_local_attempts(self, leadership: _Leadership, handlers: Iterable[str]) -> None:
         now_s = self._monotonic_ns() / NS_PER_S
         batch_max = self._settings.file_attempts_max
         ahead = Counter(
@@ -390,11 +428,6 @@ class CleanupExecutor:
             has_room = partial(self._slots.has_room, handler, ahead[handler])
             return self._pick_resources(handler, self._ledger.waiting(handler), has_room)
 
-        # A handler starts attempts only while it is below its normal concurrency limit, even if it may exceed that.
-        # New attempts therefore start together in one batch, instead of staying scattered over small batches.
-        handlers = (
-            each for each in self._registry.names if self._slots.has_slot(each) and self._may_start_attempt(each)
-        )
         for resource in round_robin(map(iter_startable_resources, self._turns.sort_handlers(handlers))):
             assert resource.cleanup is not None, "a resource that is due must have a cleanup"
             handler = resource.cleanup.handler
@@ -488,6 +521,8 @@ class CleanupExecutor:
                 pace.record_success(max(1, now_ns - started_ns) / NS_PER_S, now_ns / NS_PER_S)
             elif pace:
                 pace.record_failure()
+        for each in attempt.list_handlers_left(then):
+            self._rounds.record_work_left(each)
         self._free_resource(leadership, key, then)
 
     def _lend_slots_if_quick(self, batch: Sequence[Attempt]) -> None:

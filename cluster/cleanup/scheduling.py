@@ -1,5 +1,5 @@
-"""Decides which cleanup attempt starts next (`Turns`), how many run (`Slots`, `Pace`), and how fast (`Rates`,
-`Backlog`).
+"""Decides which cleanup attempt starts next (`Turns`), how many run (`Slots`, `Pace`), how fast (`Rates`, `Backlog`),
+and which start together (`Rounds`).
 
 Together these classes keep the backlog or the slow cleanups of one namespace or handler from delaying other cleanups or
 clients' calls. Everything runs on the executor's loop.
@@ -9,12 +9,13 @@ This module does not deal with the steps inside an attempt.
 
 import heapq
 import math
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeVar
 
-from garbagetruck.base.units import NS_PER_S
+from garbagetruck.base.pacing import TokenBucket
+from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX, Rate
 
 T = TypeVar("T")
@@ -304,42 +305,75 @@ class Backlog:
 class Rates:
     """Rate-limits attempts with a token bucket for each handler that has a `rate`. A bucket starts full.
 
-    The attempts that begin in any interval are limited to the rate times the interval's length, plus one burst. Each
-    bucket is stored as the time at which it will be full again (the generic cell rate algorithm).
+    The attempts that begin in any interval are limited to the rate times the interval's length, plus one burst.
     """
 
     def __init__(self, rates: Mapping[str, Rate | None], monotonic_ns: Callable[[], int]) -> None:
         self._monotonic_ns = monotonic_ns
         self._rates: dict[str, Rate] = {}
-        self._full_ns: dict[str, int] = {}
+        self._buckets: dict[str, TokenBucket] = {}
         self.set_rates(rates)
 
     def set_rates(self, rates: Mapping[str, Rate | None]) -> None:
         """Replace the rate limits. If a handler's rate has changed, its token bucket is refilled."""
-        self._full_ns = {name: each for name, each in self._full_ns.items() if rates.get(name) == self._rates[name]}
+        unchanged = {name: each for name, each in self._buckets.items() if rates.get(name) == self._rates[name]}
         self._rates = {name: rate for name, rate in rates.items() if rate is not None}
+        full = {name: TokenBucket(interval_ns=rate.interval_ns, burst=rate.burst) for name, rate in self._rates.items()}
+        self._buckets = full | unchanged
 
     def allows_attempt(self, handler: str) -> bool:
         """Return True if the handler's rate limit allows an attempt now."""
-        return handler not in self._rates or self._ns_until_next_token(handler, self._monotonic_ns()) <= 0
+        bucket = self._buckets.get(handler)
+        return bucket is None or not bucket.ns_until_token(self._monotonic_ns())
 
     def consume_token(self, handler: str) -> None:
         """Consume a token for an attempt that `allows_attempt` has allowed."""
-        rate = self._rates.get(handler)
-        if rate is not None:
-            now_ns = self._monotonic_ns()
-            assert self._ns_until_next_token(handler, now_ns) <= 0, "the rate limit must allow the attempt"
-            self._full_ns[handler] = max(self._full_ns.get(handler, now_ns), now_ns) + rate.interval_ns
+        if (bucket := self._buckets.get(handler)) is not None:
+            is_allowed = bucket.take(self._monotonic_ns())
+            assert is_allowed, "the rate limit must allow the attempt"
 
     def seconds_until_next_token(self) -> float | None:
         """Return the time until the first throttled handler may start an attempt, or None if no handler is
         throttled.
         """
         now_ns = self._monotonic_ns()
-        waits = [wait_ns for name in self._rates if (wait_ns := self._ns_until_next_token(name, now_ns)) > 0]
+        waits = [wait_ns for bucket in self._buckets.values() if (wait_ns := bucket.ns_until_token(now_ns))]
         return min(waits) / NS_PER_S if waits else None
 
-    def _ns_until_next_token(self, handler: str, now_ns: int) -> int:
-        rate = self._rates[handler]
-        full_ns = self._full_ns.get(handler, now_ns)
-        return full_ns - now_ns - (rate.burst - 1) * rate.interval_ns
+
+ROUND_NS = 400 * NS_PER_MS
+"""The time between two rounds of a busy handler, and so the longest that a round delays a cleanup."""
+PROMPT_ROUNDS_MAX = 8
+"""The number of rounds that a handler which has been quiet starts without delay."""
+ROUND_CLEANUPS = 32
+"""The number of due cleanups that are worth a round at any time."""
+
+
+class Rounds:
+    """Lets a handler's cleanups start together, in *rounds*, when they become due one after another.
+
+    A round costs two log entries and two trips to the handler, whether it has one cleanup or thirty. Rounds never limit
+    throughput: a handler does not wait while it has work left from its last round, or `ROUND_CLEANUPS` are due.
+    """
+
+    def __init__(self, monotonic_ns: Callable[[], int]) -> None:
+        self._monotonic_ns = monotonic_ns
+        self._buckets: defaultdict[str, TokenBucket] = defaultdict(
+            lambda: TokenBucket(interval_ns=ROUND_NS, burst=PROMPT_ROUNDS_MAX)
+        )
+        self._unfinished: set[str] = set()
+
+    def seconds_until_next(self, handler: str, due: int) -> float:
+        """Return the time until the next round of a handler that has `due` cleanups waiting. It is 0 for now."""
+        if due >= ROUND_CLEANUPS or handler in self._unfinished:
+            return 0.0
+        return self._buckets[handler].ns_until_token(self._monotonic_ns()) / NS_PER_S
+
+    def record_round(self, handler: str) -> None:
+        """Record that some of the handler's cleanups have started."""
+        self._buckets[handler].take(self._monotonic_ns())
+        self._unfinished.discard(handler)
+
+    def record_work_left(self, handler: str) -> None:
+        """Let the handler's next round start at once, because it continues work that has begun."""
+        self._unfinished.add(handler)

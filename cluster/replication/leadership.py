@@ -404,7 +404,7 @@ class Leadership(ApplyListener):
 
 # -- Ticks -------------------------------------------------------------------------------------------------------------
 
-DEADLINE_TICK_MS_MIN = 20
+DEADLINE_TICK_MS_MIN = 100
 """The minimum interval between two log entries that the leader writes only because a deadline has come.
 
 Deadlines that are closer together share one entry. This limits both how fast the log grows and how late a lease can

@@ -10,6 +10,7 @@ from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.model import LeaseState
 from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, RenewLeases
 from garbagetruck.cluster.machine.outcomes import LeaseGranted
+from garbagetruck.cluster.replication.leadership import DEADLINE_TICK_MS_MIN
 from tests.unit.replication.rig import Rig, acquire, renew, turns
 
 FAST = ClockSection(step_ms=250, probe_interval_ms=5, tick_ms=1_000, drift_ppm_max=0)
@@ -109,7 +110,7 @@ async def test_lagging_sweep_ticks_until_caught_up() -> None:
     await _pass_ms(rig, 900)
     assert rig.machine.summary().leases == count
     entries = len(rig.log.history)
-    await _pass_ms(rig, 150)
+    await _pass_ms(rig, 130 + DEADLINE_TICK_MS_MIN)
     assert rig.machine.summary().leases == 0
     assert len(rig.log.history) - entries <= 12
     await rig.stop()
