@@ -26,6 +26,7 @@ from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection
 from typing_extensions import override
 
+from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.cluster.access.certificates import Certificates
 from garbagetruck.cluster.access.grants import ADMIN, LEASE, OPERATE, READ, WORK, Mode, token_proof
 from garbagetruck.cluster.access.guard import Access, Credentials
@@ -253,7 +254,7 @@ class ApiServer:
     async def run_health_updates(self) -> None:
         """Periodically update the health status, and the scheduling of gRPC's polling thread. Runs until cancelled."""
         while True:
-            await asyncio.sleep(READINESS_INTERVAL_S)
+            await sleep_in_step(READINESS_INTERVAL_S)
             await self._update_health()
             self._poller.update_policy()
 
@@ -261,7 +262,7 @@ class ApiServer:
         """Periodically report to the cluster if a TLS problem keeps holders from connecting. Runs until cancelled."""
         while True:
             await self._node.signs.report_lockouts(self._node.access)
-            await asyncio.sleep(READINESS_INTERVAL_S)
+            await sleep_in_step(READINESS_INTERVAL_S)
 
     async def drain(self) -> None:
         """Set the health status to NOT_SERVING, end all streams, and refuse new calls.

@@ -27,6 +27,7 @@ from msgspec import structs
 
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.following import FilesVersion, fingerprint_files
+from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.base.printing import truncate_message
 from garbagetruck.base.reasons import WarningReason, get_warning_reason
 from garbagetruck.cluster.cleanup.references.checks import find_place_problems
@@ -113,7 +114,7 @@ class HandlerReloader:
         backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX)
         again_at_s = float("inf")
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await sleep_in_step(LOOK_EVERY_S)
             read_versions = partial(_read_file_versions, self._latest, self._registry.handlers)
             found = await self._run_blocking(read_versions)
             is_stable = found == before

@@ -33,6 +33,7 @@ from functools import partial
 
 import structlog
 
+from garbagetruck.base.pacing import seconds_until_in_step
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.cleanup.registry import LOOK_S_MAX, HandlerRegistry
 from garbagetruck.cluster.errors import OperatingError
@@ -196,7 +197,7 @@ class RootWatch:
                 self._warn_about_reused_roots()
                 await self._forget_unconfigured_roots([each for _, each in roots])
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(LOOK_EVERY_S):
+                    async with asyncio.timeout(seconds_until_in_step(LOOK_EVERY_S)):
                         await self._wake.wait()
 
     def _list_configured_roots(self) -> list[tuple[str, _Root]]:

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 import structlog
 from typing_extensions import override
 
+from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.cluster.fatal import CopyServed
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.handlers.blocking import RunBlocking
@@ -302,7 +303,7 @@ class MemberFinder:
     async def run(self) -> None:
         """Poll until cancelled. Raise `CopyServed` if a peer sees another process with a copy of this node's folder."""
         for number in itertools.count(1):
-            await asyncio.sleep(ASK_EVERY_S)
+            await sleep_in_step(ASK_EVERY_S)
             self.choose_dial_addresses(elsewhere=number % ELSEWHERE_ONE_IN == 0)
             if self.status().leader is None or number % COPY_CHECK_ONE_IN == 0:
                 await self.poll_peers()

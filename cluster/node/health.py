@@ -16,6 +16,7 @@ import structlog
 from typing_extensions import override
 
 from garbagetruck.base.commands import PROGRAM, flag_words, format_inline
+from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.base.quorum import LAG_ENTRIES_MAX
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.gateway import PeerStatus
@@ -274,7 +275,7 @@ class MajorityWatch:
         """Check for a majority periodically, until cancelled."""
         while True:
             self.check_majority()
-            await asyncio.sleep(MAJORITY_POLL_S)
+            await sleep_in_step(MAJORITY_POLL_S)
 
     def check_majority(self) -> None:
         """Check once whether there is a majority, and log a warning or the recovery if that is due."""

@@ -3,12 +3,12 @@
 They travel in the node's status, and never enter the replicated state. They leave the cluster healthy.
 """
 
-import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import structlog
 
+from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.base.printing import printable, truncate_message
 from garbagetruck.cluster.access.ineffective import find_unknown_namespaces
 from garbagetruck.cluster.config.loading import LoadedSettings
@@ -41,7 +41,7 @@ class IneffectiveSettingsWatch:
     async def run(self) -> None:
         """Look for changes until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await sleep_in_step(LOOK_EVERY_S)
             self.refresh()
 
     def refresh(self) -> None:

@@ -22,6 +22,7 @@ from random import Random
 
 from typing_extensions import override
 
+from garbagetruck.base.pacing import seconds_until_in_step
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.errors import OutcomeUnknown, Overloaded
 from garbagetruck.cluster.fatal import Tasks
@@ -213,7 +214,8 @@ class PeerMesh(ConnectionListener):
         self._peering.close()
 
     def _schedule_timeout_check(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(CHECK_MS / 1_000, self._check_timeouts)
+        delay_s = seconds_until_in_step(CHECK_MS / 1_000)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._check_timeouts)
 
     def _check_timeouts(self) -> None:
         now_ns = self._monotonic_ns()
