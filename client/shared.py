@@ -58,6 +58,7 @@ VARIABLES = tuple(
         "TLS_CERTIFICATE",
         "TLS_KEY",
         "FAIL_FAST",
+        "PREFER_LEADER",
     )
 )
 """The environment variables that configure the shared client."""

@@ -12,7 +12,7 @@ from typing import Self
 
 from typing_extensions import override
 
-from garbagetruck.base.variables import read_variable
+from garbagetruck.base.variables import read_flag, read_variable
 from garbagetruck.client.calls.leases import Leases
 from garbagetruck.client.calls.services import Access, Cleanups, Namespaces, Resources, Sessions
 from garbagetruck.client.calls.snapshots import Snapshots
@@ -531,7 +531,7 @@ def connect(
     *,
     namespace: str = "",
     timeout: Duration = TIMEOUT_S_DEFAULT,
-    prefer_leader: bool = True,
+    prefer_leader: bool | None = None,
     world: World | None = None,
     token: Token | None = None,
     tls: Tls | bool | None = None,
@@ -549,7 +549,8 @@ def connect(
             or else "default".
         timeout: The default time limit of a call, including its retries, in seconds or as a string such as "30s".
         prefer_leader: Whether to send calls straight to the leader, so that no node has to forward them, and watches to
-            a follower.
+            a follower. Turn it off to spread many programs over all nodes. The default is GARBAGETRUCK_PREFER_LEADER,
+            or else on.
         world: A replacement for the client's clock and randomness, for simulations.
         token: The access token as a `str`, or its file as a `Path`. The default is GARBAGETRUCK_TOKEN_FILE, or else
             GARBAGETRUCK_TOKEN. Pass "" to send no token. Until the file holds a usable token, calls are sent without
@@ -582,6 +583,8 @@ def connect(
     addresses = parse_endpoints(endpoints)
     timeout_s = to_seconds(timeout, "timeout")
     fail_fast = resolve_fail_fast_setting(fail_fast)
+    if prefer_leader is None:
+        prefer_leader = read_flag("GARBAGETRUCK_PREFER_LEADER", default=True)
     world = world or real_world()
     if world.own_thread:
         outage = get_shared_outage_tracker((addresses, credentials.sources), timeout_s, fail_fast=fail_fast)

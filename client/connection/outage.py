@@ -19,7 +19,7 @@ from functools import lru_cache
 from itertools import count
 from typing import Any, TypeVar
 
-from garbagetruck.base.variables import read_variable
+from garbagetruck.base.variables import read_flag
 from garbagetruck.client.connection.failures import is_outage, is_outage_or_overload
 from garbagetruck.client.connection.portal import Portal
 from garbagetruck.client.connection.probe import Probe
@@ -74,14 +74,7 @@ def resolve_fail_fast_setting(given: object) -> bool:
         return given
     if given is not None:
         raise ValueError(f"fail_fast: is {given!r}; write True or False")
-    text = read_variable(FAIL_FAST_VARIABLE)
-    match text.strip().lower():
-        case "1" | "true" | "yes" | "on":
-            return True
-        case "" | "0" | "false" | "no" | "off":
-            return False
-        case _:
-            raise ValueError(f"{FAIL_FAST_VARIABLE}: is {text!r}; write 1 or 0")
+    return read_flag(FAIL_FAST_VARIABLE, default=False)
 
 
 class Outage:

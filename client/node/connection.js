@@ -480,7 +480,7 @@ class Connection {
     const { nodeId = "", leaderId = "", featureLevel = 0 } = message.header ?? {};
     endpoint.nodeId = nodeId;
     if (!isFromEmptyNode(message)) this.featureLevel = featureLevel;
-    if (leaderId && leaderId !== nodeId) this.#seek(leaderId);
+    if (this.#options.prefersLeader && leaderId && leaderId !== nodeId) this.#seek(leaderId);
     if (message.header?.clusterId) this.#members.start();
     return message;
   }

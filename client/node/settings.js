@@ -11,6 +11,7 @@ const ENDPOINTS_DEFAULT = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
 const TIMEOUT_MS_DEFAULT = 5000;
 const VARIABLES = [
   "ENDPOINTS", "NAMESPACE", "TOKEN", "TOKEN_FILE", "TLS_AUTHORITY", "TLS_CERTIFICATE", "TLS_KEY", "FAIL_FAST",
+  "PREFER_LEADER",
 ];
 const TLS = ["true, false, or an object of paths", (value) => FLAG[1](value) || isRecord(value)];
 
@@ -34,14 +35,16 @@ function settingsOf(given, options) {
   if ((token || tokenFile) && !tls && !endpoints.every(isLoopback)) {
     emitWarning("the token travels unencrypted; use TLS and the nodes' TLS ports");
   }
-  const failFast = options?.failFast ?? readFlag("GARBAGETRUCK_FAIL_FAST");
-  return { endpoints, namespace, timeoutMs, token, tokenFile: absolute(tokenFile), tls, failFast };
+  const failFast = options?.failFast ?? readFlag("GARBAGETRUCK_FAIL_FAST", false);
+  const prefersLeader = readFlag("GARBAGETRUCK_PREFER_LEADER", true);
+  return { endpoints, namespace, timeoutMs, token, tokenFile: absolute(tokenFile), tls, failFast, prefersLeader };
 }
 
-function readFlag(variable) {
+function readFlag(variable, whenUnset) {
   const text = readVariable(variable) ?? "";
+  if (!text.trim()) return whenUnset;
   if (/^(1|true|yes|on)$/i.test(text.trim())) return true;
-  if (/^(|0|false|no|off)$/i.test(text.trim())) return false;
+  if (/^(0|false|no|off)$/i.test(text.trim())) return false;
   throw invalid(variable, `is ${JSON.stringify(text)}; write 1 or 0`);
 }
 

@@ -15,6 +15,20 @@ def read_variable(name: str, environment: Mapping[str, str] = os.environ) -> str
     return tidy_setting(environment.get(name, ""))
 
 
+def read_flag(name: str, *, default: bool) -> bool:
+    """Return whether the variable is on, or `default` if it is not set. Raises `ValueError` for any other value."""
+    text = read_variable(name)
+    match text.strip().lower():
+        case "":
+            return default
+        case "1" | "true" | "yes" | "on":
+            return True
+        case "0" | "false" | "no" | "off":
+            return False
+        case _:
+            raise ValueError(f"{name}: is {text!r}; write 1 or 0")
+
+
 def tidy_setting(text: str) -> str:
     """Return a setting without the whitespace and the pair of quotes around it.
 

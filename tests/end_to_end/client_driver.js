@@ -55,7 +55,7 @@ const commands = {
     await truck?.close();
     truck = await connect(endpoints, options);
   },
-  disconnect: () => truck.close().catch(() => {}),
+  disconnect: () => truck?.close().catch(() => {}),
   async open(ttlMs, options) {
     held.session = await truck.session({ ttlMs, ...options });
     return commands.show("session");
