@@ -14,7 +14,7 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 
@@ -47,6 +47,7 @@ IDLE_S = 0.05
 SCHEMA = """
 CREATE TABLE leases (path text PRIMARY KEY, holder text NOT NULL, expires_at timestamptz NOT NULL);
 CREATE INDEX ON leases (expires_at);
+CREATE TABLE keeps (path text PRIMARY KEY);
 """
 INSERT = "INSERT INTO leases VALUES ($1, $2, now() + $3)"
 SELECT = (
@@ -54,6 +55,30 @@ SELECT = (
 )
 DELETE = "DELETE FROM leases WHERE path = ANY($1)"
 REAPER = "import sys; from garbagetruck.cli.bench.postgres import serve; serve(sys.argv[1], int(sys.argv[2]))"
+
+
+@dataclass(frozen=True, slots=True)
+class Rival:
+    """The running servers and their reaper."""
+
+    folder: Path
+    pid: int
+    """The reaper's. All servers are its descendants."""
+    dsn: str
+    standbys: int
+
+    @property
+    def files(self) -> Path:
+        """The folder in which the reaper deletes."""
+        return self.folder / "files"
+
+    @property
+    def password_file(self) -> Path:
+        return self.folder / "server" / "password"
+
+    def read_standby_pids(self) -> list[int]:
+        paths = (self.folder / str(number) / "data" / "postmaster.pid" for number in range(self.standbys))
+        return [int(path.read_bytes().split()[0]) for path in paths]
 
 
 async def measure(run: Run) -> list[Row]:
@@ -68,27 +93,34 @@ async def measure(run: Run) -> list[Row]:
 
 async def _measure_lifecycle_with_standbys(run: Run, standbys: int) -> list[Row]:
     kept = timedelta(seconds=lifecycle.TTL_S + lifecycle.GRACE_S)
+    with run_servers_and_reaper(standbys) as rival:
+        run = replace(run, server_cpu_s=lambda: cpu_time_s(list_pid_and_descendants(rival.pid)))
+        password = rival.password_file.read_text(encoding="ascii")
+        async with asyncpg.create_pool(
+            rival.dsn, password=password, min_size=CONNECTIONS, max_size=CONNECTIONS, reset=_skip_connection_reset
+        ) as pool:
+            run.print_progress(
+                f"measuring PostgreSQL {await pool.fetchval('SHOW server_version')} with {standbys} standbys"
+            )
+
+            async def insert_lease(path: str) -> None:
+                await pool.execute(INSERT, path, "bench", kept)
+
+            return [
+                await lifecycle.run_workload(run, insert_lease, rival.files, *load)
+                for load in lifecycle.plan_file_counts_and_rates(run)
+            ]
+
+
+@contextlib.contextmanager
+def run_servers_and_reaper(standbys: int) -> Iterator[Rival]:
+    """Run them in a temporary folder during the block."""
     with tempfile.TemporaryDirectory(prefix="garbagetruck-bench-") as name:
         folder = Path(name)
-        folder.chmod(0o711)  # noqa: ASYNC240  # the server may run under another account
+        folder.chmod(0o711)  # the server may run under another account
         (folder / "files").mkdir()
         with run_program(sys.executable, REAPER, [folder, standbys], folder / "reaper.log") as (pid, dsn):
-            run = replace(run, server_cpu_s=lambda: cpu_time_s(list_pid_and_descendants(pid)))
-            password = (folder / "server" / "password").read_text(encoding="ascii")
-            async with asyncpg.create_pool(
-                dsn, password=password, min_size=CONNECTIONS, max_size=CONNECTIONS, reset=_skip_connection_reset
-            ) as pool:
-                run.print_progress(
-                    f"measuring PostgreSQL {await pool.fetchval('SHOW server_version')} with {standbys} standbys"
-                )
-
-                async def insert_lease(path: str) -> None:
-                    await pool.execute(INSERT, path, "bench", kept)
-
-                return [
-                    await lifecycle.run_workload(run, insert_lease, folder / "files", *load)
-                    for load in lifecycle.plan_file_counts_and_rates(run)
-                ]
+            yield Rival(folder, pid, dsn, standbys)
 
 
 async def _skip_connection_reset(_: asyncpg.Connection) -> None:

@@ -30,6 +30,8 @@ TARGETS = ("self", "etcd", "postgres", "closed")
 
 Any other value is a path to another version of GarbageTruck: a checkout, or a Python that has it installed.
 """
+POSTGRES_MODULES = {"lifecycle": "postgres", "block": "blocks.on_postgres", "upload": "blocks.on_postgres"}
+"""The module that runs each scenario on PostgreSQL. It is imported late, because asyncpg is optional."""
 
 
 def select_scenarios(names: list[str], target: str, endpoints: str | None) -> list[str]:
@@ -59,8 +61,8 @@ def _check_requirements(names: Sequence[str], target: str) -> None:
     """Raise `UsageError` if a scenario needs a missing program or package, or a newer version of the target."""
     if target == "etcd" and shutil.which("etcd") is None:
         raise UsageError("--target etcd needs the program `etcd` on the PATH; install it")
-    if target == "postgres" and set(names) != {"lifecycle"}:
-        raise UsageError("--target postgres runs only the scenario lifecycle")
+    if target == "postgres" and not POSTGRES_MODULES.keys() >= set(names):
+        raise UsageError(f"--target postgres runs only the scenarios {', '.join(POSTGRES_MODULES)}")
     if target == "postgres" and find_spec("asyncpg") is None:
         raise UsageError(f"--target postgres needs the extra `postgres`; {pods.advise_on_installing('asyncpg')}")
     if any(SCENARIOS[name].minio for name in names) and not (shutil.which("minio") and find_spec("botocore")):
@@ -112,7 +114,7 @@ def measure_in_rounds(run: Run, endpoints: str | None, rounds: int | None) -> li
         if run.target == "etcd" and run.scenario in etcd.SCENARIOS:
             rows += uvloop.run(_run_scenario_on_etcd(run))
         if run.target == "postgres":
-            postgres = import_module("garbagetruck.cli.bench.postgres")  # it needs asyncpg, which is optional
+            postgres = import_module(f"garbagetruck.cli.bench.{POSTGRES_MODULES[run.scenario]}")
             rows += uvloop.run(postgres.measure(run))
         measured.append(rows)
     return [merge_rounds_by_median(same) for same in zip(*measured, strict=True)]

@@ -15,6 +15,7 @@ import garbagetruck
 from garbagetruck.base.batching import batched
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cli.bench import cleanups, keeps, lifecycle, temporary, workers
+from garbagetruck.cli.bench.blocks import on_cluster
 from garbagetruck.cli.bench.load import (
     WARM_UP_CALLS_MAX,
     BenchError,
@@ -658,5 +659,11 @@ SCENARIOS = {
     "list": _large_scenario(measure_listing, "listing a hundred thousand leases and their resources, page by page"),
     "temp-file": _large_scenario(
         temporary.measure_temp_file, "temp_file blocks, compared with session.lease blocks", version_min=(0, 4)
+    ),
+    "block": _large_scenario(
+        on_cluster.measure, "four programs that each run one temp_file block at a time", version_min=(0, 7)
+    ),
+    "upload": _large_scenario(
+        on_cluster.measure, "four programs that each pass one upload at a time with a ticket", version_min=(0, 7)
     ),
 }

@@ -248,8 +248,23 @@ def run_program(python: str, program: str, arguments: Sequence[object], log: Pat
             _stop_process(process)
 
 
+@contextlib.contextmanager
+def run_programs_with_input(
+    python: str, program: str, arguments: Sequence[object], log: Path, *, count: int
+) -> Iterator[tuple[list[subprocess.Popen[bytes]], str]]:
+    """Like `run_program`, for several equal processes. Yield them with pipes for their standard input and output."""
+    with contextlib.ExitStack() as stack:
+        processes = []
+        for _ in range(count):
+            process = _spawn_python_process(python, program, arguments, log, piped=True, fed=True)
+            processes.append(stack.enter_context(process))
+            stack.callback(_stop_process, process)
+        announced = [_wait_until_ready(process, log) for process in processes]
+        yield processes, announced[0]
+
+
 def _spawn_python_process(
-    python: str, program: str, arguments: Sequence[object], log: Path, *, piped: bool = False
+    python: str, program: str, arguments: Sequence[object], log: Path, *, piped: bool = False, fed: bool = False
 ) -> subprocess.Popen[bytes]:
     # Measurements are comparable only with default settings.
     variables = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
@@ -257,7 +272,7 @@ def _spawn_python_process(
     with log.open("ab") as output:
         return subprocess.Popen(  # noqa: S603  # our own program, with our own arguments
             [*interpreter, "-c", ENDS_WITH_PARENT + program, *map(str, arguments)],
-            stdin=subprocess.DEVNULL,
+            stdin=subprocess.PIPE if fed else subprocess.DEVNULL,
             stdout=subprocess.PIPE if piped else output,
             stderr=output,
             cwd="/",  # if it ran inside a checkout, Python would import that checkout's version

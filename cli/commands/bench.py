@@ -52,9 +52,9 @@ def bench(
         str,
         typer.Option(
             help="What to compare GarbageTruck with, in alternating runs. `self` makes no comparison. `etcd` runs the"
-            " etcd on the PATH. `postgres` uses a table and a job that deletes expired rows, for the lifecycle"
-            " scenario. `closed` runs GarbageTruck with TLS and enforced grants. To compare with another version, give"
-            " the path of its Python interpreter, or of a checkout with a .venv."
+            " etcd on the PATH. `postgres` uses a table and a job that deletes expired rows, for the scenarios"
+            " lifecycle, block and upload. `closed` runs GarbageTruck with TLS and enforced grants. To compare with"
+            " another version, give the path of its Python interpreter, or of a checkout with a .venv."
         ),
     ] = "self",
     rounds: Annotated[

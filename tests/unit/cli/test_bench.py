@@ -41,6 +41,8 @@ BY_NAME_ONLY = (
     "lifecycle",
     "list",
     "temp-file",
+    "block",
+    "upload",
 )
 
 
@@ -59,7 +61,7 @@ def test_risky_scenarios_need_throwaway_cluster() -> None:
     [
         (["--scenario", "aquire"], "aquire; choose from acquire, acquire-follower"),
         (["--target", "etcd"], "needs the program `etcd`"),
-        (["--target", "postgres", "--scenario", "acquire"], "only the scenario lifecycle"),
+        (["--target", "postgres", "--scenario", "acquire"], "only the scenarios lifecycle, block, upload"),
         (["--target", "postgres", "--endpoints", "CLOSED"], "throw-away"),
         (["--scenario", "cleanup-prefix"], "needs the program `minio`"),
         (["--target", "consul"], "choose self"),
