@@ -25,6 +25,9 @@ ETCD := $(VENV)/etcd/.installed
 # The Pythons that `make measurements` compares. Each gets a folder with the name of its series, such as 3.12.
 PYTHON_PINS := 3.11.17 3.12.15 3.13.16 3.14.8
 PYTHONS := $(patsubst %,$(VENV)/pythons/%/.installed,$(basename $(PYTHON_PINS)))
+# The release that the table `blocks` compares with.
+RELEASE_COMMIT := bae022cc
+RELEASE := $(VENV)/releases/$(RELEASE_COMMIT)/.installed
 
 # Tests start hundreds of processes. Many containers set this variable, and each process would compile everything again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -49,9 +52,10 @@ bench: $(VENV)/.bench-installed ## the benchmark suite
 	$(BIN)/garbagetruck bench $(BENCH)
 
 # Takes up to an hour, and goes on where it was interrupted. MEASUREMENTS="cleanups etcd" takes only these tables,
-# and MEASUREMENTS=--help says more. The other Pythons are installed only for their own table.
+# and MEASUREMENTS=--help says more. The other Pythons are installed only for their own table, and so is the release.
 PYTHONS_IF_MEASURED = $(if $(filter pythons,$(or $(filter-out -%,$(MEASUREMENTS)),pythons)),$(PYTHONS))
-measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_PACKAGES) $(ETCD) $(PYTHONS_IF_MEASURED) ## take the figures of docs/reference/measurements.md, and write them there
+RELEASE_IF_MEASURED = $(if $(filter blocks,$(or $(filter-out -%,$(MEASUREMENTS)),blocks)),$(RELEASE))
+measurements: $(DEVELOPMENT) $(VENV)/.bench-installed $(PROGRAMS) $(NODE_PACKAGES) $(ETCD) $(PYTHONS_IF_MEASURED) $(RELEASE_IF_MEASURED) ## take the figures of docs/reference/measurements.md, and write them there
 	$(BIN)/python -m tools.measurements $(MEASUREMENTS)
 
 # Runs the simulators, the mutants, the long tests, every scenario, a soak, and a million leases if memory permits.
@@ -223,3 +227,11 @@ $(PYTHONS): $(VENV)/pythons/%/.installed: requirements.txt deploy/requirements-b
 			python=$(filter $*.%,$(PYTHON_PINS)) pip >/dev/null \
 		&& $(@D)/$(PIP) $(addprefix --requirement ,$^) && $(@D)/$(PIP) --no-build-isolation --editable . && touch $@ \
 		|| echo "Python $* was not installed, which takes micromamba, mamba or conda."
+
+# A checkout of its own, with the packages that the release has pinned.
+$(RELEASE): | $(BIN)/python
+	@rm -rf $(@D) && mkdir -p $(@D) && echo "Installing the release $(RELEASE_COMMIT)" \
+		&& git archive $(RELEASE_COMMIT) | tar -x -C $(@D) && $(BIN)/python -m venv $(@D)/.venv \
+		&& $(@D)/.venv/$(PIP) --requirement $(@D)/requirements.txt --requirement $(@D)/deploy/requirements-build.txt \
+		&& $(@D)/.venv/$(PIP) --no-build-isolation --editable $(@D) && touch $@ \
+		|| echo "The release $(RELEASE_COMMIT) was not installed, which takes a clone with its history."

@@ -13,9 +13,11 @@ from pathlib import Path
 import psutil
 import pytest
 
+from garbagetruck import __version__
 from garbagetruck.cli.bench.minio import Minio
 from tests import programs
 from tests.cluster_fixtures.local import STEADY, processes_of
+from tests.cluster_fixtures.releases import code_of
 
 COMMAND = (sys.executable, "-c", "from garbagetruck.cli.main import main; main()", "bench")
 FIELDS = [
@@ -187,6 +189,44 @@ def test_lifecycles_are_compared_with_postgres(environment):
         for load in (("steady", 5), ("full", 100))
     ]
     assert all(0 <= row["late_p50_ms"] <= row["late_p99_ms"] and row["cpu_ms_per_life"] > 0 for row in rows)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("scenario", ["block", "upload"])
+def test_blocks_and_uploads_are_compared_with_postgres(environment, scenario):
+    environment["PATH"] = f"{programs.postgres().folder}:{environment['PATH']}"
+    flags = ["--scenario", scenario, "--target", "postgres", "--duration", "1s", "--rounds", "1", "-o", "json"]
+
+    with tempfile.TemporaryDirectory() as name:  # the server's account may not enter pytest's folders
+        (folder := Path(name)).chmod(0o711)
+        rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment | {"TMPDIR": name}, timeout=200))
+        assert (list(folder.iterdir()), processes_of(folder)) == ([], [])
+
+    assert [(row["target"], row["asked_per_s"]) for row in rows] == [
+        (target, rate) for target in ("self", "postgres-standbys") for rate in (0, 20, 200)
+    ]
+    for row in rows:
+        assert list(row)[: len(FIELDS)] == FIELDS
+        assert row["server_cpu_percent"] > 0
+        if row["asked_per_s"]:
+            assert all(row[f"{part}_cpu_ms_each"] > 0 for part in ("clients", "leader", "followers"))
+            assert 0 <= row["late_p50_ms"] <= row["late_p99_ms"]
+            assert (row["entries_each"] is None) == (row["target"] != "self")
+
+
+@pytest.mark.long
+def test_uploads_of_another_version_use_its_client(environment, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("other")
+    code = code_of("bae022cc", folder / "release")
+    python = folder / "python"
+    python.write_text(f'#!/bin/sh\nPYTHONPATH="{code}:$PYTHONPATH" exec "{sys.executable}" "$@"\n')
+    python.chmod(0o700)
+    flags = ["--target", python, "--scenario", "upload", "--duration", "1s", "--rounds", "1", "-o", "json"]
+
+    rows = json.loads(subprocess.check_output([*COMMAND, *flags], env=environment, timeout=200))
+
+    assert [row["version"] for row in rows] == [__version__] * 3 + ["0.7.0"] * 3
+    assert all(row["operations"] for row in rows if row["asked_per_s"])
 
 
 @pytest.mark.long

@@ -10,7 +10,7 @@ import pytest
 from tests.architecture.checkout import ROOT
 from tests.support.waiting import until
 from tools.measurements import __main__ as program
-from tools.measurements import machine, page, results, running, summary
+from tools.measurements import commands, machine, page, results, running, summary
 from tools.measurements.commands import Command, Disturbed, Ended, Unusable, read_bench, read_chaos, read_figures
 from tools.measurements.figures import Plan, Rounds, Table, number, time
 from tools.measurements.tables import PYTHONS, TABLES
@@ -79,6 +79,29 @@ def test_page_has_the_declared_tables_and_rows():
 def test_make_installs_the_compared_pythons():
     pins = re.search(r"PYTHON_PINS := (.*)", (ROOT / "Makefile").read_text())[1].split()
     assert tuple(each.rpartition(".")[0] for each in pins) == PYTHONS
+
+
+def test_make_installs_the_compared_release():
+    assert f"RELEASE_COMMIT := {commands.RELEASE_COMMIT}\n" in (ROOT / "Makefile").read_text()
+
+
+def test_table_of_blocks_has_ratios_and_says_which_rate_was_not_kept():
+    def rows_of(command):
+        rival = commands.RELEASE if "release" in command.needs else "postgres-standbys"
+        parts = ["cpu_ms_each", *(f"{each}_cpu_ms_each" for each in ("clients", "leader", "followers"))]
+        times = [f"{kind}p{share}_ms" for kind in ("", "unqueued_", "late_") for share in (50, 99)]
+        names = [*parts, *times, "server_cpu_percent", "entries_each", "rate_per_s"]
+        return [
+            dict.fromkeys(names, value) | {"target": target, "asked_per_s": rate, "version": "1", "rate_kept": kept}
+            for target, value in (("self", 10), (rival, 20))
+            for rate, kept in ((0, True), (20, True), (200, target != "self"))
+        ]
+
+    table = page.table_part(TABLES["blocks"](Plan(small=True, rows_of=rows_of)))
+
+    assert "| processor time for each | 10 ms | 20 ms | 0.50 | 20 ms | 0.50 |" in table
+    assert "| **200 blocks a second:** the rate reached | 10, not kept | 20 | | 20 | |" in table
+    assert table.count("not kept") == 2
 
 
 def test_whole_run_writes_the_marked_parts_only(checkout):

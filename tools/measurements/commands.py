@@ -25,6 +25,9 @@ VERSIONS = {
     "postgres_version": r"measuring PostgreSQL ([\d.]+)",
 }
 """How the bench's notes name the programs that really ran."""
+RELEASE_COMMIT = "bae022cc"
+RELEASE = str(Path(sys.prefix, "releases", RELEASE_COMMIT))
+"""Where make installs the checkout of the release that this one is compared with."""
 
 
 class Unusable(Exception):
@@ -89,12 +92,13 @@ def bench(
     flags += [] if operations is None else ["--operations", str(operations)]
     flags += [] if duration_s is None else ["--duration", f"{round(1_000 * duration_s)}ms"]
     tuned = [f"{name}={json.dumps(value)}" for name, value in (constants or {}).items()]
+    rival = "release" if target == RELEASE else target
     return Command(
-        scenario + ("" if target == "self" else f" beside {target}") + (f" on Python {series}" if series else ""),
+        scenario + ("" if target == "self" else f" beside {rival}") + (f" on Python {series}" if series else ""),
         (*(("-m", "tools.measurements.tuned_bench", *tuned) if tuned else GARBAGETRUCK), "bench", *flags),
         read_bench,
         usual_s,
-        needs=(*needs, *([target] if target in {"etcd", "postgres"} else []), *([series] if series else [])),
+        needs=(*needs, *([rival] if rival in {"etcd", "postgres", "release"} else []), *([series] if series else [])),
         python=other_python(series) if series else sys.executable,
     )
 

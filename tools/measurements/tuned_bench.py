@@ -11,7 +11,7 @@ if __name__ == "__main__":
     turn_fork_handlers_off()  # `main` would come too late, because the benchmarks import gRPC
     while sys.argv[1] != "bench":
         constant, _, value = sys.argv.pop(1).partition("=")
-        module_name, _, name = constant.partition(".")
+        module_name, _, name = constant.rpartition(".")
         module = import_module(f"garbagetruck.cli.bench.{module_name}")
         if not hasattr(module, name):
             sys.exit(f"the benchmarks have no constant {constant}")
