@@ -32,7 +32,7 @@ def plan_times(span: Span, rate_per_s: int) -> list[int]:
 
     With even gaps, every operation could meet a server's timer in the same phase.
     """
-    chance = random.Random(0)  # noqa: S311  # nothing is secret
+    chance = random.Random(0)
     begin_ns, end_ns = span
     count = (end_ns - begin_ns) * rate_per_s // NS_PER_S
     return [begin_ns + int((slot + chance.random()) * NS_PER_S / rate_per_s) for slot in range(count)]
