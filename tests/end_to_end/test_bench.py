@@ -216,9 +216,8 @@ def test_blocks_and_uploads_are_compared_with_postgres(environment, scenario):
 
 @pytest.mark.long
 def test_uploads_of_another_version_use_its_client(environment, tmp_path_factory):
-    folder = tmp_path_factory.mktemp("other")
-    code = code_of("bae022cc", folder / "release")
-    python = folder / "python"
+    code = code_of("bae022cc", tmp_path_factory.mktemp("release"))
+    python = tmp_path_factory.mktemp("other") / "python"
     python.write_text(f'#!/bin/sh\nPYTHONPATH="{code}:$PYTHONPATH" exec "{sys.executable}" "$@"\n')
     python.chmod(0o700)
     flags = ["--target", python, "--scenario", "upload", "--duration", "1s", "--rounds", "1", "-o", "json"]

@@ -59,7 +59,7 @@ def blocks(plan: Plan) -> Table:
     block, upload = take("block", 58, IDLE, SLOW, FAST), take("upload", 50, SLOW, FAST)
     idle = block.at(IDLE)
     return Table(
-        f"Each rate is measured for {duration_s} s. `block` and `upload` take one round in turns with PostgreSQL"
+        f"Each rate is measured for {duration_s} s. `block` and `upload` take 1 round in turns with PostgreSQL"
         f" {idle.beside_postgres.where(target=POSTGRES).text('version')}, and {counted(rounds, 'round')} in turns with"
         f" the release {idle.beside_release.where(target=RELEASE).text('version')} ({RELEASE_COMMIT}).",
         ("what", "GarbageTruck", "PostgreSQL with standbys", "against it", "the release", "against it"),
