@@ -206,7 +206,7 @@ def founder_bootstraps_twice(patch: Patch) -> None:
 def leader_skips_quorum_check(patch: Patch) -> None:
     """A leader assumes that it is still the leader, without confirming that with a majority."""
 
-    async def confirm_without_quorum(self: SimulatedReplica) -> Confirmation:
+    async def confirm_without_quorum(self: SimulatedReplica, **_: bool) -> Confirmation:
         return Confirmation(self.status.term, self.status.commit_index)
 
     patch.setattr(SimulatedReplica, "confirm", confirm_without_quorum)

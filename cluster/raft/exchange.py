@@ -157,6 +157,7 @@ class Confirm(msgspec.Struct, frozen=True):
     """A request to confirm this node's leadership. Only one is in progress at a time, and `sequence` increases."""
 
     sequence: int
+    announce_commit: bool = False
 
 
 class Transfer(msgspec.Struct, frozen=True):
@@ -342,7 +343,7 @@ class Exchange:
                     consensus.propose(payload)
                 else:
                     self.dropped_proposals += 1
-            case Confirm(sequence):
+            case Confirm(sequence, announce_commit):
                 self._round = EchoRound(
                     term=consensus.term,
                     sequence=sequence,
@@ -350,8 +351,9 @@ class Exchange:
                     voters=self._voters,
                 )
                 if consensus.role is Role.LEADER:
-                    transport.heartbeats.mark_due()  # a read on a follower waits to learn the commit index
                     self._send_probes(self._round, transport)
+                    if announce_commit:
+                        transport.heartbeats.announce_commit()
             case Transfer(to):
                 candidates = transport.connected & self._voters.others
                 has_target = bool(candidates) if to is None else to in candidates

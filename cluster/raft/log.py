@@ -164,8 +164,10 @@ class ReplicatedLog(Protocol):
         Raises `ProposalTooLarge`, and `LogStopped` if the log is not running.
         """
 
-    async def confirm(self) -> Confirmation:
+    async def confirm(self, *, announce_commit: bool = False) -> Confirmation:
         """Confirm that this node is still the leader, by waiting for a majority to respond to a new message.
+
+        With `announce_commit`, the followers also get the commit index, and apply the entries up to it at once.
 
         Concurrent callers share one round of messages. There is no timeout, so the caller must set one. Raises
         `NotLeader` as soon as this node is not the leader, and `LogStopped` when the log stops.

@@ -146,6 +146,8 @@ class Replica:
         """The futures of the `confirm` calls that arrived while a leadership check was in progress. They share the next
         check.
         """
+        self._next_round_announces = False
+        """True if one of the calls in `_waiting` has asked for `announce_commit`."""
         self._sequence = 0
         self._transfer: asyncio.Future[bool] | None = None
         self._changes: dict[int, asyncio.Future[None]] = {}
@@ -192,12 +194,13 @@ class Replica:
             raise ProposalTooLarge(len(payload), self._settings.proposal_bytes_max)
         self._running_engine.submit(Propose(payload, term))
 
-    async def confirm(self) -> Confirmation:
+    async def confirm(self, *, announce_commit: bool = False) -> Confirmation:
         loop = self._require_running()
         if self._status.role is not Role.LEADER:
             raise NotLeader(self._status.leader)
         future: asyncio.Future[Confirmation] = loop.create_future()
         self._waiting.append(future)
+        self._next_round_announces |= announce_commit
         if not self._asking:
             self._start_confirmation_round()
         return await future
@@ -434,7 +437,8 @@ class Replica:
         self._asking = self._waiting
         self._waiting = []
         self._sequence += 1
-        self._running_engine.submit(Confirm(self._sequence))
+        self._running_engine.submit(Confirm(self._sequence, announce_commit=self._next_round_announces))
+        self._next_round_announces = False
 
     def _stop_with_fatal_error(self, error: BaseException) -> None:
         assert self._listener is not None

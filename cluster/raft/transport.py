@@ -300,7 +300,7 @@ class GuardedTransport(StockTransport):
                     self.on_snapshot_needed(node_id)
                     return False
                 if message.entries:
-                    self.heartbeats.drop(node_id)
+                    self.heartbeats.on_entries(node_id, message)
                     self._send_entries(node_id, message)
                 else:
                     self.heartbeats.hold(node_id, message)
@@ -468,8 +468,6 @@ class GuardedTransport(StockTransport):
             case wire.Probe():
                 if message.term == consensus.term and consensus.leader == peer_id:
                     self.send_now(peer_id, wire.Echo(message.term, message.sequence, consensus.journal.is_space_low))
-                    if consensus.commit_index > consensus.applied_index:
-                        self._on_work()  # the probe may be for a read on this node, which waits for these entries
             case wire.Echo():
                 self.on_echo(peer_id, message)
                 self._on_work()

@@ -182,12 +182,12 @@ class Leadership(ApplyListener):
             self._changed = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._changed)
 
-    async def confirm(self) -> Confirmed:
+    async def confirm(self, *, for_follower: bool = False) -> Confirmed:
         """Confirm with a majority that this node still leads, and return the commit index for a linearizable read.
 
         A majority must respond, in this leader's term, to a message that was sent after the read arrived. Every write
         that was acknowledged before the read is then at or below the commit index. So reads rely on no clock, and need
-        no log entry.
+        no log entry. `for_follower` says that the read is on a follower, which has to learn that commit index, too.
 
         Raise `NotLeader` if leadership cannot be confirmed. The caller must apply a timeout.
         """
@@ -195,7 +195,7 @@ class Leadership(ApplyListener):
         if not epoch:
             raise NotLeader("this node does not lead")
         try:
-            confirmation = await self._log.confirm()
+            confirmation = await self._log.confirm(announce_commit=for_follower)
         except RaftError as error:
             raise NotLeader(f"leadership could not be confirmed: {error}") from error
         if not confirmation.term == epoch == self._epoch:
@@ -390,7 +390,9 @@ class Leadership(ApplyListener):
         sent_ns = self._monotonic_ns()
         try:
             async with asyncio.timeout(STUCK_S_MAX):
-                _, confirmation = await asyncio.gather(self._queue.probe(), self._log.confirm())
+                # The round wakes the followers anyway, so it takes the heartbeats along.
+                confirming = self._log.confirm(announce_commit=True)
+                _, confirmation = await asyncio.gather(self._queue.probe(), confirming)
         except (OperatingError, RaftError):
             pass  # a client's renewal would have failed like this probe, so cluster time must not advance
         except TimeoutError:

@@ -469,7 +469,7 @@ class ForwardHandler:
             if isinstance(request, WorkRequest):
                 return await self._serve_work(request)
             if isinstance(request, ReadIndexRequest):
-                confirmed = await self._leadership.confirm()
+                confirmed = await self._leadership.confirm(for_follower=True)
                 return ReadIndexResponse(request.id, confirmed.commit_index, confirmed.clock_ms, confirmed.term)
             if isinstance(request, TransferRequest):
                 return TransferResponse(request.id, await self._leadership.transfer(request.to))

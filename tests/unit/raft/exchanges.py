@@ -49,7 +49,7 @@ class FakeTransport:
         self.election = SimpleNamespace(is_leader_alive=lambda leader: leader != "n1")
         self.probes: list[tuple[str, wire.Probe]] = []
         self.are_heartbeats_due = False
-        self.heartbeats = SimpleNamespace(mark_due=lambda: setattr(self, "are_heartbeats_due", True))
+        self.heartbeats = SimpleNamespace(announce_commit=lambda: setattr(self, "are_heartbeats_due", True))
 
     def send_now(self, node_id: str, probe: wire.Probe) -> None:
         self.probes.append((node_id, probe))

@@ -98,7 +98,16 @@ class TestALeader:
 
     def test_read_flushes_deferred_commit_notice(self, leader: StageNode) -> None:
         commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
-        leader.between = leader.guard.heartbeats.mark_due
+        leader.between = leader.guard.heartbeats.announce_commit
+        leader.guard.tick()
+        assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
+
+    def test_read_gets_a_heartbeat_after_the_commit_index_went_with_entries(self, leader: StageNode) -> None:
+        acknowledge(leader, "n2")
+        leader.between = lambda: leader.consensus.propose(b"b")
+        leader.guard.tick()
+        assert appended(leader, "n2") == [(1, leader.consensus.commit_index)]
+        leader.between = leader.guard.heartbeats.announce_commit
         leader.guard.tick()
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
 
@@ -110,7 +119,7 @@ class TestALeader:
 
 
 class TestAFollower:
-    def test_apply_is_deferred_under_load_until_read(self, stage: Stage) -> None:
+    def test_apply_is_deferred_under_load_until_the_heartbeat(self, stage: Stage) -> None:
         node = stage.node("n1")
         node.hear("n2", appending(1, 1, 0, [1]))
         node.tick()
@@ -118,6 +127,8 @@ class TestAFollower:
         node.hear("n2", appending(1, 2, 1, [1], commit_index=2))
         assert (node.news, node.consensus.commit_index) == (0, 2)
         node.hear("n2", wire.Probe(1, 1))
+        assert node.news == 0
+        node.hear("n2", appending(1, 3, 1, commit_index=2))
         assert node.news == 1
 
     def test_commit_notice_triggers_tick(self, stage: Stage) -> None:

@@ -81,6 +81,19 @@ class TestTheReplicasRounds:
         assert await asyncio.gather(*later) == [Confirmation(4, 11)] * 3
         assert engine.requests == [Confirm(1), Confirm(2)]
 
+    async def test_shared_round_announces_the_commit_if_one_caller_asks(self, leading) -> None:
+        replica, engine = leading
+        calls = []
+        for round_asks in ([False], [False, True, False], [False]):
+            calls += [asyncio.create_task(replica.confirm(announce_commit=asks)) for asks in round_asks]
+            await asyncio.sleep(0)
+            if len(calls) > 1:
+                engine.hand_over(HandOff((), 9, None, [Confirmed(Confirmation(4, 9))]))
+                await asyncio.sleep(0)
+        engine.hand_over(HandOff((), 9, None, [Confirmed(Confirmation(4, 9))]))
+        await asyncio.gather(*calls)
+        assert engine.requests == [Confirm(1), Confirm(2, announce_commit=True), Confirm(3)]
+
     async def test_a_caller_that_gives_up_disturbs_no_other(self, leading: tuple[Replica, IdleEngine]) -> None:
         replica, engine = leading
         one, other = (asyncio.create_task(replica.confirm()) for _ in range(2))

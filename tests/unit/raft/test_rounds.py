@@ -33,7 +33,7 @@ class TestRounds:
     def test_round_flushes_commit_notices(self, bench: Bench) -> None:
         bench.step()
         assert not bench.transport.are_heartbeats_due
-        bench.step(Confirm(1))
+        bench.step(Confirm(1, announce_commit=True))
         assert bench.transport.are_heartbeats_due
 
     def test_i8_deposed_leader_confirms_nothing(self, bench: Bench) -> None:

@@ -92,9 +92,17 @@ def test_idle_leader_wakes_once_for_each_heartbeat(leader):
 def test_round_of_confirmation_takes_the_heartbeat_along(leader):
     leader.clock.now_ns += SETTINGS.heartbeat_ms // 2 * 1_000_000
     leader.node.link.sent.clear()
-    leader.engine.submit(Confirm(1))
+    leader.engine.submit(Confirm(1, announce_commit=True))
     leader.turn()
     assert {type(each) for each in leader.node.link.sent} == {wire.Probe, wire.AppendEntries}
     assert leader.sleep_ms == SETTINGS.tick_ms
     leader.hear(wire.Echo(TERM + 1, 1, space_low=False))
     assert leader.sleep_ms > SETTINGS.heartbeat_ms
+
+
+def test_read_on_the_leader_sends_no_heartbeat(leader):
+    leader.clock.now_ns += SETTINGS.heartbeat_ms // 2 * 1_000_000
+    leader.node.link.sent.clear()
+    leader.engine.submit(Confirm(1))
+    leader.turn()
+    assert {type(each) for each in leader.node.link.sent} == {wire.Probe}

@@ -92,7 +92,7 @@ class HandLog(ReplicatedLog):
                 asyncio.get_running_loop().call_soon(self.commit)
 
     @override
-    async def confirm(self) -> Confirmation:
+    async def confirm(self, *, announce_commit: bool = False) -> Confirmation:
         if self._status.role is not Role.LEADER:
             raise NotLeader(self._status.leader)
         future: asyncio.Future[Confirmation] = asyncio.get_running_loop().create_future()
