@@ -47,7 +47,6 @@ IDLE_S = 0.05
 SCHEMA = """
 CREATE TABLE leases (path text PRIMARY KEY, holder text NOT NULL, expires_at timestamptz NOT NULL);
 CREATE INDEX ON leases (expires_at);
-CREATE TABLE keeps (path text PRIMARY KEY);
 """
 INSERT = "INSERT INTO leases VALUES ($1, $2, now() + $3)"
 SELECT = (

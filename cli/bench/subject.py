@@ -266,8 +266,7 @@ def run_programs_with_input(
 def _spawn_python_process(
     python: str, program: str, arguments: Sequence[object], log: Path, *, piped: bool = False, fed: bool = False
 ) -> subprocess.Popen[bytes]:
-    # Measurements are comparable only with default settings.
-    variables = {name: value for name, value in os.environ.items() if not name.startswith("GARBAGETRUCK_")}
+    variables = {name: value for name, value in os.environ.items() if _is_inherited(name)}
     interpreter = children.python() if python == sys.executable else (python,)
     with log.open("ab") as output:
         return subprocess.Popen(  # noqa: S603  # our own program, with our own arguments
@@ -279,6 +278,11 @@ def _spawn_python_process(
             start_new_session=True,  # Ctrl-C must not reach the child, which has to outlive the benchmark's load
             env=variables | {"AWS_EC2_METADATA_DISABLED": "true"},
         )
+
+
+def _is_inherited(variable: str) -> bool:
+    """Return False for our own settings, since figures compare only at the defaults. One is there to be measured."""
+    return variable == "GARBAGETRUCK_PREFER_LEADER" or not variable.startswith("GARBAGETRUCK_")
 
 
 def _wait_until_ready(process: subprocess.Popen[bytes], log: Path) -> str:

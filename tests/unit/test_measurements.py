@@ -95,6 +95,7 @@ def test_table_of_blocks_has_ratios_and_says_which_rate_was_not_kept():
             dict.fromkeys(names, value) | {"target": target, "asked_per_s": rate, "version": "1", "rate_kept": kept}
             for target, value in (("self", 10), (rival, 20))
             for rate, kept in ((0, True), (20, True), (200, target != "self"))
+            if str(rate) in re.findall(r"\d+", command.arguments[2])
         ]
 
     table = page.table_part(TABLES["blocks"](Plan(small=True, rows_of=rows_of)))
@@ -260,6 +261,12 @@ def test_rounds_give_the_median_the_range_and_ratios_within_each():
 def test_figures_are_rounded():
     assert [*map(number, (0, 0.864, 3.31, 57.4, 844, 14_412))] == ["0", "0.86", "3.3", "57", "844", "14,400"]
     assert [*map(time, (0.7, 209.4, 999.7, 125_000))] == ["0.70 ms", "209 ms", "1.0 s", "125 s"]
+
+
+def test_readme_leads_with_blocks_and_names_the_versions_of_rivals():
+    rows = page.parts_of(summary.README.read_text(encoding="utf-8"))["summary"].partition("---|\n")[2].split("\n")[:-2]
+    assert "`temp_file` block" in rows[0]
+    assert all(re.search(r"\| (etcd|PostgreSQL) \d+\.[\d.]+: ", each) for each in rows)
 
 
 def test_readme_quotes_the_current_figures():

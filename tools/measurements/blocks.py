@@ -1,7 +1,7 @@
 """Declares the table `blocks`: the scenarios `block` and `upload`, beside PostgreSQL and beside the last release."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cli.bench.blocks.workload import RATES_PER_S
@@ -12,6 +12,8 @@ Line = tuple[str | Figure, ...]
 
 IDLE, SLOW, FAST = RATES_PER_S
 POSTGRES = "postgres-standbys"
+SPREAD_CALLERS = 12
+"""So many callers pick their nodes at random, so that about a third of them call the leader."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,45 +48,77 @@ class Comparison:
 
 
 def blocks(plan: Plan) -> Table:
-    rounds, duration_s = plan.size((2, 4), (1, 1))
+    rounds, slow_s, fast_s = plan.size((3, 10, 4), (1, 1, 1))
 
-    def take(scenario: str, usual_s: float, *rates: int) -> Comparison:
+    def take(scenario: str, rates: tuple[int, ...], duration_s: int, rounds_beside_release: int) -> Comparison:
+        usual_s = 12 + 2 * len(rates) * (duration_s + 6)
         constants = {"blocks.workload.RATES_PER_S": rates}
         postgres, release = (
             bench(scenario, usual_s, target=each, duration_s=duration_s, constants=constants)
             for each in ("postgres", RELEASE)
         )
-        return Comparison(plan.take(postgres), plan.take(release, rounds))
+        return Comparison(plan.take(postgres), plan.take(release, rounds_beside_release))
 
-    block, upload = take("block", 58, IDLE, SLOW, FAST), take("upload", 50, SLOW, FAST)
+    block = take("block", (IDLE, SLOW), slow_s, rounds)
+    upload = take("upload", (SLOW,), slow_s, rounds)
     idle = block.at(IDLE)
     return Table(
-        f"Each rate is measured for {duration_s} s. `block` and `upload` take 1 round in turns with PostgreSQL"
-        f" {idle.beside_postgres.where(target=POSTGRES).text('version')}, and {counted(rounds, 'round')} in turns with"
-        f" the release {idle.beside_release.where(target=RELEASE).text('version')} ({RELEASE_COMMIT}).",
+        f"The rival is PostgreSQL {idle.beside_postgres.where(target=POSTGRES).text('version')}, and the release is"
+        f" {idle.beside_release.where(target=RELEASE).text('version')} ({RELEASE_COMMIT}). Up to {SLOW} a second, a"
+        f" round lasts {slow_s} s, and there is 1 round in turns with PostgreSQL and {counted(rounds, 'round')} in turns"
+        f" with the release. At {FAST} a second, each has 1 round of {fast_s} s.",
         ("what", "GarbageTruck", "PostgreSQL with standbys", "against it", "the release", "against it"),
         [
             idle.line("idle servers, in percent of a core", Rounds.number, "server_cpu_percent"),
-            *_lines(block.at(SLOW), f"**{SLOW} blocks a second:** the rate reached"),
-            *_lines(block.at(FAST), f"**{FAST} blocks a second:** the rate reached", may_queue=True),
-            *_lines(upload.at(SLOW), f"**{SLOW} uploads a second:** the rate reached"),
-            *_lines(upload.at(FAST), f"**{FAST} uploads a second:** the rate reached", may_queue=True),
+            *_slow_lines(block.at(SLOW), "blocks"),
+            *_fast_lines(take("block", (FAST,), fast_s, 1), "blocks"),
+            *_slow_lines(upload, "uploads"),
+            *_fast_lines(take("upload", (FAST,), fast_s, 1), "uploads"),
         ],
     )
 
 
-def _lines(taken: Comparison, heading: str, *, may_queue: bool = False) -> list[Line]:
-    """At a rate that is not kept, the time since an operation was due would only show the length of the run."""
-    prefix, remark = ("unqueued_", ", without queueing") if may_queue else ("", "")
+def _slow_lines(taken: Comparison, operations: str) -> list[Line]:
     return [
-        taken.rate_line(heading),
-        taken.line("processor time for each", Rounds.time, "cpu_ms_each"),
+        taken.line(f"**{SLOW} {operations} a second:** processor time for each", Rounds.time, "cpu_ms_each"),
         taken.line("of that, the callers'", Rounds.time, "clients_cpu_ms_each"),
         taken.line("the leader's", Rounds.time, "leader_cpu_ms_each"),
         taken.line("both followers'", Rounds.time, "followers_cpu_ms_each"),
         taken.line("log entries for each", Rounds.number, "entries_each", has_postgres=False),
-        taken.line(f"a caller's p50{remark}", Rounds.time, f"{prefix}p50_ms"),
-        taken.line(f"a caller's p99{remark}", Rounds.time, f"{prefix}p99_ms"),
-        taken.line("the file is gone after its grace, p50", Rounds.time, "late_p50_ms"),
-        taken.line("the same, p99", Rounds.time, "late_p99_ms"),
+        taken.line("a caller's p50", Rounds.time, "p50_ms"),
+        taken.line("a caller's p99", Rounds.time, "p99_ms"),
+        taken.line("from the end of its grace until the file is gone, p99", Rounds.time, "late_p99_ms"),
     ]
+
+
+def _fast_lines(taken: Comparison, operations: str) -> list[Line]:
+    """At a rate that is not kept, the time since an operation was due would only show the length of the run."""
+    return [
+        taken.rate_line(f"**{FAST} {operations} a second:** the rate reached"),
+        taken.line("processor time for each", Rounds.time, "cpu_ms_each"),
+        taken.line("log entries for each", Rounds.number, "entries_each", has_postgres=False),
+        taken.line("a caller's p50, without queueing", Rounds.time, "unqueued_p50_ms"),
+    ]
+
+
+def spread(plan: Plan) -> Table:
+    """Declare the table `spread`: blocks with and without `GARBAGETRUCK_PREFER_LEADER=0`."""
+    rounds, duration_s = plan.size((3, 6), (1, 1))
+    constants = {"blocks.workload.RATES_PER_S": (SLOW,), "blocks.callers.CALLERS": SPREAD_CALLERS}
+    usual = bench("block", 25, duration_s=duration_s, constants=constants)
+    anywhere = replace(usual, name="block on any node", variables={"GARBAGETRUCK_PREFER_LEADER": "0"})
+    at_leader, at_any_node = plan.in_turns({"usual": usual, "anywhere": anywhere}, rounds).values()
+
+    def line(what: str, name: str) -> Line:
+        default, changed = at_leader.time(name), at_any_node.time(name)
+        return what, default, changed, (changed / default).ranged
+
+    return Table(
+        f"Here {SPREAD_CALLERS} callers run {SLOW} blocks a second, in {counted(rounds, 'round')} of {duration_s} s.",
+        ("what", "by default", "with `GARBAGETRUCK_PREFER_LEADER=0`", "against the default"),
+        [
+            line("the leader's processor time for each block", "leader_cpu_ms_each"),
+            line("that of all nodes and callers", "cpu_ms_each"),
+            line("a caller's p50", "p50_ms"),
+        ],
+    )

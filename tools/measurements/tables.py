@@ -13,7 +13,7 @@ from garbagetruck.chaos.workload.sessions import SESSIONS
 from garbagetruck.cli.bench import lifecycle, scenarios
 from garbagetruck.cli.bench.cleanups import RENEWALS_PER_S
 from garbagetruck.cli.bench.workers import ORPHANS_PER_HOST
-from tools.measurements.blocks import blocks
+from tools.measurements.blocks import blocks, spread
 from tools.measurements.commands import bench, chaos, disaster, long_test, script
 from tools.measurements.figures import Declaration, Figure, Plan, Rounds, Table
 
@@ -512,5 +512,19 @@ def _loss(plan: Plan) -> Line:
 
 TABLES: Mapping[str, Declaration] = {
     each.__name__: each
-    for each in (cleanups, azure, references, expiry, blocks, postgres, etcd, pythons, size, workers, loads, other)
+    for each in (
+        cleanups,
+        azure,
+        references,
+        expiry,
+        blocks,
+        spread,
+        postgres,
+        etcd,
+        pythons,
+        size,
+        workers,
+        loads,
+        other,
+    )
 }

@@ -9,7 +9,6 @@ operation it prints `[due_ns, began_ns, ended_ns, path]`, and after the schedule
 """
 
 import json
-import secrets
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -31,16 +30,14 @@ def run_block(truck: garbagetruck.SyncTruck) -> Path:
         return temporary.path
 
 
-def run_upload(truck: garbagetruck.SyncTruck, kept: Path) -> Path:
-    """Be the sender and then the receiver of docs/guides/uploads.md, without the thumbnail."""
+def run_upload(truck: garbagetruck.SyncTruck) -> Path:
+    """Be the sender of a file, and then the receiver of its ticket."""
     with truck.temp_file(suffix=".jpg") as sent:
         sent.path.write_bytes(CONTENT)
-        path = sent.path
         ticket = sent.hand_over("7d")
-    with truck.use(ticket) as received:
-        received.keep_as(kept / f"{secrets.token_hex(8)}.jpg")
-        received.end_ticket()
-    return path
+    with truck.take_over(ticket) as received:
+        received.path.read_bytes()
+        return received.path
 
 
 def follow_schedules(operation: Operation, version: str) -> None:
@@ -66,9 +63,9 @@ def _say(line: str) -> None:
     print(line, flush=True)  # noqa: T201
 
 
-def main(scenario: str, kept: str, endpoints: str) -> None:
+def main(scenario: str, endpoints: str) -> None:
     with garbagetruck.connect_sync(endpoints, namespace=NAMESPACE) as truck:
-        operation = partial(run_block, truck) if scenario == "block" else partial(run_upload, truck, Path(kept))
+        operation = partial(run_block if scenario == "block" else run_upload, truck)
         follow_schedules(operation, garbagetruck.__version__)
 
 

@@ -18,10 +18,9 @@ async def measure(subject: Subject, run: Run) -> list[Row]:
     async def count_entries() -> int:
         return max(node.applied_index for node in (await subject.status()).nodes)
 
-    system = System(lambda: tree_cpu_s([leader]), lambda: tree_cpu_s(followers), count_entries, cluster.files / "kept")
-    system.kept.mkdir()
+    system = System(lambda: tree_cpu_s([leader]), lambda: tree_cpu_s(followers), count_entries)
     term = (await subject.status()).term
-    arguments = [run.scenario, system.kept, cluster.endpoints]
+    arguments = [run.scenario, cluster.endpoints]
     log = cluster.files.with_name("callers.log")
     with start_callers(cluster.python, inspect.getsource(caller), arguments, log) as callers:
         rows = await measure_rates(run, system, callers)

@@ -22,10 +22,8 @@ async def measure(run: Run) -> list[Row]:
             leader_cpu_s=lambda: tree_cpu_s([rival.pid]) - tree_cpu_s(standbys),
             followers_cpu_s=lambda: tree_cpu_s(standbys),
             count_entries=None,
-            kept=rival.files / "kept",
         )
-        system.kept.mkdir()
-        arguments = [run.scenario, system.kept, rival.files, rival.dsn, rival.password_file]
+        arguments = [run.scenario, rival.files, rival.dsn, rival.password_file]
         with start_callers(sys.executable, CALLER, arguments, rival.folder / "callers.log") as callers:
             run.print_progress(f"measuring PostgreSQL {callers.version} with {len(standbys)} standbys")
             return await measure_rates(replace(run, target="postgres-standbys"), system, callers)

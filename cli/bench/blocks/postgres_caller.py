@@ -1,13 +1,11 @@
 """One calling process that protects its files with rows of PostgreSQL, as a program without GarbageTruck would.
 
-Each statement is a commit of its own. A block needs two. An upload needs five, where GarbageTruck has seven calls,
+Each statement is a commit of its own. A block needs two. An upload needs four, where GarbageTruck has seven calls,
 because one row stands for the ticket and for both leases. The work on files is the same as that of our client.
 """
 
 import asyncio
-import os
 import secrets
-import shutil
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -25,7 +23,6 @@ LEASE = timedelta(seconds=10) + GRACE
 TICKET = timedelta(days=7) + GRACE
 EXPIRE = "UPDATE leases SET expires_at = now() + $2 WHERE path = $1"
 USE = "UPDATE leases SET holder = 'receiver', expires_at = greatest(expires_at, now() + $2) WHERE path = $1"
-KEEP = "INSERT INTO keeps VALUES ($1)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,39 +52,20 @@ def run_block(table: Table) -> Path:
     return path
 
 
-def run_upload(table: Table, kept: Path) -> Path:
+def run_upload(table: Table) -> Path:
     path = table.create_file()
     table.change_row(EXPIRE, path.name, TICKET)
     table.change_row(USE, path.name, LEASE)
-    destination = kept / f"{secrets.token_hex(8)}.jpg"
-    table.change_row(KEEP, str(destination))
-    _copy_durably(path, destination)
+    path.read_bytes()
     table.change_row(EXPIRE, path.name, GRACE)
     return path
 
 
-def _copy_durably(source: Path, destination: Path) -> None:
-    """Copy as `keep_as` does: after a crash, the destination is whole or absent."""
-    draft = destination.with_suffix(".draft")
-    shutil.copyfile(source, draft)
-    _sync(draft)
-    draft.replace(destination)
-    _sync(destination.parent)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def main(scenario: str, kept: str, root: str, dsn: str, password_file: str) -> None:
+def main(scenario: str, root: str, dsn: str, password_file: str) -> None:
     loop = uvloop.new_event_loop()
     password = Path(password_file).read_text(encoding="ascii")
     # As for the reaper: a new table has no statistics, so the planner might choose a sequential scan.
     connecting = asyncpg.connect(dsn, password=password, server_settings={"enable_seqscan": "off"})
     table = Table(loop, loop.run_until_complete(connecting), Path(root))
-    operation = partial(run_block, table) if scenario == "block" else partial(run_upload, table, Path(kept))
+    operation = partial(run_block if scenario == "block" else run_upload, table)
     follow_schedules(operation, table.connection.get_settings().server_version.split()[0])

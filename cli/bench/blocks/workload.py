@@ -8,13 +8,12 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cli.bench.blocks.callers import Callers, Done, plan_times
 from garbagetruck.cli.bench.blocks.processor import tree_cpu_s
 from garbagetruck.cli.bench.lifecycle import GRACE_S, Watch
-from garbagetruck.cli.bench.load import WARM_UP_S, BenchError, Cost, Row, Run, Samples, fail_after
+from garbagetruck.cli.bench.load import WARM_UP_S, Cost, Row, Run, Samples, fail_after
 
 RATES_PER_S = (0, 20, 200)
 """The rates of all callers together. At 0 they have made no call yet."""
@@ -35,8 +34,6 @@ class System:
     followers_cpu_s: Callable[[], float]
     count_entries: Callable[[], Awaitable[int]] | None
     """Returns the length of the replicated log, if the system has one."""
-    kept: Path
-    """The folder for the permanent copies of uploads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,20 +77,11 @@ class Files:
 
 
 async def measure_rates(run: Run, system: System, callers: Callers) -> list[Row]:
-    """Return a row for each rate. Raises `BenchError` if a call fails, a file is left, or an upload is lost."""
-    rows = []
-    completed = 0
-    for rate_per_s in RATES_PER_S:
-        row, done = await _measure_rate(run, system, callers, rate_per_s)
-        rows.append(row)
-        completed += done
-    if run.scenario == "upload" and (kept := len(list(system.kept.iterdir()))) != completed:
-        raise BenchError(f"{completed} uploads were kept, but their folder has {kept} files")
-    return rows
+    """Return a row for each rate. Raises `BenchError` if a call fails, or a file is left."""
+    return [await _measure_rate(run, system, callers, rate_per_s) for rate_per_s in RATES_PER_S]
 
 
-async def _measure_rate(run: Run, system: System, callers: Callers, rate_per_s: int) -> tuple[Row, int]:
-    """Return the row, and the number of operations including those outside the window."""
+async def _measure_rate(run: Run, system: System, callers: Callers, rate_per_s: int) -> Row:
     run.print_progress(f"{run.target} at {rate_per_s} a second")
     window_s = run.operations / rate_per_s if run.operations and rate_per_s else run.duration_s
     began_ns = time.perf_counter_ns()
@@ -123,7 +111,7 @@ async def _measure_rate(run: Run, system: System, callers: Callers, rate_per_s: 
         run.print_progress(f"Warning: {run.target} reached only {row['rate_per_s']} of {rate_per_s} a second")
     if is_behind:
         run.print_progress(f"Warning: the cleanups of {run.target} fell behind at {rate_per_s} a second")
-    return row | {"rate_kept": not (is_slow or is_behind)}, len(files.done)
+    return row | {"rate_kept": not (is_slow or is_behind)}
 
 
 async def _read_counters(system: System, callers: Callers) -> Reading:

@@ -32,12 +32,11 @@ def measure(tmp_path, monkeypatch):
     monkeypatch.setattr(callers, "CALLERS", 1)
     for name, value in {"RATES_PER_S": [100], "WARM_UP_S": 0, "GRACE_S": 0}.items():
         monkeypatch.setattr(workload, name, value)
-    system = System(lambda: 0, lambda: 0, None, tmp_path / "kept")
-    system.kept.mkdir()
+    system = System(lambda: 0, lambda: 0, None)
 
-    async def run(statement, scenario="block"):
+    async def run(statement):
         with start_callers(sys.executable, CALLER, [tmp_path / "file", statement], tmp_path / "log") as started:
-            (row,) = await measure_rates(Run(scenario, "self", None, 0.5), system, started)
+            (row,) = await measure_rates(Run("block", "self", None, 0.5), system, started)
         return row
 
     return run
@@ -87,11 +86,6 @@ async def test_file_that_is_left_is_an_error(measure, monkeypatch, tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(BenchError, match="files to go"):
         await measure("pass")
-
-
-async def test_upload_without_its_copy_is_an_error(measure):
-    with pytest.raises(BenchError, match="their folder has 0 files"):
-        await measure("pass", "upload")
 
 
 async def test_failed_call_is_an_error_with_its_reason(measure):
