@@ -802,8 +802,7 @@ class Connection:
         finite: bool,
         at_follower: bool,
     ) -> AsyncGenerator[ResponseT, None]:
-        avoids_leader = at_follower and self._prefer_leader
-        follower = self._endpoints.pick_follower() if avoids_leader else None
+        follower = self._endpoints.pick_follower() if at_follower and self._prefer_leader else None
         endpoint = follower or self._endpoints.current
         call = select(endpoint.stubs)(request, metadata=self._credentials.metadata)
         messages = aiter(call)
@@ -822,7 +821,7 @@ class Connection:
                     self._endpoints.mark_failed(endpoint)
                     raise Unavailable(f"{endpoint.address} has not joined the cluster yet")
                 yield message
-                if avoids_leader and self._should_switch_node(endpoint, message, is_first=is_first):
+                if at_follower and self._should_switch_node(endpoint, message, is_first=is_first):
                     return
                 is_first = False
         except StopAsyncIteration:
@@ -844,12 +843,14 @@ class Connection:
     def _should_switch_node(self, endpoint: Endpoint, response: Any, *, is_first: bool) -> bool:
         """Record a response of a stream, and return True if the stream should be reopened on another node.
 
-        If the first response comes from the leader, the stream moves to a follower. If a later response shows that the
-        node has no leader, the stream moves too, because that node may be partitioned and receive no events.
+        If the first response comes from the leader, and calls prefer the leader, the stream moves to a follower. If a
+        later response shows that the node has no leader, the stream always moves, because that node may be partitioned
+        and receive no events.
         """
         self._record_response(endpoint, response)
         if is_first:
-            return self._endpoints.is_leader(endpoint) and self._endpoints.pick_follower() is not None
+            avoids_node = self._prefer_leader and self._endpoints.is_leader(endpoint)
+            return avoids_node and self._endpoints.pick_follower() is not None
         header: ResponseHeader = response.header
         if header.node_id and not header.leader_id:
             self._endpoints.mark_failed(endpoint)

@@ -179,3 +179,12 @@ async def test_watch_prefers_follower_over_leader(three, clock):
     async with truck_of(three, clock) as truck, aclosing(truck.watch()) as events, asyncio.timeout(20):
         assert [(await anext(events)).index for _ in range(4)] == [1, 2, 3, 4]
     assert [[each.from_index for each in node.requests("Watch")] for node in three] == [[0, 3], [2], []]
+
+
+async def test_watch_leaves_cut_off_node_also_without_preference_for_leader(three, clock):
+    cut_off = event_pb2.WatchResponse(header={"node_id": "n0"}, next_index=2)
+    three[0].answer("Watch", streaming(response(1, next_index=2), cut_off, then="wait"))
+    three[1].answer("Watch", streaming(response(2, next_index=3), then="wait"))
+    async with truck_of(three, clock, prefer_leader=False) as truck, aclosing(truck.watch()) as events:
+        async with asyncio.timeout(5):
+            assert [(await anext(events)).index for _ in range(2)] == [1, 2]
