@@ -11,7 +11,8 @@ Invariants (I1, I4, I8):
   no slot is free, so the limits can be exceeded briefly.
 - While clients are writing, a handler's backlog is cleaned in small steps, unless the backlog grows or a disk has less
   free space than its configured floor.
-- Cleanups that become due one after another start together, at most `ROUND_NS` late. Those of workers do not wait.
+- Cleanups that become due one after another start together, at most `ROUND_NS` late. Those of workers do not wait,
+  and neither do those that `erase` or `cleanup now` has ordered.
 - A resource has at most one attempt at a time.
 - The backlog is read only as far as attempts start, so a long backlog costs nothing extra.
 - A cleanup whose handler is unknown or disabled on this node is never claimed. An unknown handler is logged once
@@ -28,7 +29,7 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 import structlog
@@ -392,7 +393,7 @@ class CleanupExecutor:
         # A handler starts attempts only while it is below its normal concurrency limit, even if it may exceed that.
         # New attempts therefore start together in one batch, instead of staying scattered over small batches.
         delays_s = {
-            each: self._rounds.seconds_until_next(each, waiting[each])
+            each: self._seconds_until_round(leadership, each, waiting[each])
             for each in self._registry.names
             if each in waiting and self._has_slot_and_may_start(each)
         }
@@ -405,6 +406,21 @@ class CleanupExecutor:
                 self._rounds.record_round(handler)
             if not self._has_slot_and_may_start(handler):
                 self._rounds.record_work_left(handler)
+
+    def _seconds_until_round(self, leadership: _Leadership, handler: str, due: int) -> float:
+        """Return the time until the handler's next round. It is 0 if one of its `due` cleanups must not wait.
+
+        A caller waits for a cleanup that it has ordered. One that the gate has cleared has already waited for a round.
+        """
+        delay_s = self._rounds.seconds_until_next(handler, due)
+        if not delay_s:
+            return 0.0
+        gate = leadership.gate
+        for resource in chain.from_iterable(self._ledger.waiting(handler).values()):  # fewer than `ROUND_CLEANUPS`
+            is_ordered = resource.grace_ended or resource.erasure_id
+            if resource.key not in self._busy and (is_ordered or (gate is not None and gate.has_cleared(resource))):
+                return 0.0
+        return delay_s
 
     def _has_slot_and_may_start(self, handler: str) -> bool:
         return self._slots.has_slot(handler) and self._may_start_attempt(handler)

@@ -137,6 +137,9 @@ class Gate:
         self._drop_old_clearances()
         return {namespace: self._sift_queue(queue, places) for namespace, queue in waiting.items()}
 
+    def has_cleared(self, resource: Resource) -> bool:
+        return (resource.generation, resource.revision) in self._cleared
+
     def _sift_queue(self, queue: Iterator[Resource], places: Sequence[Place]) -> Iterator[Resource]:
         for resource in queue:
             if resource.key in self._busy:
@@ -146,7 +149,7 @@ class Gate:
                 yield resource
                 continue
             lane = self._get_lane(key)
-            is_cleared = (resource.generation, resource.revision) in self._cleared
+            is_cleared = self.has_cleared(resource)
             if is_cleared and lane.deciding < LANE_MAX:
                 yield resource
             elif not is_cleared and len(lane.asked) < LANE_MAX:

@@ -103,6 +103,15 @@ async def test_resource_that_goes_on_does_not_wait(kind):
     assert len(stage.ledger.claims) == 2
 
 
+@pytest.mark.parametrize("order", [{"grace_ended": True}, {"erasure_id": 9}])
+async def test_cleanup_that_somebody_ordered_does_not_wait(order):
+    stage = new_stage()
+    async with busy(stage):
+        stage.ledger.add(replace(due("ordered"), **order))
+        async with asyncio.timeout(5):
+            await stage.ledger.reports_reach(1)
+
+
 async def test_run_until_idle_does_not_wait():
     stage = new_stage()
     async with busy(stage) as executor:

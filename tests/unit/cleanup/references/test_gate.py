@@ -6,6 +6,7 @@ from collections import Counter
 import pytest
 
 from garbagetruck.base.units import DAY_MS
+from garbagetruck.cluster.cleanup import scheduling
 from garbagetruck.cluster.cleanup.references import gate
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep
 from garbagetruck.cluster.machine.model import Resource, ResourceState
@@ -45,6 +46,14 @@ async def test_i19_row_that_comes_after_the_first_question_holds_its_file(stage,
     assert late.exists()
     assert not isinstance(stage.find("late"), Resource)
     assert stage.references.list_places()[0].files_held == 1
+
+
+async def test_i4_cleared_file_does_not_wait_for_a_second_round(stage, photos, monkeypatch):
+    monkeypatch.setattr(scheduling, "PROMPT_ROUNDS_MAX", 1)
+    monkeypatch.setattr(scheduling, "ROUND_NS", 3_600 * 10**9)
+    files = [stage.orphan(photos / "asked-about"), stage.orphan(photos.parent / "uses-up-the-round")]
+    stage.ledger.advance(GRACE_MS)
+    await eventually(lambda: not any(each.exists() for each in files))
 
 
 async def test_cleanup_now_does_not_overrule_a_row(stage, rows, photos):
