@@ -48,7 +48,7 @@ class Comparison:
 
 
 def blocks(plan: Plan) -> Table:
-    rounds, slow_s, fast_s = plan.size((3, 10, 4), (1, 1, 1))
+    rounds, slow_s, fast_s = plan.size((5, 8, 5), (1, 1, 1))
 
     def take(scenario: str, rates: tuple[int, ...], duration_s: int, rounds_beside_release: int) -> Comparison:
         usual_s = 12 + 2 * len(rates) * (duration_s + 6)
@@ -96,6 +96,7 @@ def _fast_lines(taken: Comparison, operations: str) -> list[Line]:
     return [
         taken.rate_line(f"**{FAST} {operations} a second:** the rate reached"),
         taken.line("processor time for each", Rounds.time, "cpu_ms_each"),
+        taken.line("of that, the leader's", Rounds.time, "leader_cpu_ms_each"),
         taken.line("log entries for each", Rounds.number, "entries_each", has_postgres=False),
         taken.line("a caller's p50, without queueing", Rounds.time, "unqueued_p50_ms"),
     ]
@@ -103,7 +104,7 @@ def _fast_lines(taken: Comparison, operations: str) -> list[Line]:
 
 def spread(plan: Plan) -> Table:
     """Declare the table `spread`: blocks with and without `GARBAGETRUCK_PREFER_LEADER=0`."""
-    rounds, duration_s = plan.size((3, 6), (1, 1))
+    rounds, duration_s = plan.size((5, 6), (1, 1))
     constants = {"blocks.workload.RATES_PER_S": (SLOW,), "blocks.callers.CALLERS": SPREAD_CALLERS}
     usual = bench("block", 25, duration_s=duration_s, constants=constants)
     anywhere = replace(usual, name="block on any node", variables={"GARBAGETRUCK_PREFER_LEADER": "0"})
