@@ -103,8 +103,6 @@ REFRESH_EVERY_S = 0.1
 
 A background task does this, because `canonical_target` needs the resolved paths but must not perform I/O.
 """
-PLAIN_REFRESH_EVERY_S = 1.0
-"""How often that is done for a usable root whose path has no link to swap. Each cleanup checks its root anyway."""
 REFRESHES_PER_S_MAX = 40
 """The maximum number of root checks per second, summed over all roots of a handler.
 
@@ -643,14 +641,11 @@ class FileHandler(BatchHandler):
         Errors with the lock file are ignored here, because the next cleanup reports them.
         """
         prepared: RootState | None = None
-        period_s = REFRESH_EVERY_S
         while True:
-            await sleep_in_step(max(period_s, len(self._roots) / REFRESHES_PER_S_MAX))
+            await sleep_in_step(max(REFRESH_EVERY_S, len(self._roots) / REFRESHES_PER_S_MAX))
             try:
                 await self._refresh_root(name)
                 state = self._states[name]
-                is_plain = state.root.configured == state.root.real and not state.problem
-                period_s = PLAIN_REFRESH_EVERY_S if is_plain else REFRESH_EVERY_S
                 if state is not prepared and state.identity and self._markers.cluster_id:
                     fence = Fence(state.root.real, self._markers.cluster_id, self._markers.owners)
                     with contextlib.suppress(OSError, FenceBusyError):
