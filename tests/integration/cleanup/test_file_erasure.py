@@ -462,11 +462,13 @@ async def test_a_large_copy_goes_over_several_attempts(root, leader, monkeypatch
     await throw(leader, root, "a/b", *map(str, range(20)))
     await throw(leader, root, "a", *(f"b/{number}" for number in range(20)))
     verdicts = []
-    while Verdict.DONE not in verdicts:
+    while not verdicts or verdicts[-1] is Verdict.GOES_ON:
+        assert len(verdicts) < 5
         before = len(contents(root))
         result = await erase(leader, "a/b", remaining_s=lambda n=before: 30 if len(contents(root)) > n - 15 else 1)
         verdicts.append(result.verdict)
-    assert verdicts == [Verdict.GOES_ON, Verdict.GOES_ON, Verdict.DONE]
+    assert verdicts[:2] == [Verdict.GOES_ON, Verdict.GOES_ON]
+    assert verdicts[-1] in (Verdict.DONE, Verdict.ALREADY_GONE)  # an attempt's time may end with the last file
     assert contents(root) == []
 
 
