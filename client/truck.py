@@ -531,7 +531,7 @@ def connect(
     *,
     namespace: str = "",
     timeout: Duration = TIMEOUT_S_DEFAULT,
-    prefer_leader: bool | None = None,
+    prefer_leader: bool = True,
     world: World | None = None,
     token: Token | None = None,
     tls: Tls | bool | None = None,
@@ -549,8 +549,8 @@ def connect(
             or else "default".
         timeout: The default time limit of a call, including its retries, in seconds or as a string such as "30s".
         prefer_leader: Whether to send calls straight to the leader, so that no node has to forward them, and watches to
-            a follower. Turn it off to spread many programs over all nodes. The default is GARBAGETRUCK_PREFER_LEADER,
-            or else on.
+            a follower. Turn it off to spread many programs over all nodes. GARBAGETRUCK_PREFER_LEADER=0 turns it
+            off, too.
         world: A replacement for the client's clock and randomness, for simulations.
         token: The access token as a `str`, or its file as a `Path`. The default is GARBAGETRUCK_TOKEN_FILE, or else
             GARBAGETRUCK_TOKEN. Pass "" to send no token. Until the file holds a usable token, calls are sent without
@@ -583,8 +583,7 @@ def connect(
     addresses = parse_endpoints(endpoints)
     timeout_s = to_seconds(timeout, "timeout")
     fail_fast = resolve_fail_fast_setting(fail_fast)
-    if prefer_leader is None:
-        prefer_leader = read_flag("GARBAGETRUCK_PREFER_LEADER", default=True)
+    prefer_leader = prefer_leader and read_flag("GARBAGETRUCK_PREFER_LEADER", default=True)
     world = world or real_world()
     if world.own_thread:
         outage = get_shared_outage_tracker((addresses, credentials.sources), timeout_s, fail_fast=fail_fast)

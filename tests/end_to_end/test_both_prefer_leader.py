@@ -3,7 +3,7 @@
 import pytest
 
 from tests.end_to_end.client_drivers import Failed
-from tests.end_to_end.test_client_members import granting, serve
+from tests.end_to_end.scripted_members import granting, serve
 from tests.unit.client.fake_cluster import nodes
 
 CLIENTS_MAX = 100

@@ -12,13 +12,13 @@ import pytest
 import garbagetruck
 from garbagetruck.client import shared
 from garbagetruck.cluster.access.issuing import make_api, make_authority, write
-from garbagetruck.v1 import cluster_pb2, lease_pb2
+from garbagetruck.v1 import lease_pb2
 from tests.end_to_end.client_drivers import Failed
+from tests.end_to_end.scripted_members import LEASE, granting, serve
 from tests.support.waiting import eventually
 from tests.unit.client.dispatcher import Dispatcher
 from tests.unit.client.fake_cluster import Node, _Scripted, hang, lease, nodes, refusal, unavailable
 
-LEASE = {"ttlMs": 3_600_000, "holder": "tester"}
 NO_LEADER = unavailable("NO_LEADER")
 
 
@@ -26,20 +26,6 @@ NO_LEADER = unavailable("NO_LEADER")
 async def three():
     async with nodes(3) as running:
         yield running
-
-
-def serve(node, members, **header):
-    """Let the node list these members, and grant a lease whose id is its own address. The last member leads."""
-    header = {"cluster_id": "ours", "incarnation": 1, "node_id": node.address, **header}
-    header["leader_id"] = members[-1].address
-    listed = [{"id": each.address, "api": each.address, "role": "MEMBER_ROLE_VOTER"} for each in members]
-    node.answer("ListMembers", cluster_pb2.ListMembersResponse(header=header, members=listed))
-    node.answer("Acquire", lease_pb2.AcquireResponse(header=header, lease=lease(id=node.address)))
-
-
-async def granting(driver):
-    """The address of the node that grants the next lease."""
-    return (await driver("acquire", "a", **LEASE))["id"]
 
 
 async def asked_again(node, times=1):
