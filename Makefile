@@ -51,7 +51,7 @@ up: $(RUNTIME) ## a three-node cluster in the foreground; Ctrl-C stops it
 bench: $(VENV)/.bench-installed ## the benchmark suite
 	$(BIN)/garbagetruck bench $(BENCH)
 
-# Takes up to an hour, and goes on where it was interrupted. MEASUREMENTS="cleanups etcd" takes only these tables,
+# Takes an hour or more, and goes on where it was interrupted. MEASUREMENTS="cleanups etcd" takes only these tables,
 # and MEASUREMENTS=--help says more. The other Pythons are installed only for their own table, and so is the release.
 PYTHONS_IF_MEASURED = $(if $(filter pythons,$(or $(filter-out -%,$(MEASUREMENTS)),pythons)),$(PYTHONS))
 RELEASE_IF_MEASURED = $(if $(filter blocks,$(or $(filter-out -%,$(MEASUREMENTS)),blocks)),$(RELEASE))
