@@ -57,6 +57,11 @@ class Heartbeats:
         self._held.pop(peer_id, None)
         self._after_entries.pop(peer_id, None)
 
+    def clear(self) -> None:
+        """Forget the heartbeats for all peers."""
+        self._held.clear()
+        self._after_entries.clear()
+
     def announce_commit(self) -> None:
         """Make the next `take_due` return a heartbeat for every follower that may have committed entries to apply.
 

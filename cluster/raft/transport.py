@@ -264,6 +264,8 @@ class GuardedTransport(StockTransport):
     def tick(self) -> None:
         """Check the timeouts, start an election if one is due, and run one tick of pysyncobj."""
         consensus = self._consensus
+        if consensus.role is not Role.LEADER:
+            self.heartbeats.clear()  # this node may already have sent messages in a later term than theirs
         self.connections.check_timeouts()
         self.snapshots.on_tick()
         for peer_id in sorted(self._paused):
@@ -283,7 +285,7 @@ class GuardedTransport(StockTransport):
 
     def _send_due_heartbeats(self) -> None:
         if self._consensus.role is not Role.LEADER:
-            self.heartbeats.mark_due()  # a deposed leader still tells the followers what it has committed
+            self.heartbeats.mark_due()  # a leader that steps down still tells the followers what it has committed
         for peer_id, heartbeat in self.heartbeats.take_due(self._consensus.commit_index).items():
             self._send_entries(peer_id, heartbeat)
 

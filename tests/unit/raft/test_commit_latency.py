@@ -111,11 +111,17 @@ class TestALeader:
         leader.guard.tick()
         assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
 
-    def test_deposed_leader_flushes_commit_notice(self, leader: StageNode) -> None:
+    def test_leader_that_steps_down_flushes_commit_notice(self, leader: StageNode) -> None:
+        commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
+        leader.between = lambda: leader.consensus.advance_term(leader.consensus.term + 1)
+        leader.guard.tick()
+        assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
+
+    def test_deposed_leader_sends_no_heartbeat_of_its_old_term(self, leader: StageNode) -> None:
         commit_quickly(leader, 3 * PROMPT_COMMITS_MAX)
         leader.hear("n3", wire.TermNotice(leader.consensus.term + 1))
         leader.guard.tick()
-        assert appended(leader, "n2") == [(0, leader.consensus.commit_index)]
+        assert appended(leader, "n2") == []
 
 
 class TestAFollower:
