@@ -39,7 +39,7 @@ from garbagetruck.v1 import cluster_pb2
 CLUSTER_ID = "chaos"
 LEVEL_VARIABLE = "GARBAGETRUCK_NODE_FEATURE_LEVEL"
 READY_TIMEOUT_S = 90.0
-UPGRADING = ("can do more", "keeps are not remembered")
+UPGRADING = ("can do more", "keeps are not remembered", "node.feature_level is too low")
 """Substrings of the harmless warnings that a cluster shows before or just after it enables newer features."""
 STATUS_TIMEOUT_S = 2.0
 STOP_TIMEOUT_S = 60.0
