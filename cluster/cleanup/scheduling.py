@@ -364,7 +364,7 @@ class Rounds:
         self._unfinished: set[str] = set()
 
     def seconds_until_next(self, handler: str, due: int) -> float:
-        """Return the time until the next round of a handler that has `due` cleanups waiting. It is 0 for now."""
+        """Return the time until the next round of a handler with `due` cleanups waiting, or 0 if it may begin now."""
         if due >= ROUND_CLEANUPS or handler in self._unfinished:
             return 0.0
         return self._buckets[handler].ns_until_token(self._monotonic_ns()) / NS_PER_S

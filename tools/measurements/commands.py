@@ -93,12 +93,18 @@ def bench(
     flags += [] if duration_s is None else ["--duration", f"{round(1_000 * duration_s)}ms"]
     tuned = [f"{name}={json.dumps(value)}" for name, value in (constants or {}).items()]
     rival = "release" if target == RELEASE else target
+    name = scenario if target == "self" else f"{scenario} beside {rival}"
+    if rival in {"etcd", "postgres", "release"}:
+        needs += (rival,)
+    if series:
+        name += f" on Python {series}"
+        needs += (series,)
     return Command(
-        scenario + ("" if target == "self" else f" beside {rival}") + (f" on Python {series}" if series else ""),
+        name,
         (*(("-m", "tools.measurements.tuned_bench", *tuned) if tuned else GARBAGETRUCK), "bench", *flags),
         read_bench,
         usual_s,
-        needs=(*needs, *([rival] if rival in {"etcd", "postgres", "release"} else []), *([series] if series else [])),
+        needs=needs,
         python=other_python(series) if series else sys.executable,
     )
 
