@@ -78,6 +78,7 @@ MOVED = {
     "client.strays": "client.session.leaked_leases",
     "client.targets": "client.calls.targets",
     "client.tasks": "client.worker.tasks",
+    "client.temporary.scratch": "client.temporary.fallback_things",
     "client.translate": "client.records.translate",
     "client.under_test": "client.observer",
     "cluster.api.absences": "cluster.api.missing_handlers",

@@ -39,7 +39,8 @@ from garbagetruck.cli.processes.wrapped_command import (
 )
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
-from garbagetruck.client.temporary import blocks, places, scratch
+from garbagetruck.client.temporary import blocks, places
+from garbagetruck.client.temporary import fallback_things as scratch
 
 USER_POLL_S_MIN = 0.2
 USER_POLL_S_MAX = 60.0

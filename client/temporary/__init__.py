@@ -8,7 +8,7 @@ location, given as a root and a path within that root.
 - `leasing` makes the requests to the cluster, and `places` examines and creates local files and folders.
 - `calls` records the methods that the program calls on a block.
 - `keep_as` has the steps of that method, and `results` has its file operations.
-- `scratch` manages the things of blocks with `fallback=True`, and `buffers` flushes open files for `hand_over`.
+- `fallback_things` has the things of blocks with `fallback=True`, and `buffers` flushes open files for `hand_over`.
 
 tests/end_to_end/table/model.py is the specification of both the Python and the Node.js client.
 """

@@ -3,7 +3,7 @@
 A *block* is one such `with` statement, and its *thing* is the file, folder, object or prefix that it protects.
 
 - A new thing is leased before it is created, and is created only where the cluster can delete it. The exception is a
-  block with `fallback=True` that gets no response from the cluster (see `scratch`).
+  block with `fallback=True` that gets no response from the cluster (see `fallback_things`).
 - A leased local thing is also locked where possible, so that no fault of the client or the cluster deletes it during
   its block (I18).
 - `keep` releases the block's own lease. A second lease would register the cleanup again after a restore (I14).
@@ -59,12 +59,13 @@ from garbagetruck.client.records import Cleanup, Duration, LeaseRequest
 from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
-from garbagetruck.client.temporary import buffers, places, results, scratch
+from garbagetruck.client.temporary import buffers, places, results
+from garbagetruck.client.temporary import fallback_things as scratch
 from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_running_loop, run_without_loop
+from garbagetruck.client.temporary.fallback_things import Scratch
 from garbagetruck.client.temporary.keep_as import KeepAs
 from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
 from garbagetruck.client.temporary.places import Location
-from garbagetruck.client.temporary.scratch import Scratch
 from garbagetruck.v1.temporary_pb2 import Place
 
 T = TypeVar("T")
