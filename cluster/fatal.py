@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 from zlib import crc32
 
 from garbagetruck.cluster.config.settings import SkippedEntry
-from garbagetruck.cluster.machine.codec import FormatTooNew
+from garbagetruck.cluster.machine.records.codec import FormatTooNew
 
 
 class EntryTooNew(Exception):

@@ -18,9 +18,9 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec, MemberRecord
-from garbagetruck.cluster.machine.operations import ClientOperation, RecordPlace
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records import CleanupSpec, MemberRecord
+from garbagetruck.cluster.machine.records.operations import ClientOperation, RecordPlace
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import history_pb2
 

@@ -41,13 +41,14 @@ from garbagetruck.base.waits import (
     Wait,
     format_keep_all_pipeline,
 )
-from garbagetruck.cluster.machine import reused_roots, sentences, stopgaps
-from garbagetruck.cluster.machine.brake_scopes import FLEET
-from garbagetruck.cluster.machine.erasure_tables import Erasure
-from garbagetruck.cluster.machine.keeps import KEEPS_MIB_DEFAULT
+from garbagetruck.cluster.machine.delays import reused_roots
+from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
+from garbagetruck.cluster.machine.holders.overdue import Silence, group_by_host
+from garbagetruck.cluster.machine.keeping.keeps import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.membership import digests_by_node
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.reads.queries import NamespaceUsage, Queries
+from garbagetruck.cluster.machine.records import (
     KEEP_REFUSED_HOLD,
     LONG_MS,
     REFUSED_HOLD,
@@ -57,9 +58,10 @@ from garbagetruck.cluster.machine.model import (
     Namespace,
     ResourceState,
     Tombstone,
+    sentences,
 )
-from garbagetruck.cluster.machine.overdue import Silence, group_by_host
-from garbagetruck.cluster.machine.queries import NamespaceUsage, Queries
+from garbagetruck.cluster.machine.references import stopgaps
+from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 
 SilentT = TypeVar("SilentT", Silence, IdleLoss)

@@ -10,7 +10,7 @@ from enum import Enum
 from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.space import Space
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.cluster.machine.records import StoreRecord
 
 REACH = "reach"
 """The action in `NodeStatus.failures` that means "could not reach a peer". Either end of the link may be at fault."""

@@ -24,7 +24,7 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, StoreRecord
+from garbagetruck.cluster.machine.records import ANY_HANDLER, HandlerStores, StoreRecord
 
 Stores = tuple[StoreRecord, ...]
 Records = Mapping[str, HandlerStores]

@@ -31,8 +31,8 @@ from garbagetruck.cluster.handlers.settings import (
     HandlerSettingsError,
     read_options,
 )
-from garbagetruck.cluster.machine.indexes import parent_paths
-from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
+from garbagetruck.cluster.machine.records import WORKER_SCHEME, worker_prefix
+from garbagetruck.cluster.machine.state.indexes import parent_paths
 from garbagetruck.testing.messages import FUNCTION, Call
 from garbagetruck.v1 import worker_pb2
 

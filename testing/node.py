@@ -23,8 +23,8 @@ from garbagetruck.cluster.config.loading import list_settings, load_settings, re
 from garbagetruck.cluster.config.settings import NodeSettings
 from garbagetruck.cluster.gateway import WorkerCalls
 from garbagetruck.cluster.handlers.file import Markers
-from garbagetruck.cluster.machine.model import INCARNATION_MAX, FleetSettings
-from garbagetruck.cluster.machine.operations import SetFleetBrake
+from garbagetruck.cluster.machine.records import INCARNATION_MAX, FleetSettings
+from garbagetruck.cluster.machine.records.operations import SetFleetBrake
 from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.node.compose import Tuning, build_api_server

@@ -23,7 +23,7 @@ from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles
 from garbagetruck.cluster.cleanup.references.watch import call_database
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.references import Entry, RowsUnknownError
-from garbagetruck.cluster.machine.operations import EndPlace
+from garbagetruck.cluster.machine.records.operations import EndPlace
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.testing.handlers import Recorder

@@ -16,9 +16,9 @@ from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.cleanup.references.questions import is_wait_for_place
-from garbagetruck.cluster.machine import transitions
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import EventType, Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.records import EventType, Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.state import transitions
 from garbagetruck.cluster.node.compose import NodeParts
 from garbagetruck.cluster.replication.clock import ClusterClock
 from garbagetruck.testing.messages import Attempt, ClusterError

@@ -4,7 +4,8 @@ import os
 
 import pytest
 
-from garbagetruck.cluster.machine import brakes, kinds
+from garbagetruck.cluster.machine.holders.brakes import brakes
+from garbagetruck.cluster.machine.state import kinds
 
 
 async def _nothing(*_):
@@ -27,27 +28,27 @@ def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.record_lease_e
 
 MUTANTS = {
     "nothing-is-in-doubt": (
-        "cluster.machine.doubts.is_in_doubt",
+        "cluster.machine.delays.doubts.is_in_doubt",
         lambda *_: False,
         "unit/machine/test_doubts.py::test_i14_no_end_of_a_lease_ends_the_doubt",
     ),
     "an-older-lease-asks-its-resource-too-late": (
-        "cluster.machine.brakes.record_lease_expiry",
+        "cluster.machine.holders.brakes.brakes.record_lease_expiry",
         _reading_the_kind_late,
         "released/test_random_upgrades.py",
     ),
     "a-released-level-gets-a-new-rule": (
-        "cluster.machine.comebacks.record_lost_lease",
+        "cluster.machine.holders.comebacks.record_lost_lease",
         lambda *_, **__: None,
         "released/test_random_upgrades.py::test_i1_i3_i4_i9_hold_across_an_upgrade[4-f422cee9]",
     ),
     "a-silent-holder-passes-for-exited": (
-        "cluster.machine.departures.is_stream_closed",
+        "cluster.machine.holders.brakes.departures.is_stream_closed",
         lambda *_: True,
         "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
     "a-scale-in-forgets-an-early-loss": (
-        "cluster.machine.model.Resource.lost_a_renewed_lease",
+        "cluster.machine.records.model.Resource.lost_a_renewed_lease",
         False,
         "unit/machine/test_scale_ins.py::test_i1_lease_that_expired_long_before_the_brake_is_held[session]",
     ),
@@ -67,22 +68,22 @@ MUTANTS = {
         "integration/cleanup/test_file_uses.py::test_i18_change_anywhere_within_is_a_use",
     ),
     "a-death-asks-for-no-quiet": (
-        "cluster.machine.witnesses.record_holder_death",
+        "cluster.machine.delays.witnesses.record_holder_death",
         lambda *_: None,
         "unit/machine/test_witnesses.py::test_i18_thing_of_a_dead_holder_must_be_quiet",
     ),
     "replacements-keep-the-brake-off": (
-        "cluster.machine.departures.count_newcomers",
+        "cluster.machine.holders.brakes.departures.count_newcomers",
         lambda *_: 0,
         "unit/machine/test_departures.py::test_i1_replaced_pods_that_are_cut_off_lose_nothing",
     ),
     "an-earlier-life-outlasts-a-restore": (
-        "cluster.machine.leases._forget_superseded_resources",
+        "cluster.machine.leasing.leases._forget_superseded_resources",
         lambda *_: None,
         "integration/test_guarantees.py::test_i9_return_forgets_all_earlier_owners",
     ),
     "a-restored-step-runs-unasked": (
-        "cluster.machine.cleanups._recheck_first_step_if_restored",
+        "cluster.machine.cleaning.cleanups._recheck_first_step_if_restored",
         lambda _state, resource: resource,
         "integration/cleanup/test_restored_cleanups.py",
     ),
@@ -107,12 +108,12 @@ MUTANTS = {
         "integration/cleanup/test_s3_answers.py::test_i8_failed_delete_is_not_resent[hang_up]",
     ),
     "a-holder-that-renews-has-no-timers": (
-        "cluster.machine.kinds.is_unrenewed",
+        "cluster.machine.state.kinds.is_unrenewed",
         lambda state, lease: lease.holder not in state.renewers.get(lease.namespace, ()),
         "unit/machine/test_kinds.py::test_i4_timers_of_renewing_holders_engage_no_brake",
     ),
     "a-ticket-admits-nobody": (
-        "cluster.machine.comebacks.ticket_admits",
+        "cluster.machine.holders.comebacks.ticket_admits",
         lambda *_: False,
         "unit/machine/test_kinds.py::test_i12_ticket_admits_one_lease_at_a_time",
     ),

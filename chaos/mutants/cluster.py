@@ -15,13 +15,16 @@ from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.cluster.backup.archiving.service import StorageService
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.errors import NotLeader
-from garbagetruck.cluster.machine import brakes, cleanups, leases, lockouts, requests, resources, transitions
-from garbagetruck.cluster.machine.indexes import TargetIndex, TimerKind, Timers
+from garbagetruck.cluster.machine.cleaning import cleanups
+from garbagetruck.cluster.machine.holders import lockouts
+from garbagetruck.cluster.machine.holders.brakes import brakes
+from garbagetruck.cluster.machine.leasing import leases, requests, resources
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CLAIMED, RequestKey
-from garbagetruck.cluster.machine.operations import EnterEpoch
-from garbagetruck.cluster.machine.outcomes import LeaseView
-from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.records import CLAIMED, RequestKey
+from garbagetruck.cluster.machine.records.operations import EnterEpoch
+from garbagetruck.cluster.machine.records.outcomes import LeaseView
+from garbagetruck.cluster.machine.state import State, transitions
+from garbagetruck.cluster.machine.state.indexes import TargetIndex, TimerKind, Timers
 from garbagetruck.cluster.replication import commit_queue
 from garbagetruck.cluster.replication.clock import PPM, ClusterClock
 from garbagetruck.cluster.replication.commit_queue import CommitQueue

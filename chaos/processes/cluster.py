@@ -33,7 +33,7 @@ from garbagetruck.client.connection.endpoints import CHANNEL_OPTIONS, Stubs
 from garbagetruck.cluster.local import layout
 from garbagetruck.cluster.local.ports import free_base_port
 from garbagetruck.cluster.local.supervisor import build_node_environment, start_process_with_log_file
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.v1 import cluster_pb2
 
 CLUSTER_ID = "chaos"

@@ -6,7 +6,7 @@ from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import DATA_DIR
 from garbagetruck.cluster.config.tables import MemberSettings
 from garbagetruck.cluster.config.values import Address
-from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.machine.records import MemberRecord
 from garbagetruck.cluster.members.address_book import AddressBook, SavedAddresses
 
 LOOPBACK = "127.0.0.1"

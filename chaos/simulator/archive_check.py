@@ -17,9 +17,9 @@ from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
 from garbagetruck.cluster.backup.recovery.restore import stream_restored_snapshot
 from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource, make_restore_plan, read_stored_source
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import INCARNATION_MAX, Succession
-from garbagetruck.cluster.machine.queries import Queries
+from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.records import INCARNATION_MAX, Succession
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.replication.machine_snapshots import reassemble_chunks
 from garbagetruck.storage.memory import MemoryStorage

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 
 from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.cluster.backup.archiving.recorder import PUT_BACK
-from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.records.endings import Ending
 from garbagetruck.storage.history import Extent, HistoryRow, Search
 from garbagetruck.storage.protocol import HistoryStorage
 

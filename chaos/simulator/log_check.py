@@ -12,11 +12,11 @@ from garbagetruck.chaos.simulator.programs.stores import key_of_target
 from garbagetruck.chaos.simulator.programs.worker_oracle import WorkerOracle
 from garbagetruck.chaos.simulator.raft.host import Cluster
 from garbagetruck.cluster.backup.archiving.archiver import PUT_BACK
-from garbagetruck.cluster.machine.codec import decode_batch
-from garbagetruck.cluster.machine.endings import End
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, Event, EventType, Resource, ResourceState
-from garbagetruck.cluster.machine.operations import AcquireLease, EnterEpoch, Operation
+from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS, Event, EventType, Resource, ResourceState
+from garbagetruck.cluster.machine.records.codec import decode_batch
+from garbagetruck.cluster.machine.records.endings import End
+from garbagetruck.cluster.machine.records.operations import AcquireLease, EnterEpoch, Operation
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.storage.memory import MemoryStorage
 

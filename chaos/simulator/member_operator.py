@@ -11,8 +11,8 @@ from garbagetruck.chaos.simulator.raft.host import Host
 from garbagetruck.chaos.simulator.raft.node import RaftNode
 from garbagetruck.chaos.simulator.raft.operator import MemberChange, Operator
 from garbagetruck.cluster.errors import OperatingError
-from garbagetruck.cluster.machine.model import MemberRole
-from garbagetruck.cluster.machine.operations import AddMember, ClientOperation, RemoveMember
+from garbagetruck.cluster.machine.records import MemberRole
+from garbagetruck.cluster.machine.records.operations import AddMember, ClientOperation, RemoveMember
 from garbagetruck.cluster.raft.log import Role
 
 ACTOR = "operator"

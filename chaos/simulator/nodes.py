@@ -22,8 +22,8 @@ from garbagetruck.chaos.simulator.world import Process
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import Operation, SetBounds
+from garbagetruck.cluster.machine.records import Bounds
+from garbagetruck.cluster.machine.records.operations import Operation, SetBounds
 from garbagetruck.cluster.members.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.node.running import Node
 from garbagetruck.cluster.node.world import Clocks, Memory, Threads, World

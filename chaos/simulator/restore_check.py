@@ -7,13 +7,12 @@ resumed cleanups and the longest TTL has passed once more. Every keep must still
 
 from collections.abc import Callable, Iterator
 
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, required_batch_format
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import LeaseState, MemberRecord, Succession
-from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation, ResumeCleanups
-from garbagetruck.cluster.machine.outcomes import LeaseView
-from garbagetruck.cluster.machine.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.records import LeaseState, MemberRecord, Succession, codec
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_batch_format
+from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation, ResumeCleanups
+from garbagetruck.cluster.machine.records.outcomes import LeaseView
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.state import State
 

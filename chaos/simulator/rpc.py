@@ -14,7 +14,7 @@ from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.client import errors
 from garbagetruck.client.connection.failures import error_from_rpc, error_from_status, may_have_been_applied
 from garbagetruck.cluster.api.lease import derive_item_request_id
-from garbagetruck.cluster.machine.model import REFUSED_HOLD
+from garbagetruck.cluster.machine.records import REFUSED_HOLD
 from garbagetruck.v1 import lease_pb2, resource_pb2, session_pb2, temporary_pb2
 
 ENDED = (errors.LeaseEnded, errors.LeaseNotFound, errors.SessionEnded, errors.SessionNotFound)

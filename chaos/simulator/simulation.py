@@ -57,7 +57,7 @@ from garbagetruck.chaos.simulator.store import ObjectStore, Outage
 from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import AccessSection
-from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.machine.records import Bounds
 from garbagetruck.cluster.raft.pysyncobj import use_simulated_time
 from garbagetruck.storage.memory import MemoryStorage, Vault
 

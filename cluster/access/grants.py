@@ -23,8 +23,8 @@ from typing import Any, NamedTuple
 
 from garbagetruck.base.object_stores import URL_CHOICES, URL_PATTERN
 from garbagetruck.base.reading import TOML_BYTES_MAX, TextError, check_size, decode, parse_toml, read_bytes
-from garbagetruck.cluster.machine.model import worker_prefix
-from garbagetruck.cluster.machine.validation import NAMESPACE_FORM
+from garbagetruck.cluster.machine.records import worker_prefix
+from garbagetruck.cluster.machine.records.validation import NAMESPACE_FORM
 
 READ = "read"
 LEASE = "lease"

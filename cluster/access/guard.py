@@ -51,8 +51,8 @@ from garbagetruck.cluster.access.grants import (
 )
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.access.spellings import Spellings
-from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING
-from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.cluster.machine.holders.lockouts import AUTHORITY_MISSING
+from garbagetruck.cluster.machine.records import StoreRecord
 
 REFRESH_INTERVAL_S = 1.0
 LOG_INTERVAL_MS = 60_000

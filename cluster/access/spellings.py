@@ -24,7 +24,7 @@ from urllib.parse import quote, unquote
 
 from garbagetruck.base.object_stores import is_object_url, parse_object_url
 from garbagetruck.cluster.access.grants import ALL, Grant, Grants, Proven
-from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.cluster.machine.records import StoreRecord
 
 LINKS_MAX = 40
 """The most symlinks that are followed in one path. Linux has the same limit."""

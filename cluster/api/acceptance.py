@@ -14,10 +14,10 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.cluster import fetch_all_statuses
 from garbagetruck.cluster.api.place_report import PlaceReport, Removal
 from garbagetruck.cluster.api.stores import StoreReport, build_disagreement_error, is_declaration
-from garbagetruck.cluster.machine.model import HandlerStores
-from garbagetruck.cluster.machine.operations import EndPlace, RecordStores, RenamePlace
-from garbagetruck.cluster.machine.outcomes import Acknowledged, PlaceEnded, Reason, Refused
-from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
+from garbagetruck.cluster.machine.records import HandlerStores
+from garbagetruck.cluster.machine.records.operations import EndPlace, RecordStores, RenamePlace
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, PlaceEnded, Reason, Refused
+from garbagetruck.cluster.machine.records.validation import HANDLER_BYTES_MAX
 from garbagetruck.cluster.store_comparison import Records
 from garbagetruck.v1 import cleanup_pb2
 

@@ -29,12 +29,12 @@ from garbagetruck.cluster.api.rights import Scope, is_reserved_holder_name
 from garbagetruck.cluster.api.signs_of_life import Owns
 from garbagetruck.cluster.errors import NoLeader, Overloaded
 from garbagetruck.cluster.ids import ID_LENGTH
-from garbagetruck.cluster.machine.leases import build_lease_not_found_refusal
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, CleanupSpec, Resource
-from garbagetruck.cluster.machine.operations import NoteRefusal
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.validation import (
+from garbagetruck.cluster.machine.leasing.leases import build_lease_not_found_refusal
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, CleanupSpec, Resource
+from garbagetruck.cluster.machine.records.operations import NoteRefusal
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records.validation import (
     HOLDER_BYTES_MAX,
     ITEMS_PER_OPERATION_MAX,
     PARAMETERS_MAX,

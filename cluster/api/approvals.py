@@ -14,9 +14,9 @@ from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.cluster import fetch_all_statuses
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
-from garbagetruck.cluster.machine.operations import TrustTables
-from garbagetruck.cluster.machine.outcomes import Acknowledged
-from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
+from garbagetruck.cluster.machine.records.operations import TrustTables
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
+from garbagetruck.cluster.machine.records.validation import HANDLER_BYTES_MAX
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import cleanup_pb2
 

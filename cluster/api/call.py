@@ -34,12 +34,12 @@ from garbagetruck.cluster.gateway import (
     WorkerCalls,
 )
 from garbagetruck.cluster.machine import namespaces
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
-from garbagetruck.cluster.machine.operations import Caller, ClientOperation, WithCaller
-from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
-from garbagetruck.cluster.machine.validation import check_operation
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import Caller, ClientOperation, WithCaller
+from garbagetruck.cluster.machine.records.outcomes import Outcome, Reason, Refused
+from garbagetruck.cluster.machine.records.validation import check_operation
 from garbagetruck.cluster.open_streams import MemberStreams
 from garbagetruck.cluster.references import NoReferences, References
 from garbagetruck.cluster.status import NodeStatus

@@ -18,7 +18,9 @@ from garbagetruck.cluster.api.questions import find_question
 from garbagetruck.cluster.api.translate import OUTCOMES
 from garbagetruck.cluster.errors import OutcomeUnknown
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
+from garbagetruck.cluster.machine.reads.queries import Page, Queries, ResourceFilter
+from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
     CleanupSpec,
     FleetSettings,
@@ -26,8 +28,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
-from garbagetruck.cluster.machine.obstacles import Obstacle
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.operations import (
     CloseBreaker,
     OperatorVerdict,
     PauseCleanups,
@@ -35,8 +36,7 @@ from garbagetruck.cluster.machine.operations import (
     SetFleetBrake,
     SettleCleanup,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Outcome, Reason, Refused
-from garbagetruck.cluster.machine.queries import Page, Queries, ResourceFilter
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Outcome, Reason, Refused
 from garbagetruck.v1 import cleanup_pb2, event_pb2
 
 LISTED_STATES = frozenset({ResourceState.ORPHANED, ResourceState.DUE, ResourceState.CLAIMED, ResourceState.DEAD_LETTER})

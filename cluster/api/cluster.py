@@ -16,9 +16,9 @@ from garbagetruck.cluster.api.status import cluster_status
 from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.errors import StorageAway
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord, UnknownSnapshot, Verified
-from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
-from garbagetruck.cluster.machine.operations import AddMember, RemoveMember, SetLimits
-from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged
+from garbagetruck.cluster.machine.records import MemberRecord, MemberRole
+from garbagetruck.cluster.machine.records.operations import AddMember, RemoveMember, SetLimits
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, MemberChanged
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import cluster_pb2, header_pb2
 

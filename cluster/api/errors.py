@@ -42,7 +42,7 @@ from garbagetruck.cluster.errors import (
     StorageRefused,
     TransferFailed,
 )
-from garbagetruck.cluster.machine.outcomes import NO_RETRY, Reason, Refused
+from garbagetruck.cluster.machine.records.outcomes import NO_RETRY, Reason, Refused
 
 DOMAIN = "garbagetruck"
 """`ErrorInfo.domain` of every error of this API."""

@@ -15,7 +15,7 @@ from garbagetruck.cluster.api import errors, owners, pages
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.errors import StorageAbsent, StorageAway
 from garbagetruck.cluster.gateway import HistoryCursor, HistorySource
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
 from garbagetruck.v1 import history_pb2
 
 WALL_MS_MAX = 2**53

@@ -34,8 +34,9 @@ from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_M
 from garbagetruck.cluster.api.place_acquires import AnyAcquireRequest
 from garbagetruck.cluster.api.rights import is_reserved_holder_name
 from garbagetruck.cluster.ids import ID_LENGTH, encode_id
-from garbagetruck.cluster.machine.model import CleanupSpec, EndReason, Labels, Namespace, Resource, Session
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.records import CleanupSpec, EndReason, Labels, Namespace, Resource, Session
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     CloseSession,
     OpenSession,
@@ -44,7 +45,7 @@ from garbagetruck.cluster.machine.operations import (
     RenewLeases,
     RenewSessions,
 )
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.records.outcomes import (
     LeaseGranted,
     LeasesReleased,
     LeasesRenewed,
@@ -56,8 +57,7 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionsRenewed,
     SessionView,
 )
-from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX, LABELS_MAX
+from garbagetruck.cluster.machine.records.validation import CLEANUPS_MAX, HANDLER_BYTES_MAX, LABELS_MAX
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2, session_pb2
 
 R = TypeVar("R")

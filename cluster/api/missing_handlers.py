@@ -11,8 +11,8 @@ from garbagetruck.cluster.access.grants import ALL
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import CleanupResolver
-from garbagetruck.cluster.machine.model import Resource, ResourceState
-from garbagetruck.cluster.machine.obstacles import Obstacle
+from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
+from garbagetruck.cluster.machine.records import Resource, ResourceState
 from garbagetruck.v1 import cleanup_pb2
 
 ASK_LEADER_S_MAX = 1.0

@@ -9,10 +9,10 @@ from msgspec.structs import asdict, replace
 from garbagetruck.cluster.api import errors, pages
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine import namespaces, sentences
-from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
-from garbagetruck.cluster.machine.operations import DeleteNamespace, SetNamespace
-from garbagetruck.cluster.machine.outcomes import Acknowledged
+from garbagetruck.cluster.machine import namespaces
+from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings, Namespace, NamespaceLimits, sentences
+from garbagetruck.cluster.machine.records.operations import DeleteNamespace, SetNamespace
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.v1 import namespace_pb2
 
 R = TypeVar("R", bound=msgspec.Struct)

@@ -20,9 +20,9 @@ from garbagetruck.cluster.api import errors, places, rows
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Resource, Tombstone
-from garbagetruck.cluster.machine.operations import ForgetResource, PlaceHold, RemoveHold, SettleCleanup
-from garbagetruck.cluster.machine.outcomes import Reason, Refused, ResourceChanged
+from garbagetruck.cluster.machine.records import Resource, Tombstone
+from garbagetruck.cluster.machine.records.operations import ForgetResource, PlaceHold, RemoveHold, SettleCleanup
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused, ResourceChanged
 
 PERMANENT = "is permanent, because it was kept: it is not tracked, nothing cleans it, and a hold does not apply"
 

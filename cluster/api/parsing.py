@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError, Message
 
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import PAGE_TOKEN_BYTES_MAX
-from garbagetruck.cluster.machine import validation
+from garbagetruck.cluster.machine.records import validation
 
 REQUEST_ID_BYTES_MAX = 128
 """The longest `request_id` that a caller may send.

@@ -26,8 +26,8 @@ from garbagetruck.cluster.api.reader_limits import ALARM, RefusalKey
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.errors import MemoryLow, OperatingError, OutcomeUnknown, StorageLow
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Outcome, Reason, Refused
+from garbagetruck.cluster.machine.records.operations import AcquireLease, ReleaseLeases
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Outcome, Reason, Refused
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import lease_pb2
 

@@ -20,10 +20,10 @@ from garbagetruck.base.references import PlaceFacts
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import CleanupSpec, MemberRole, Resource
-from garbagetruck.cluster.machine.operations import AcquireLease
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records import CleanupSpec, MemberRole, Resource
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import AcquireLease
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 
 RECORD_WAIT_S_MAX = 0.5
 """How long an acquire waits for a place's record. A block with `fallback=True` takes a second for an outage."""

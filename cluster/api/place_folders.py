@@ -2,7 +2,7 @@
 
 from garbagetruck.base.object_stores import is_object_target
 from garbagetruck.base.references import PlaceFacts
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.records import CleanupSpec
 from garbagetruck.cluster.references import References
 
 

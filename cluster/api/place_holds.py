@@ -17,9 +17,9 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.operations import AcquireLease, PlaceHold, ReleaseLeases, RemoveHold
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, ResourceChanged
+from garbagetruck.cluster.machine.records import Resource
+from garbagetruck.cluster.machine.records.operations import AcquireLease, PlaceHold, ReleaseLeases, RemoveHold
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, ResourceChanged
 
 HOLDER = "garbagetruck/hold"
 LEASE_TTL_MS = MINUTE_MS

@@ -18,10 +18,10 @@ from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api.stopgaps import describe_risks
-from garbagetruck.cluster.machine.features import Features, format_members_behind, members_below_level
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import MemberRecord, MemberRole, RecordedPlace
-from garbagetruck.cluster.machine.place_relations import loses_cover, may_replace, to_real_location
+from garbagetruck.cluster.machine.records import MemberRecord, MemberRole, RecordedPlace
+from garbagetruck.cluster.machine.records.features import Features, format_members_behind, members_below_level
+from garbagetruck.cluster.machine.references.place_relations import loses_cover, may_replace, to_real_location
 from garbagetruck.cluster.notices import Notice
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.v1 import cleanup_pb2

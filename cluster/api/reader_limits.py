@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from garbagetruck.cluster.gateway import PeerStatus, PeerUnreachable
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import MemberRecord, Resource
+from garbagetruck.cluster.machine.records import MemberRecord, Resource
 
 REFUSAL_S = 2.0
 """How long a refusal is remembered. The client asks again at once."""

@@ -15,7 +15,7 @@ from copy import copy
 from garbagetruck.cluster.access.grants import LEASE
 from garbagetruck.cluster.api import access, errors, lease, temporary, tickets
 from garbagetruck.cluster.api.call import Call, expect_outcome, require
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     TOKEN_COUNTER_BITS,
     TOKEN_LIMIT,
     CleanupOutcome,
@@ -23,8 +23,8 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import KeepTarget
-from garbagetruck.cluster.machine.outcomes import TargetKept
+from garbagetruck.cluster.machine.records.operations import KeepTarget
+from garbagetruck.cluster.machine.records.outcomes import TargetKept
 from garbagetruck.v1.temporary_pb2 import KeepRequest, KeepResponse
 
 

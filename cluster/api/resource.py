@@ -16,11 +16,11 @@ from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_miss
 from garbagetruck.cluster.api.questions import find_question
 from garbagetruck.cluster.api.translate import build_explain_response
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.model import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState, Tombstone
-from garbagetruck.cluster.machine.obstacles import Obstacle
-from garbagetruck.cluster.machine.operations import BoundStories, Caller, ForgetResource, PlaceHold, RemoveHold
-from garbagetruck.cluster.machine.outcomes import Acknowledged
-from garbagetruck.cluster.machine.queries import Page, ResourceFilter, Story
+from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
+from garbagetruck.cluster.machine.reads.queries import Page, ResourceFilter, Story
+from garbagetruck.cluster.machine.records import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState, Tombstone
+from garbagetruck.cluster.machine.records.operations import BoundStories, Caller, ForgetResource, PlaceHold, RemoveHold
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.v1 import lease_pb2, resource_pb2
 
 LISTED_STATES = frozenset(ResourceState) - {ResourceState.CLEANED}

@@ -14,7 +14,7 @@ from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.access.grants import ADMIN, ALL, LEASE, ROLES, Grant, Mode
 from garbagetruck.cluster.access.guard import Access, Caller, Credentials
 from garbagetruck.cluster.api import errors
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER, Event
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, TICKET_HOLDER, Event
 
 EVERYTHING = Grant("", "admin", (ALL,), holders=(ALL,), cleanups=(ALL,))
 """The grant that allows everything. It is used in place of the caller's grant when access is not restricted."""

@@ -24,9 +24,9 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.places import Match
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.model import Cause, CleanupSpec, Resource, Tombstone
-from garbagetruck.cluster.machine.operations import AcquireLease
-from garbagetruck.cluster.machine.validation import check_operation
+from garbagetruck.cluster.machine.records import Cause, CleanupSpec, Resource, Tombstone
+from garbagetruck.cluster.machine.records.operations import AcquireLease
+from garbagetruck.cluster.machine.records.validation import check_operation
 
 INSPECT_SHARE = 0.5
 """The fraction of a call's remaining time that a store may take to say what it has at a target."""

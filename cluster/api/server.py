@@ -57,7 +57,7 @@ from garbagetruck.cluster.api.rights import Right, Rights, Scope
 from garbagetruck.cluster.api.stream_closes import PING_TIMEOUT_MS
 from garbagetruck.cluster.errors import Draining, OperatingError, Overloaded
 from garbagetruck.cluster.gateway import CallObserver
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
 
 Context: TypeAlias = aio.ServicerContext[Any, Any]
 Row: TypeAlias = tuple[Callable[[Any, Any], Any], Right]

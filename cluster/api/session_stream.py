@@ -1,7 +1,7 @@
 """Serves `AttachSession`: while a session's stream is open, this node renews the session if its heartbeats are late.
 
-`machine/overdue.py` decides what such a renewal does, and `stream_closes.py` decides what it means when the stream
-closes. While the heartbeats are on time, an open stream adds nothing to the Raft log.
+`machine/holders/overdue.py` decides what such a renewal does, and `stream_closes.py` decides what it means when the
+stream closes. While the heartbeats are on time, an open stream adds nothing to the Raft log.
 """
 
 import asyncio
@@ -16,7 +16,7 @@ from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.stream_closes import Watched, on_time_ms
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Consistency
-from garbagetruck.cluster.machine.operations import RenewSessions
+from garbagetruck.cluster.machine.records.operations import RenewSessions
 from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionResponse
 
 QUIET_S_MIN = 5.0

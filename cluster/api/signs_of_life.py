@@ -21,11 +21,11 @@ from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.errors import OperatingError, Overloaded
 from garbagetruck.cluster.gateway import Consistency, Gateway
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, LockoutCause
-from garbagetruck.cluster.machine.operations import NoteRefusal, PauseCleanups
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.validation import ITEMS_PER_OPERATION_MAX
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, LockoutCause
+from garbagetruck.cluster.machine.records.operations import NoteRefusal, PauseCleanups
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records.validation import ITEMS_PER_OPERATION_MAX
 
 WAITING_IDS_MAX = 200_000
 """The size limit, in lease and session ids, of the queue of records that a refused caller is still alive.

@@ -12,8 +12,8 @@ from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.overdue import Spared, build_silent_close_refusal
+from garbagetruck.cluster.machine.holders.overdue import Spared, build_silent_close_refusal
+from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 
 ASK_S_MAX = 2.0

@@ -19,9 +19,9 @@ from garbagetruck.cluster.api.stopgaps import list_leftovers, withhold_resumes
 from garbagetruck.cluster.api.stores import StoreReport
 from garbagetruck.cluster.api.translate import build_message
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.features import format_members_behind, members_below_level
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import REFUSED_HOLD, MemberRecord, Removed
+from garbagetruck.cluster.machine.records import REFUSED_HOLD, MemberRecord, Removed
+from garbagetruck.cluster.machine.records.features import format_members_behind, members_below_level
 from garbagetruck.cluster.status import REACH, NodeRole, NodeStatus
 from garbagetruck.v1 import access_pb2, cluster_pb2
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from garbagetruck.base.commands import argument_words, decode_words, encode_words, format_inline
 from garbagetruck.base.reasons import WarningDetail, WarningReason
 from garbagetruck.cluster.api import errors
-from garbagetruck.cluster.machine.model import HandlerStores, MemberRecord, MemberRole, StoreRecord
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records import HandlerStores, MemberRecord, MemberRole, StoreRecord
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.status import NodeStatus
 from garbagetruck.cluster.store_comparison import (
     Records,

@@ -6,7 +6,7 @@ gRPC does not give the reason why a call was cancelled. So a close is reported o
 - This node is not stopping, and has not answered a heartbeat for the session since the close.
 
 A lost report only delays the cleanup, because the holder then counts as silent, and the cluster waits for it.
-`machine/departures.py` records the reports that arrive.
+`machine/holders/brakes/departures.py` records the reports that arrive.
 """
 
 import asyncio
@@ -17,8 +17,8 @@ from math import inf
 
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Consistency, Gateway, ReadView
-from garbagetruck.cluster.machine.departures import ON_TIME_MS_MAX
-from garbagetruck.cluster.machine.operations import NoteStreamClosed
+from garbagetruck.cluster.machine.holders.brakes.departures import ON_TIME_MS_MAX
+from garbagetruck.cluster.machine.records.operations import NoteStreamClosed
 
 PING_TIMEOUT_MS = 25_000
 FIRST_PROBE_SHARE = 0.75

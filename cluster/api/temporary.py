@@ -43,8 +43,8 @@ from garbagetruck.cluster.api.place_folders import describe_folder
 from garbagetruck.cluster.api.places import ANY_NAME, Match
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.keeping.standings import Ownership
+from garbagetruck.cluster.machine.records import (
     TICKET_HOLDER,
     CleanupSpec,
     EndReason,
@@ -53,8 +53,9 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import AcquireLease, KeepTarget, ReleaseLeases
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import AcquireLease, KeepTarget, ReleaseLeases
+from garbagetruck.cluster.machine.records.outcomes import (
     LeaseGranted,
     LeasesReleased,
     LeaseView,
@@ -63,7 +64,6 @@ from garbagetruck.cluster.machine.outcomes import (
     Refused,
     TargetKept,
 )
-from garbagetruck.cluster.machine.standings import Ownership
 from garbagetruck.v1 import temporary_pb2
 
 LOCATION_BYTES_MAX = 700

@@ -16,8 +16,8 @@ from garbagetruck.base.roots import TICKET_PREFIX
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.ids import ID_LENGTH, encode_id
-from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.outcomes import LeaseView
+from garbagetruck.cluster.machine.records import Resource
+from garbagetruck.cluster.machine.records.outcomes import LeaseView
 from garbagetruck.v1 import lease_pb2, temporary_pb2
 
 SECRET_BYTES = 16

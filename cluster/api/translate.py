@@ -21,11 +21,11 @@ from garbagetruck.base.waits import PERMANENT, REPEATED, EndedBy, Wait
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.api.questions import Question
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine import sentences
-from garbagetruck.cluster.machine.erasure_tables import Erasure
-from garbagetruck.cluster.machine.expectations import copy_as_if_released
+from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle, list_dead_letter_advice
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.reads.expectations import copy_as_if_released
+from garbagetruck.cluster.machine.reads.queries import Queries, Story
+from garbagetruck.cluster.machine.records import (
     KEPT,
     AnswerKind,
     Cause,
@@ -41,10 +41,10 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
     overall_outcome,
+    sentences,
 )
-from garbagetruck.cluster.machine.obstacles import Obstacle, list_dead_letter_advice
-from garbagetruck.cluster.machine.outcomes import LeaseView
-from garbagetruck.cluster.machine.queries import Queries, Story
+from garbagetruck.cluster.machine.records.outcomes import LeaseView
+from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
 
 M = TypeVar("M", bound=Message)

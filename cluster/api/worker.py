@@ -17,9 +17,9 @@ from garbagetruck.cluster.api.call import Call, require
 from garbagetruck.cluster.api.cluster import fetch_all_statuses
 from garbagetruck.cluster.api.place_report import PlaceReport
 from garbagetruck.cluster.gateway import WorkerRefused
-from garbagetruck.cluster.machine.model import worker_prefix
-from garbagetruck.cluster.machine.outcomes import NO_RETRY
-from garbagetruck.cluster.machine.validation import HANDLER_BYTES_MAX
+from garbagetruck.cluster.machine.records import worker_prefix
+from garbagetruck.cluster.machine.records.outcomes import NO_RETRY
+from garbagetruck.cluster.machine.records.validation import HANDLER_BYTES_MAX
 from garbagetruck.v1 import cleanup_pb2, worker_pb2
 
 CONCURRENCY_MAX = 100

@@ -58,11 +58,9 @@ from garbagetruck.cluster.handlers.interface import (
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.handler import SqlHandler
 from garbagetruck.cluster.handlers.witnesses import Retained
-from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.erasure_tables import Erasure
-from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.reads.queries import Page
+from garbagetruck.cluster.machine.records import (
     AbsentHost,
     BatchProgress,
     CleanupOutcome,
@@ -72,9 +70,11 @@ from garbagetruck.cluster.machine.model import (
     ResourceKey,
     ResourceState,
     StoreRecord,
+    features,
 )
-from garbagetruck.cluster.machine.outcomes import Outcome
-from garbagetruck.cluster.machine.queries import Page
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.outcomes import Outcome
+from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
 from garbagetruck.cluster.replication.commit_queue import CommitQueue

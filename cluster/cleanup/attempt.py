@@ -82,9 +82,8 @@ from garbagetruck.cluster.handlers.interface import (
 from garbagetruck.cluster.handlers.row_batches import BatchedCall, BatchedIdentity, Tally
 from garbagetruck.cluster.handlers.sparing import SparingCall
 from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, CachedIdentity, Doubted, Locked, TimedWait
-from garbagetruck.cluster.machine.cleanups import GONE_OUTCOMES
-from garbagetruck.cluster.machine.endings import End
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.cleaning.cleanups import GONE_OUTCOMES
+from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
     Bounds,
     ReportResult,
@@ -92,9 +91,10 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     was_target_found,
 )
-from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
-from garbagetruck.cluster.machine.sentences import MADE_AGAIN, TARGET_MOVED
+from garbagetruck.cluster.machine.records.endings import End
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup, KeepCleanup, PostponeCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, CleanupReported, Outcome, Refused
+from garbagetruck.cluster.machine.records.sentences import MADE_AGAIN, TARGET_MOVED
 
 IDENTITY_CHARACTERS_MAX = 512
 STILL_UNDECIDED = (

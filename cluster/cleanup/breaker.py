@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.config.executor import BreakerSettings
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 
 WINDOW_ATTEMPTS_MAX = 1_000
 """The most attempts that a handler's sliding window holds. Beyond this number, the oldest is dropped."""

@@ -54,9 +54,9 @@ from garbagetruck.cluster.cleanup.workers.roster import Roster
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.file.floor import is_below_free_space_minimum
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
-from garbagetruck.cluster.machine.model import Resource, ResourceKey
-from garbagetruck.cluster.machine.operations import OpenBreaker
-from garbagetruck.cluster.machine.queries import round_robin
+from garbagetruck.cluster.machine.reads.queries import round_robin
+from garbagetruck.cluster.machine.records import Resource, ResourceKey
+from garbagetruck.cluster.machine.records.operations import OpenBreaker
 
 BUSY_POLL_S = 0.002
 PACED_KINDS = ("file", *(each.kind for each in OBJECT_STORES))

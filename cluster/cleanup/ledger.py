@@ -9,9 +9,8 @@ This module does not deal with handlers, or with how proposals are replicated.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
-from garbagetruck.cluster.machine.erasure_tables import Erasure
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.reads.queries import Page
+from garbagetruck.cluster.machine.records import (
     AbsentHost,
     BatchProgress,
     CleanupSpec,
@@ -19,7 +18,8 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     ResourceKey,
 )
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import (
     ClaimCleanup,
     DiscardAbsent,
     KeepCleanup,
@@ -30,8 +30,8 @@ from garbagetruck.cluster.machine.operations import (
     PostponeCleanup,
     ReportCleanup,
 )
-from garbagetruck.cluster.machine.outcomes import Outcome
-from garbagetruck.cluster.machine.queries import Page
+from garbagetruck.cluster.machine.records.outcomes import Outcome
+from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 
 CleanupOperation = (
     ClaimCleanup
@@ -122,14 +122,14 @@ class Ledger(Protocol):
     def has_lost_keeps(self) -> bool:
         """Return True if an earlier cluster with the same id may have kept targets that this cluster has no record of.
 
-        See `machine/reused_roots.py`.
+        See `machine/delays/reused_roots.py`.
         """
 
     def quiet_ms(self, resource: Resource) -> int | None:
         """Return how long the resource's target must have been unmodified before the handler may delete it.
 
         With 0, the handler checks only whether a program has locked the file. With None, it does not check at all
-        whether the target is in use. See `machine/witnesses.py`.
+        whether the target is in use. See `machine/delays/witnesses.py`.
         """
 
     def grace_ends_ms(self, resource: Resource) -> int:
@@ -138,12 +138,12 @@ class Ledger(Protocol):
     def orphaned_for_ms(self, resource: Resource) -> int:
         """Return the time since the resource's last lease ended, so that the handler can check for writes since then.
 
-        Return 0 if that check is not needed. See `machine/witnesses.py`.
+        Return 0 if that check is not needed. See `machine/delays/witnesses.py`.
         """
 
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
         """Return how many batches of database rows the resource's cleanup has worked through. See
-        `machine/row_batches.py`.
+        `machine/cleaning/row_batches.py`.
         """
 
     def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
@@ -156,7 +156,7 @@ class Ledger(Protocol):
         """Return one page of the resources of all namespaces whose generation is above `after`, oldest first."""
 
     def absent_hosts(self) -> Mapping[HostKey, AbsentHost]:
-        """Return the hosts that the cluster has recorded as having no worker. See `machine/absent_hosts.py`."""
+        """Return the hosts that the cluster has recorded as having no worker: `machine/cleaning/absent_hosts.py`."""
 
     def may_discard(self, key: ResourceKey, absent_ms_max: int) -> bool:
         """Return True if the resource's cleanup may be discarded, because its host has been absent for

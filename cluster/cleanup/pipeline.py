@@ -36,7 +36,7 @@ from garbagetruck.cluster.cleanup.references.gate import Gate, LaneKey
 from garbagetruck.cluster.cleanup.references.rulings import Claimed
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.batches import OnAnswer, clean_all, observe_all
-from garbagetruck.cluster.machine.indexes import parent_paths
+from garbagetruck.cluster.machine.state.indexes import parent_paths
 
 Batch = list[Attempt]
 Step = Callable[[Batch], Coroutine[None, None, None]]

@@ -47,7 +47,7 @@ from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_fac
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
-from garbagetruck.cluster.machine.model import CleanupSpec, StoreRecord, worker_prefix
+from garbagetruck.cluster.machine.records import CleanupSpec, StoreRecord, worker_prefix
 from garbagetruck.cluster.store_comparison import Comparison, Sights, Stores
 
 _log = structlog.get_logger(__name__)

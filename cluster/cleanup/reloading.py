@@ -40,7 +40,7 @@ from garbagetruck.cluster.gateway import Consistency, Gateway
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
-from garbagetruck.cluster.machine.model import CleanupSpec, ResourceState
+from garbagetruck.cluster.machine.records import CleanupSpec, ResourceState
 from garbagetruck.cluster.store_comparison import describe_store_change
 from garbagetruck.cluster.turns import TurnBudget
 

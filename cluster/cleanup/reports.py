@@ -17,8 +17,8 @@ from msgspec.structs import replace
 
 from garbagetruck.base.printing import truncate_message
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, CleanupResult, Keep, NotYet, Verdict
-from garbagetruck.cluster.machine.model import BYTES_MAX, ReportResult, Resource, ResourceKey
-from garbagetruck.cluster.machine.operations import KeepCleanup, PostponeCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records import BYTES_MAX, ReportResult, Resource, ResourceKey
+from garbagetruck.cluster.machine.records.operations import KeepCleanup, PostponeCleanup, ReportCleanup
 
 AGAIN_MS_MAX = 1 << 53
 """The longest retry delay that a report can carry. The state machine applies a much lower limit."""

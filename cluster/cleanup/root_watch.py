@@ -18,8 +18,8 @@ Invariants:
   cluster has recorded the root, or if the root's file already belongs to this incarnation.
 - A root has one writer. Another incarnation takes the root over only after that writer has stopped.
 - A file from before this cluster's founding is not a conflict, but marks its root as *reused*
-  (`machine/reused_roots.py`). The log records that before any cleanup starts. The root stays reused until an operator
-  removes the file, or removes the root from the configuration.
+  (`machine/delays/reused_roots.py`). The log records that before any cleanup starts. The root stays reused until an
+  operator removes the file, or removes the root from the configuration.
 
 This module does not deal with reading and writing the progress file: see `handlers/file/progress.py`.
 """
@@ -42,8 +42,8 @@ from garbagetruck.cluster.handlers.file.paths import SCHEME
 from garbagetruck.cluster.handlers.file.progress import Progress, ProgressFile
 from garbagetruck.cluster.handlers.file.walk import RootChangedError
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Conflict, RootConflict, StoreRecord
-from garbagetruck.cluster.machine.operations import NoteReusedRoot, NoteRootConflict
+from garbagetruck.cluster.machine.records import Conflict, RootConflict, StoreRecord
+from garbagetruck.cluster.machine.records.operations import NoteReusedRoot, NoteRootConflict
 from garbagetruck.cluster.notices import reused_root_warning
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Leadership

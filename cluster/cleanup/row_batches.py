@@ -10,8 +10,8 @@ from itertools import chain, repeat
 from msgspec.structs import replace
 
 from garbagetruck.cluster.handlers.row_batches import Tally
-from garbagetruck.cluster.machine.model import BatchCounts, BatchProgress, BatchReport, ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import BatchCounts, BatchProgress, BatchReport, ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 
 RESERVED_SHARE = 20
 """The divisor that sets how many batches of rows one claim reserves in advance for deletion.

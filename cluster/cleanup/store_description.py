@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.cluster.machine.records import StoreRecord
 from garbagetruck.cluster.store_comparison import Stores
 
 

@@ -23,9 +23,9 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import PeerStatus, PeerUnreachable
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, MemberRecord, MemberRole
-from garbagetruck.cluster.machine.operations import RecordStores
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import ANY_HANDLER, HandlerStores, MemberRecord, MemberRole
+from garbagetruck.cluster.machine.records.operations import RecordStores
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import PROPOSAL_TIMEOUT_S, Leadership

@@ -14,8 +14,8 @@ from garbagetruck.base.printing import printable
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.config.settings import NodeSettings, RaftSection, StorageSection, setting_key
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.features import Features
+from garbagetruck.cluster.machine.records import features
+from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, TIMING_RULES, RaftSettings, TimingRule
 from garbagetruck.cluster.raft.tls import TlsFiles
 from garbagetruck.storage.postgres.settings import PostgresSettings

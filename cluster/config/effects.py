@@ -15,7 +15,7 @@ from garbagetruck.cluster.handlers.file.floor import parse_free_space_minimum
 from garbagetruck.cluster.handlers.file.handler import read_trash_ms
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.handlers.sql.options import is_fenced_statement
-from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.records import features
 
 # -- A node's settings -------------------------------------------------------------------------------------------------
 

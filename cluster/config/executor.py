@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from garbagetruck.cluster.handlers.settings import ATTEMPT_TIMEOUT_MS_MAX
-from garbagetruck.cluster.machine.model import LONG_CLAIM_MS_MAX, Bounds
+from garbagetruck.cluster.machine.records import LONG_CLAIM_MS_MAX, Bounds
 
 BATCH_MAX = 256
 """The most cleanups in one proposal. The commit queue would split a larger proposal into several batches."""

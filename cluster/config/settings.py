@@ -41,9 +41,9 @@ from garbagetruck.cluster.config.values import (
     whole_number,
 )
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX, HandlerSettings
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST
-from garbagetruck.cluster.machine.model import INCARNATION_MAX, CleanupSettings
-from garbagetruck.cluster.machine.validation import GRACE_MS_MAX
+from garbagetruck.cluster.machine.records import INCARNATION_MAX, CleanupSettings
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, LEVEL_OLDEST
+from garbagetruck.cluster.machine.records.validation import GRACE_MS_MAX
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, RaftSettings
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage.postgres.settings import CONNECTIONS_MAX, PostgresSettings

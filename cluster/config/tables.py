@@ -34,7 +34,7 @@ from garbagetruck.cluster.handlers.settings import (
     HandlerSettings,
     Rate,
 )
-from garbagetruck.cluster.machine.model import EMBARGO_MS_MAX
+from garbagetruck.cluster.machine.records import EMBARGO_MS_MAX
 
 # -- Members -----------------------------------------------------------------------------------------------------------
 

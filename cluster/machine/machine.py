@@ -14,57 +14,42 @@ from typing import Any, get_args
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import (
-    absent_hosts,
-    brakes,
-    breakers,
-    cleanups,
-    codec,
-    comebacks,
-    departures,
-    dropped_rows,
-    erasures,
-    features,
-    forms,
-    keeps,
-    leases,
-    lockouts,
-    membership,
-    migrations,
-    namespaces,
-    obstacles,
-    operations,
-    places,
-    requests,
-    resources,
-    reused_roots,
-    sentences,
-    stores,
-    sweep,
-    target_keeps,
-    validation,
-)
-from garbagetruck.cluster.machine.endings import Ending
-from garbagetruck.cluster.machine.erasure_queries import ErasureQueries
-from garbagetruck.cluster.machine.indexes import parent_paths
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine import erasures, membership, namespaces, sweep
+from garbagetruck.cluster.machine.cleaning import absent_hosts, cleanups, obstacles
+from garbagetruck.cluster.machine.delays import breakers, reused_roots, stores
+from garbagetruck.cluster.machine.holders import comebacks, lockouts
+from garbagetruck.cluster.machine.holders.brakes import brakes, departures
+from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine.leasing import leases, requests, resources, target_keeps
+from garbagetruck.cluster.machine.reads.erasure_queries import ErasureQueries
+from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
     EventType,
     Namespace,
     Resource,
     Tombstone,
+    codec,
+    features,
+    forms,
+    operations,
+    sentences,
+    validation,
 )
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.endings import Ending
+from garbagetruck.cluster.machine.records.operations import (
     Batch,
     ClientOperation,
     EnterEpoch,
     NamespaceOperation,
     Operation,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Outcome, Reason, Refused
-from garbagetruck.cluster.machine.queries import Queries
-from garbagetruck.cluster.machine.snapshot import Capture
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Outcome, Reason, Refused
+from garbagetruck.cluster.machine.references import dropped_rows, places
+from garbagetruck.cluster.machine.snapshots import migrations
+from garbagetruck.cluster.machine.snapshots.snapshot import Capture
 from garbagetruck.cluster.machine.state import State, record_wall_clock_time
+from garbagetruck.cluster.machine.state.indexes import parent_paths
 
 
 class Applied(msgspec.Struct, frozen=True):

@@ -17,9 +17,8 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine import features, sentences
-from garbagetruck.cluster.machine.model import DigestNote, EventType, MemberRecord, MemberRole
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import DigestNote, EventType, MemberRecord, MemberRole, features, sentences
+from garbagetruck.cluster.machine.records.operations import (
     AddMember,
     CreateCluster,
     EnterEpoch,
@@ -31,10 +30,16 @@ from garbagetruck.cluster.machine.operations import (
     SetBounds,
     SettleMember,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason, Refused, build_quota_refusal
+from garbagetruck.cluster.machine.records.outcomes import (
+    Acknowledged,
+    MemberChanged,
+    Reason,
+    Refused,
+    build_quota_refusal,
+)
+from garbagetruck.cluster.machine.records.validation import COUNT_MAX
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.tables import DIGEST_MASK
-from garbagetruck.cluster.machine.validation import COUNT_MAX
+from garbagetruck.cluster.machine.state.tables import DIGEST_MASK
 
 BOUND_MS_MAX = 3_660 * DAY_MS
 """The highest allowed value for any duration in `Bounds`: about ten years."""

@@ -7,19 +7,13 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import (
-    brake_scopes,
-    brakes,
-    doubts,
-    keeps,
-    membership,
-    overdue,
-    quarantine,
-    resources,
-    sentences,
-    sweep,
-)
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine import membership, sweep
+from garbagetruck.cluster.machine.delays import doubts, quarantine
+from garbagetruck.cluster.machine.holders import overdue
+from garbagetruck.cluster.machine.holders.brakes import brake_scopes, brakes
+from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine.leasing import resources
+from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
     BrakeSettings,
     CleanupSettings,
@@ -27,15 +21,16 @@ from garbagetruck.cluster.machine.model import (
     Namespace,
     NamespaceLimits,
     Retiming,
+    sentences,
 )
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.operations import (
     DeleteNamespace,
     PauseCleanups,
     ResumeCleanups,
     SetLimits,
     SetNamespace,
 )
-from garbagetruck.cluster.machine.outcomes import UNKEEP, Acknowledged, Reason, Refused, build_quota_refusal
+from garbagetruck.cluster.machine.records.outcomes import UNKEEP, Acknowledged, Reason, Refused, build_quota_refusal
 from garbagetruck.cluster.machine.state import State
 
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)

@@ -27,11 +27,11 @@ from isal import isal_zlib
 from msgspec.structs import replace
 
 from garbagetruck.base.batching import batched
-from garbagetruck.cluster.machine import cleanups, doubts, kinds, migrations, overdue, quarantine, sentences, snapshot
-from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
+from garbagetruck.cluster.machine.cleaning import cleanups
+from garbagetruck.cluster.machine.delays import doubts, quarantine
+from garbagetruck.cluster.machine.holders import overdue
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     INCARNATION_MAX,
     TOKEN_COUNTER_BITS,
     EventType,
@@ -42,10 +42,14 @@ from garbagetruck.cluster.machine.model import (
     Restore,
     Session,
     Succession,
+    sentences,
 )
-from garbagetruck.cluster.machine.snapshot import ChunkKind, Header
-from garbagetruck.cluster.machine.state import State, mark_wall_clock_time_unknown
-from garbagetruck.cluster.machine.tables import DeadlineTable
+from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, Features
+from garbagetruck.cluster.machine.snapshots import migrations, snapshot
+from garbagetruck.cluster.machine.snapshots.snapshot import ChunkKind, Header
+from garbagetruck.cluster.machine.state import State, kinds, mark_wall_clock_time_unknown
+from garbagetruck.cluster.machine.state.tables import DeadlineTable
 
 TTL_RESTART_BATCH_SIZE = 10_000
 

@@ -17,23 +17,12 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine import (
-    brakes,
-    cleanups,
-    cuts,
-    endings,
-    idle_holders,
-    keeps,
-    leases,
-    obstacles,
-    overdue,
-    protections,
-    resources,
-    scale_ins,
-    sentences,
-)
-from garbagetruck.cluster.machine.indexes import Lane, TimerKind
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.cleaning import cleanups, obstacles
+from garbagetruck.cluster.machine.holders import overdue
+from garbagetruck.cluster.machine.holders.brakes import brakes, cuts, idle_holders, scale_ins
+from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine.leasing import leases, protections, resources
+from garbagetruck.cluster.machine.records import (
     HISTORY_MIB_DEFAULT,
     ORPHANED,
     Chronicle,
@@ -41,11 +30,14 @@ from garbagetruck.cluster.machine.model import (
     EventType,
     Record,
     ResourceKey,
+    endings,
+    sentences,
 )
-from garbagetruck.cluster.machine.operations import BoundStories
-from garbagetruck.cluster.machine.outcomes import Acknowledged
+from garbagetruck.cluster.machine.records.operations import BoundStories
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.tables import ROW_BYTES, HistoryTable, Table
+from garbagetruck.cluster.machine.state.indexes import Lane, TimerKind
+from garbagetruck.cluster.machine.state.tables import ROW_BYTES, HistoryTable, Table
 
 R = TypeVar("R", bound=Record)
 

@@ -27,7 +27,7 @@ from garbagetruck.cluster.fatal import CopyServed
 from garbagetruck.cluster.gateway import PeerUnreachable
 from garbagetruck.cluster.handlers.blocking import RunBlocking
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.machine.records import MemberRecord
 from garbagetruck.cluster.members.address_book import AddressBook, MemberAddresses, SavedAddresses
 from garbagetruck.cluster.raft.log import LogStatus
 from garbagetruck.cluster.raft.settings import RaftMember

@@ -6,9 +6,9 @@ time 0, and is valid only for a namespace that has never been changed.
 """
 
 from garbagetruck.cluster.config.settings import ClusterSection
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, BrakeSettings, CleanupSettings, NamespaceLimits
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
-from garbagetruck.cluster.machine.operations import SetNamespace
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, BrakeSettings, CleanupSettings, NamespaceLimits
+from garbagetruck.cluster.machine.records.operations import SetNamespace
 
 
 def build_initial_settings(cluster: ClusterSection) -> tuple[SetNamespace, ...]:

@@ -28,12 +28,11 @@ from garbagetruck.cluster.config.values import InvalidValueError, parse_address
 from garbagetruck.cluster.errors import OperatingError, TransferFailed
 from garbagetruck.cluster.fatal import CopyServed, Tasks
 from garbagetruck.cluster.gateway import Consistency, MemberCheck, PeerUnreachable
-from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.features import member_level
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import MemberRecord, MemberRole
-from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember, SettleMember
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import MemberRecord, MemberRole, features
+from garbagetruck.cluster.machine.records.features import member_level
+from garbagetruck.cluster.machine.records.operations import CreateCluster, Operation, RegisterMember, SettleMember
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.members.founding import build_initial_settings
 from garbagetruck.cluster.members.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown, LogStopped, NotLeader

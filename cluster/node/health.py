@@ -21,7 +21,7 @@ from garbagetruck.base.quorum import LAG_ENTRIES_MAX
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.gateway import PeerStatus
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.machine.records import MemberRecord
 from garbagetruck.cluster.members.membership import Enrolment
 from garbagetruck.cluster.raft.log import LogStatus, ReplicatedLog
 from garbagetruck.cluster.raft.replica import Replica

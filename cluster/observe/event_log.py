@@ -4,7 +4,7 @@ from collections.abc import Iterable
 
 import structlog
 
-from garbagetruck.cluster.machine.model import Event, EventType
+from garbagetruck.cluster.machine.records import Event, EventType
 
 _log = structlog.get_logger(__name__)
 

@@ -26,11 +26,11 @@ from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.machine.brake_scopes import FLEET
+from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import EventType, MemberRole
-from garbagetruck.cluster.machine.outcomes import Reason
-from garbagetruck.cluster.machine.queries import EventsGone
+from garbagetruck.cluster.machine.reads.queries import EventsGone
+from garbagetruck.cluster.machine.records import EventType, MemberRole
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from garbagetruck.cluster.observe.event_log import log_restored_graces
 from garbagetruck.cluster.raft.log import LogStatus
 from garbagetruck.cluster.replication.applier import ApplyListener

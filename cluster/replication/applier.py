@@ -26,8 +26,8 @@ from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS, NS_PER_S
 from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew
-from garbagetruck.cluster.machine.codec import FormatTooNew
 from garbagetruck.cluster.machine.machine import Applied, Machine
+from garbagetruck.cluster.machine.records.codec import FormatTooNew
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.raft.log import Entry, LogListener, LogStatus
 

@@ -45,10 +45,10 @@ from garbagetruck.cluster.errors import (
     StorageLow,
 )
 from garbagetruck.cluster.fatal import OnFatal, make_exceptions_fatal
-from garbagetruck.cluster.machine.codec import encode_batch, encode_operations, encoded_size_bytes_max
-from garbagetruck.cluster.machine.comebacks import NO_ROOM
+from garbagetruck.cluster.machine.holders.comebacks import NO_ROOM
 from garbagetruck.cluster.machine.machine import Applied
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.codec import encode_batch, encode_operations, encoded_size_bytes_max
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     Batch,
     NamespaceOperation,
@@ -61,7 +61,7 @@ from garbagetruck.cluster.machine.operations import (
     RenewLeases,
     RenewSessions,
 )
-from garbagetruck.cluster.machine.outcomes import Outcome, Reason, Refused
+from garbagetruck.cluster.machine.records.outcomes import Outcome, Reason, Refused
 from garbagetruck.cluster.raft.errors import RaftError
 from garbagetruck.cluster.raft.log import ReplicatedLog
 

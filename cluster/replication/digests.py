@@ -24,8 +24,8 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.fatal import OnFatal, StateDiverged
 from garbagetruck.cluster.machine import membership
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import DigestNote
-from garbagetruck.cluster.machine.operations import NoteDigest, ReportDigest
+from garbagetruck.cluster.machine.records import DigestNote
+from garbagetruck.cluster.machine.records.operations import NoteDigest, ReportDigest
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from garbagetruck.cluster.replication.leadership import BackgroundProposal, Leadership

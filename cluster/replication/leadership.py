@@ -26,8 +26,8 @@ from garbagetruck.cluster.config.settings import ClockSection
 from garbagetruck.cluster.errors import NotLeader, OperatingError, TransferFailed
 from garbagetruck.cluster.fatal import OnFatal, Tasks, make_exceptions_fatal
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import FleetSettings
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import FleetSettings
+from garbagetruck.cluster.machine.records.operations import (
     AdoptLevel,
     BoundStories,
     EnterEpoch,

@@ -15,12 +15,13 @@ from contextlib import contextmanager
 
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import restoring, snapshot
-from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.snapshot import Capture as MachineCapture
-from garbagetruck.cluster.machine.snapshot import Header, Inspection
+from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots.snapshot import Capture as MachineCapture
+from garbagetruck.cluster.machine.snapshots.snapshot import Header, Inspection
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.raft.errors import SnapshotUnfit, StateTooNew
 from garbagetruck.cluster.raft.snapshots.format import Capture, StateMachine

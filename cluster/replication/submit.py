@@ -29,10 +29,10 @@ from garbagetruck.cluster.errors import (
     Starting,
 )
 from garbagetruck.cluster.gateway import Consistency, Gateway, Header, ReadView
-from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.operations import ForwardedOperation
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import ForwardedOperation
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.raft.log import ReplicatedLog
 from garbagetruck.cluster.replication.applier import Applier
 from garbagetruck.cluster.replication.commit_queue import CommitQueue

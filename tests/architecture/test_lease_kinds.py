@@ -37,7 +37,7 @@ def test_no_rule_reads_the_holder_of_tickets():
 
 
 def test_only_migration_infers_a_renewal_from_times():
-    migrating = {"cluster/machine/kinds.py", "client/records/translate.py"}
+    migrating = {"cluster/machine/state/kinds.py", "client/records/translate.py"}
     assert (
         modules_with("infer_older_lease_kind", lambda node: getattr(node, "id", "") == "infer_older_lease_kind")
         == migrating
@@ -46,4 +46,4 @@ def test_only_migration_infers_a_renewal_from_times():
 
 
 def test_only_a_renewal_judges_by_ttl():
-    assert comparing("HEARTBEAT_TTL_MS_MAX") == {INFERS, "cluster/machine/leases.py"}
+    assert comparing("HEARTBEAT_TTL_MS_MAX") == {INFERS, "cluster/machine/leasing/leases.py"}

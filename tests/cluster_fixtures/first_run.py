@@ -10,7 +10,7 @@ from pathlib import Path
 import garbagetruck
 from garbagetruck.client import CleanupSettings
 from garbagetruck.cluster.handlers.witnesses import Locked
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import STOP_TIMEOUT_S, processes_of
 from tests.cluster_fixtures.ports import free_base_port
 from tests.support.applications import running

@@ -18,8 +18,8 @@ import yaml
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, ObservationError, Verdict
 from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
-from garbagetruck.cluster.machine.model import CleanupOutcome, Resource, ResourceState
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import CleanupOutcome, Resource, ResourceState
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.cluster_fixtures.command_line import Line
 from tests.cluster_fixtures.local import steady_cluster
 from tests.deploy.control_plane import ControlPlane

@@ -15,7 +15,7 @@ import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.client.shared import SHARED
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import ready_node
 from tests.cluster_fixtures.ports import free_base_port
 from tests.end_to_end.apps import refuses

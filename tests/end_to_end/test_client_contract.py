@@ -26,7 +26,7 @@ from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.client.errors import ResourceNotFound
 from garbagetruck.cluster.access.grants import new_token, token_proof
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.v1 import event_pb2, lease_pb2, worker_pb2
 from tests.cluster_fixtures.local import LocalCluster
 from tests.cluster_fixtures.ports import free_base_port

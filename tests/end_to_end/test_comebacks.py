@@ -13,10 +13,10 @@ from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.config.settings import QueueSection
 from garbagetruck.cluster.errors import OutcomeUnknown, StorageLow
-from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.model import Bounds, NamespaceLimits, Resource, Succession
-from garbagetruck.cluster.machine.operations import AcquireLease, OpenSession, OperatorVerdict
+from garbagetruck.cluster.machine.records import Bounds, NamespaceLimits, Resource, Succession
+from garbagetruck.cluster.machine.records.operations import AcquireLease, OpenSession, OperatorVerdict
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.snapshots import snapshot
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.end_to_end.client_drivers import Failed, ProcessDriver, PythonDriver

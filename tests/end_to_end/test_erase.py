@@ -12,7 +12,7 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import CleanupSettings
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import AT_A_TERMINAL, GARBAGETRUCK, Line, environment
 from tests.cluster_fixtures.local import steady_cluster
 from tests.support.waiting import until

@@ -11,7 +11,7 @@ import pytest
 import garbagetruck
 from garbagetruck.chaos.processes.proxy import Direction, Wire
 from garbagetruck.client import Brake, CleanupSettings
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import GARBAGETRUCK, environment
 from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.support.waiting import eventually, until

@@ -11,7 +11,7 @@ import tomlkit
 import garbagetruck
 from garbagetruck.base.roots import HANDLER_FILE
 from garbagetruck.cluster.handlers.file.fence import BUCKETS, ENTRIES_PER_BUCKET, Fence
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.cluster_fixtures.lone import Lone
 from tests.cluster_fixtures.releases import code_of

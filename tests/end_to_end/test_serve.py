@@ -207,7 +207,7 @@ ENDINGS = {
 def test_fatal_error_gives_exit_code_and_one_line(error: str) -> None:
     program = (
         "from pathlib import Path\n"
-        "from garbagetruck.cluster.machine.codec import FormatTooNew\n"
+        "from garbagetruck.cluster.machine.records.codec import FormatTooNew\n"
         "from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew, StateDiverged\n"
         "from garbagetruck.cluster.node.lifecycle import die\n"
         "from garbagetruck.cluster.node.logs import configure_logs\n"

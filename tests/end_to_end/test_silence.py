@@ -19,7 +19,7 @@ import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.cluster.handlers.file.uses import STILL_WRITTEN, WRITTEN_AFTER_RELEASE
 from garbagetruck.cluster.handlers.witnesses import Locked
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import STEADY, LocalCluster
 from tests.programs import program
 from tests.support.applications import running

@@ -10,15 +10,15 @@ import tomlkit
 from msgspec.structs import replace
 
 import garbagetruck
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     REFUSED_HOLD,
     NamespaceLimits,
     Resource,
     StoreRecord,
     Succession,
 )
-from garbagetruck.cluster.machine.operations import NoteRefusal, OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.records.operations import NoteRefusal, OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.store_comparison import build_updated_record, compare_with_record
 from garbagetruck.v1 import lease_pb2

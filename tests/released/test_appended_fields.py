@@ -11,7 +11,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 USE_THE_FIELD = """
 from msgspec.structs import replace
-from garbagetruck.cluster.machine import model
+from garbagetruck.cluster.machine.records import model
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 
@@ -38,7 +38,7 @@ def with_appended_fields(source):
 def test_pinned_logs_pass_with_appended_field(tmp_path):
     shutil.copytree(ROOT / "garbagetruck", tmp_path / "garbagetruck", ignore=shutil.ignore_patterns("node_modules"))
     (tmp_path / "tests").symlink_to(ROOT / "tests")
-    model = tmp_path / "garbagetruck/cluster/machine/model.py"
+    model = tmp_path / "garbagetruck/cluster/machine/records/model.py"
     model.write_text(with_appended_fields(model.read_text()))
     replay = ["-m", "pytest", "--noconftest", "-p", "no:cacheprovider", "tests/released/test_logs.py", "-k", "test_i3"]
     for arguments in (["-c", USE_THE_FIELD], replay):

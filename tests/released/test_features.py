@@ -6,7 +6,7 @@
 import json
 from pathlib import Path
 
-from garbagetruck.cluster.machine.features import Features, Since
+from garbagetruck.cluster.machine.records.features import Features, Since
 
 LEVELS = {name: each.level for name, each in vars(Features).items() if isinstance(each, Since)}
 

@@ -7,10 +7,11 @@ from functools import cache
 import msgspec
 import pytest
 
-from garbagetruck.cluster.machine import codec, forms, migrations, sentences, snapshot, sweep, tables
-from garbagetruck.cluster.machine.erasure_tables import Erasure
-from garbagetruck.cluster.machine.model import EventType, KeepBlock, Reading
-from garbagetruck.cluster.machine.state import compute_digest
+from garbagetruck.cluster.machine import sweep
+from garbagetruck.cluster.machine.records import EventType, KeepBlock, Reading, codec, forms, sentences
+from garbagetruck.cluster.machine.snapshots import migrations, snapshot
+from garbagetruck.cluster.machine.state import compute_digest, tables
+from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 from tests.released.logs import LOGS, Replay, histories, write
 from tests.support.machine_driver import MachineDriver, file
 

@@ -10,7 +10,7 @@ from garbagetruck.chaos.simulator.nodes import SimulatedNode
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.simulation import simulate
 from garbagetruck.cluster.machine.machine import Applied
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed
 from garbagetruck.cluster.replication.digests import DigestWatch
 from tests.support.integrity import state_of
 

@@ -13,7 +13,7 @@ from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Bloc
 from garbagetruck.chaos.simulator.simulation import simulate
 from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.chaos.simulator.world import World
-from garbagetruck.cluster.machine.model import Event, EventType
+from garbagetruck.cluster.machine.records import Event, EventType
 
 PHOTO = "album/photo"
 HOUR_MS = 3_600_000

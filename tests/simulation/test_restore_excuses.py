@@ -13,7 +13,7 @@ from garbagetruck.chaos.simulator.programs.stores import BUCKET
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.cluster.api import repeated_keeps
 from garbagetruck.cluster.api import temporary as api
-from garbagetruck.cluster.machine.operations import KeepTarget
+from garbagetruck.cluster.machine.records.operations import KeepTarget
 
 pytestmark = pytest.mark.long
 with_and_without_bug = pytest.mark.parametrize("has_bug", [False, True])

@@ -11,7 +11,7 @@ from garbagetruck.chaos.simulator.nodes import is_running_leader, node_of
 from garbagetruck.chaos.simulator.simulation import Simulation
 from garbagetruck.cluster.config.settings import ClockSection, RaftSection
 from garbagetruck.cluster.errors import OperatingError
-from garbagetruck.cluster.machine.operations import RenewLeases
+from garbagetruck.cluster.machine.records.operations import RenewLeases
 
 STEP_MS = ClockSection().step_ms
 DEFAULTS_SEED = 8

@@ -15,7 +15,7 @@ from garbagetruck.client import GarbageTruckError, Unavailable
 from garbagetruck.client.session.stream import Stream
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError
-from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.machine.records import Bounds
 
 
 @pytest.fixture

@@ -47,7 +47,7 @@ from garbagetruck.cluster.config.settings import ClusterSection, NodeSection, No
 from garbagetruck.cluster.handlers.batches import BatchHandler
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, SizedIdentity
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.machine.records import Bounds
 from garbagetruck.cluster.node.compose import Tuning
 from garbagetruck.cluster.node.logs import configure_logs
 from garbagetruck.cluster.raft.pysyncobj import use_simulated_time

@@ -4,10 +4,12 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from garbagetruck.cluster.machine import doubts, erasure_marks, indexes, keep_table, mass_losses, snapshot, sweep
-from garbagetruck.cluster.machine.indexes import TimerKey, TimerKind
+from garbagetruck.cluster.machine import sweep
+from garbagetruck.cluster.machine.delays import doubts
+from garbagetruck.cluster.machine.erasing import erasure_marks
+from garbagetruck.cluster.machine.holders.brakes import mass_losses
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     REFUSAL_HOLDS,
     TOKEN_COUNTER_BITS,
     UNRENEWED,
@@ -16,8 +18,10 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Revival,
 )
-from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.tables import DigestSum
+from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.state import State, indexes, keep_table
+from garbagetruck.cluster.machine.state.indexes import TimerKey, TimerKind
+from garbagetruck.cluster.machine.state.tables import DigestSum
 
 
 def state_of(machine: Machine) -> State:

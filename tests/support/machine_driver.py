@@ -8,10 +8,8 @@ from typing import Self, TypeVar
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, required_batch_format, required_feature_level
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
     Bounds,
     BrakeSettings,
@@ -26,8 +24,10 @@ from garbagetruck.cluster.machine.model import (
     NamespaceLimits,
     ReportResult,
     Resource,
+    codec,
 )
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_batch_format, required_feature_level
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,
     AdoptLevel,
@@ -67,7 +67,7 @@ from garbagetruck.cluster.machine.operations import (
     SetNamespace,
     SettleCleanup,
 )
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.records.outcomes import (
     Acknowledged,
     CleanupClaimed,
     ErasureChanged,

@@ -1,8 +1,8 @@
 """Makes orphans, claims and dead letters behind the API of a test."""
 
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed
 from garbagetruck.v1 import cleanup_spec_pb2, lease_pb2
 from tests.unit.api.stand import Stand
 

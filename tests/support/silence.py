@@ -1,6 +1,6 @@
 """Puts a silent session into the state behind a test's API."""
 
-from garbagetruck.cluster.machine.operations import RenewSessions
+from garbagetruck.cluster.machine.records.operations import RenewSessions
 from tests.unit.api.callers import Caller, file
 
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from garbagetruck.chaos.simulator.oracle import Oracle
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, is_at_or_below
 from garbagetruck.chaos.simulator.store import ObjectStore, Version
-from garbagetruck.cluster.machine.model import Event, EventType
+from garbagetruck.cluster.machine.records import Event, EventType
 
 OTHER_ENDS = (
     EventType.RESOURCE_KEPT,

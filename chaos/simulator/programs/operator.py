@@ -28,8 +28,8 @@ from garbagetruck.chaos.simulator.world import Process, ProcessClock
 from garbagetruck.client import Brake, Cleanup, CleanupSettings, GarbageTruckError, Refused, Resource, Truck
 from garbagetruck.client.errors import Gone, PreconditionFailed, RequestTooOld, ResourceBeingCleaned
 from garbagetruck.cluster.access.grants import format_proof_line
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import DEFAULT_NAMESPACE, TICKET_HOLDER
+from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, TICKET_HOLDER
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 
 CLEANUP = CleanupSettings(attempts_max=1_000, retry_delay_ms_min=20, retry_delay_ms_max=500)
 LIMITS = {

@@ -21,7 +21,7 @@ from garbagetruck.chaos.simulator.world import World
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.handlers.interface import Store, WrongStore
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.records import CleanupSpec
 
 DATABASE = "database"
 """The name of the handler for database rows. It may keep a row instead of deleting it, and is never misconfigured."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from garbagetruck.chaos.simulator.programs.oracle import ApplicationOracle, Intent
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupOutcome, Event, EventType, Resource
+from garbagetruck.cluster.machine.records import CleanupOutcome, Event, EventType, Resource
 
 LAPSED = "did not report before its deadline"
 DONE = (EventType.CLEANUP_DONE, EventType.CLEANUP_STEP_DONE)

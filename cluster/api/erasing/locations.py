@@ -15,7 +15,7 @@ from garbagetruck.cluster.api import errors, owners, places
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.places import Match
-from garbagetruck.cluster.machine.model import CleanupSpec, worker_prefix
+from garbagetruck.cluster.machine.records import CleanupSpec, worker_prefix
 from garbagetruck.v1 import temporary_pb2
 
 FILE_TARGETS = "file:"

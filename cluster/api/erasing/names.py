@@ -18,8 +18,8 @@ from garbagetruck.cluster.api.erasing.plans import Found, Plan
 from garbagetruck.cluster.api.erasing.traces import Search
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.errors import StorageAway
-from garbagetruck.cluster.machine.model import WORKER_SCHEME, CleanupOutcome, CleanupSpec, Tombstone
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import WORKER_SCHEME, CleanupOutcome, CleanupSpec, Tombstone
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from garbagetruck.v1 import cleanup_spec_pb2, history_pb2
 
 HISTORY_ROWS_MAX = 200

@@ -14,8 +14,8 @@ from garbagetruck.cluster.api.erasing.locations import Address
 from garbagetruck.cluster.api.erasing.plans import Found, Plan
 from garbagetruck.cluster.api.erasing.traces import Search
 from garbagetruck.cluster.api.errors import CallError
-from garbagetruck.cluster.machine.model import Resource, Tombstone
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import Resource, Tombstone
+from garbagetruck.cluster.machine.records.outcomes import Reason
 
 
 async def find(call: Call, address: Address, leased_as: str = "") -> Found | None:

@@ -12,9 +12,9 @@ from garbagetruck.cluster.api.erasing.locations import Address
 from garbagetruck.cluster.api.erasing.traces import Search
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
-from garbagetruck.cluster.machine.model import CleanupSpec, Resource, Tombstone
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from garbagetruck.cluster.machine.validation import RESOURCE_BYTES_MAX
+from garbagetruck.cluster.machine.records import CleanupSpec, Resource, Tombstone
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records.validation import RESOURCE_BYTES_MAX
 
 RENAME_MS_MAX = 5_000
 """How long after the keep of its destination a `keep_as` is expected to rename its file."""

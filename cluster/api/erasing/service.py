@@ -18,9 +18,9 @@ from garbagetruck.cluster.api.erasing.plans import Plan
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_missing_handlers
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
-from garbagetruck.cluster.machine.model import TOKEN_LIMIT, Tombstone
-from garbagetruck.cluster.machine.operations import CancelErasure, EraseResource
-from garbagetruck.cluster.machine.outcomes import ErasureChanged, Outcome, Reason, Refused
+from garbagetruck.cluster.machine.records import TOKEN_LIMIT, Tombstone
+from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource
+from garbagetruck.cluster.machine.records.outcomes import ErasureChanged, Outcome, Reason, Refused
 from garbagetruck.v1 import erasure_pb2
 from garbagetruck.v1.erasure_pb2 import Erasure, Thing
 

@@ -20,9 +20,9 @@ from garbagetruck.cluster.api.erasing.plans import Found, Plan
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.errors import OperatingError
-from garbagetruck.cluster.machine.model import TOKEN_LIMIT, CleanupSpec, Resource, Tombstone
-from garbagetruck.cluster.machine.outcomes import Reason
-from garbagetruck.cluster.machine.validation import RESOURCE_BYTES_MAX
+from garbagetruck.cluster.machine.records import TOKEN_LIMIT, CleanupSpec, Resource, Tombstone
+from garbagetruck.cluster.machine.records.outcomes import Reason
+from garbagetruck.cluster.machine.records.validation import RESOURCE_BYTES_MAX
 from garbagetruck.v1.erasure_pb2 import Thing
 
 

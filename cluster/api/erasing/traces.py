@@ -15,7 +15,7 @@ from garbagetruck.cluster.api.erasing import locations
 from garbagetruck.cluster.api.erasing.locations import Address
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.gateway import StoreUnavailable
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.records import CleanupSpec
 
 SEARCH_SHARE = 0.5
 """The fraction of a call's remaining time that one search of a store may take."""

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from garbagetruck.cluster.machine.endings import Ending
+from garbagetruck.cluster.machine.records.endings import Ending
 
 ENTRY_BYTES = 24
 """The bytes of memory that the backlog uses for each log entry, not counting the entry's encoded cleanup results."""

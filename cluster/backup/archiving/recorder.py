@@ -26,8 +26,8 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.units import NS_PER_S
 from garbagetruck.cluster.backup.archiving.archiver import ArchiveProgress
 from garbagetruck.cluster.backup.archiving.backlog import Backlog, Mark
-from garbagetruck.cluster.machine.endings import Ending
 from garbagetruck.cluster.machine.machine import Applied, Machine
+from garbagetruck.cluster.machine.records.endings import Ending
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.status import HistoryFacts
 from garbagetruck.storage.errors import Fenced, HistoryMoved, StorageError

@@ -26,8 +26,7 @@ from garbagetruck.cluster.backup.archiving.recorder import Recorder
 from garbagetruck.cluster.errors import FeatureNotEnabled, OutcomeUnknown, Overloaded
 from garbagetruck.cluster.gateway import SnapshotRecord, SnapshotSource, UnknownSnapshot, Verified
 from garbagetruck.cluster.handlers.blocking import RunBlocking
-from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.machine.records import MemberRecord, features
 from garbagetruck.cluster.raft.cursor import LogCursor
 from garbagetruck.cluster.raft.errors import RaftError
 from garbagetruck.cluster.raft.snapshots.store import snapshot_file_name

@@ -8,7 +8,7 @@ from typing import Any
 
 from garbagetruck.cluster.backup.recovery.restore import Restored
 from garbagetruck.cluster.backup.recovery.sources import Source, StoredSource
-from garbagetruck.cluster.machine import features
+from garbagetruck.cluster.machine.records import features
 
 PROTECTION_MISSING = (
     " Holds, keeps and forgets may be missing, too, and their resources would be cleaned. Repeat them before you"

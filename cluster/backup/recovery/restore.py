@@ -47,12 +47,13 @@ from garbagetruck.cluster.backup.recovery.sources import (
 )
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, format_storage_location, open_storage
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
-from garbagetruck.cluster.machine import features, quarantine, restoring
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import INCARNATION_MAX, LaterEntry, MemberRecord, Succession
-from garbagetruck.cluster.machine.queries import Holdings, Queries
+from garbagetruck.cluster.machine import restoring
+from garbagetruck.cluster.machine.delays import quarantine
+from garbagetruck.cluster.machine.reads.queries import Holdings, Queries
+from garbagetruck.cluster.machine.records import INCARNATION_MAX, LaterEntry, MemberRecord, Succession, features
+from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.snapshot import build_header
+from garbagetruck.cluster.machine.snapshots.snapshot import build_header
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import (
     LOST_AND_FOUND,

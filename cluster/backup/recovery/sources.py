@@ -30,12 +30,12 @@ from garbagetruck.cluster.backup.recovery.errors import (
     to_source_error,
 )
 from garbagetruck.cluster.config.settings import NodeSettings
-from garbagetruck.cluster.machine import quarantine
-from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable, decode_batch, require_readable
+from garbagetruck.cluster.machine.delays import quarantine
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import CreateCluster
-from garbagetruck.cluster.machine.snapshot import Inspection
+from garbagetruck.cluster.machine.records import Bounds
+from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable, decode_batch, require_readable
+from garbagetruck.cluster.machine.records.operations import CreateCluster
+from garbagetruck.cluster.machine.snapshots.snapshot import Inspection
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import DataFolder, FolderServedError, IdentityError, NodeIdentity
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK

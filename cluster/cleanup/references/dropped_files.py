@@ -20,7 +20,7 @@ from garbagetruck.cluster.handlers.file.walk import ForbiddenFolderError, is_fol
 from garbagetruck.cluster.handlers.interface import ABSENT, InvalidParametersError, NotYet, ObservationError
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.sql.references.spellings import list_spellings
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.records import CleanupSpec
 
 INSPECTION_S_MAX = 10.0
 """How long the store may take for one batch. The files that it has not answered for by then are `UNKNOWN`."""

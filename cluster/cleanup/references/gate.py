@@ -31,9 +31,9 @@ from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey
 from garbagetruck.cluster.cleanup.references.rulings import Claimed, Course, Ruling
 from garbagetruck.cluster.cleanup.references.watch import Watches
 from garbagetruck.cluster.config.executor import BATCH_MAX
-from garbagetruck.cluster.machine.indexes import parent_paths
-from garbagetruck.cluster.machine.model import Resource, ResourceKey
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import Resource, ResourceKey
+from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.machine.state.indexes import parent_paths
 
 LANE_MAX = 4 * BATCH_MAX
 """The most resources that wait for their first question in one lane, and also the most that wait for a decision."""

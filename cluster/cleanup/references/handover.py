@@ -29,10 +29,10 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.references import Answer, Drop, RowsUnknownError
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Cause, CleanupSpec, Resource, ResourceKey, ResourceState
-from garbagetruck.cluster.machine.operations import OrphanDropped
-from garbagetruck.cluster.machine.outcomes import DroppedOrphaned, Refused
-from garbagetruck.cluster.machine.validation import RESOURCE_BYTES_MAX
+from garbagetruck.cluster.machine.records import Cause, CleanupSpec, Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.records.operations import OrphanDropped
+from garbagetruck.cluster.machine.records.outcomes import DroppedOrphaned, Refused
+from garbagetruck.cluster.machine.records.validation import RESOURCE_BYTES_MAX
 
 ROUND_MAX = 4 * BATCH_MAX
 """The most entries of one round. Each round costs the database several transactions, whatever its size."""

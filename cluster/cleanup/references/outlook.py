@@ -8,7 +8,7 @@ from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles, 
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.handlers.references import RowDatabase
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.records import CleanupSpec
 
 PATHS_MAX = 100
 """How many files are named. Only for these is the store asked whether they exist."""

@@ -1,7 +1,8 @@
 """Pauses the namespaces whose grace is too short for the holds that protect an unrecorded place (I19).
 
 A node places a hold only after it has seen the resource, and by then a leader of an earlier version may have claimed
-it. A pause is there beforehand. The state machine ends it when the place is recorded: see `machine/stopgaps.py`.
+it. A pause is there beforehand. The state machine ends it when the place is recorded: see
+`machine/references/stopgaps.py`.
 
 Invariants:
 
@@ -13,11 +14,11 @@ from collections.abc import Iterator
 import structlog
 
 from garbagetruck.cluster.gateway import Gateway
-from garbagetruck.cluster.machine import stopgaps
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Event, EventType, Namespace
-from garbagetruck.cluster.machine.operations import PauseCleanups
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import Event, EventType, Namespace
+from garbagetruck.cluster.machine.records.operations import PauseCleanups
+from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.machine.references import stopgaps
 
 _log = structlog.get_logger(__name__)
 

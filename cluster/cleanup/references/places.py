@@ -29,8 +29,8 @@ from garbagetruck.cluster.cleanup.wrappers import Retirable
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.references import RowDatabase
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import RecordedPlace
-from garbagetruck.cluster.machine.place_relations import to_real_location
+from garbagetruck.cluster.machine.records import RecordedPlace
+from garbagetruck.cluster.machine.references.place_relations import to_real_location
 
 PlaceKey = tuple[str, str]
 """The names of a handler and of one of its declarations."""

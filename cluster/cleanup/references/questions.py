@@ -27,8 +27,8 @@ from garbagetruck.cluster.cleanup.references.places import Place
 from garbagetruck.cluster.cleanup.references.rulings import CLEAN, Claimed, Course, Ruling
 from garbagetruck.cluster.cleanup.references.watch import QUESTION_S_MAX, Watch, Watches, call_database
 from garbagetruck.cluster.handlers.references import Answer, Decision, RowsUnknownError
-from garbagetruck.cluster.machine.model import Cause, CleanupSpec, Resource
-from garbagetruck.cluster.machine.sentences import FOLDER_IN_PLACE
+from garbagetruck.cluster.machine.records import Cause, CleanupSpec, Resource
+from garbagetruck.cluster.machine.records.sentences import FOLDER_IN_PLACE
 
 BUSY = "a transaction that is still open may refer to the file"
 ENTRY_HOLDS = "a row that was deleted or changed holds the file until its undo window ends"

@@ -20,12 +20,12 @@ from garbagetruck.cluster.cleanup.references.questions import find_places
 from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Gateway
-from garbagetruck.cluster.machine import stopgaps
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Resource, ResourceKey, ResourceState
-from garbagetruck.cluster.machine.operations import PlaceHold, RecordPlace, RemoveHold
-from garbagetruck.cluster.machine.outcomes import Refused
-from garbagetruck.cluster.machine.queries import EventsGone
+from garbagetruck.cluster.machine.reads.queries import EventsGone
+from garbagetruck.cluster.machine.records import Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.records.operations import PlaceHold, RecordPlace, RemoveHold
+from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.machine.references import stopgaps
 
 SUBMIT_TIMEOUT_S = 5.0
 LOOK_EVERY_S = 0.25

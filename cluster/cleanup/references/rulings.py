@@ -12,8 +12,8 @@ from garbagetruck.cluster.cleanup.reports import (
     build_report,
 )
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep, NotYet
-from garbagetruck.cluster.machine.model import ReportResult, Resource
-from garbagetruck.cluster.machine.operations import KeepCleanup, PostponeCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult, Resource
+from garbagetruck.cluster.machine.records.operations import KeepCleanup, PostponeCleanup, ReportCleanup
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,8 +21,8 @@ from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Plac
 from garbagetruck.cluster.cleanup.references.sample import SAMPLE_ROWS, WrongPlaceError, verify_sample
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.handlers.references import Review, RowsUnknownError
-from garbagetruck.cluster.machine.operations import NoteTables
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records.operations import NoteTables
+from garbagetruck.cluster.machine.records.outcomes import Refused
 
 ResultT = TypeVar("ResultT")
 

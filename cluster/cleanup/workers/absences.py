@@ -1,7 +1,7 @@
 """Implements `when_absent = "discard"` on the leader: records which hosts have no worker, and discards their resources.
 
 No index lists a host's timers, tickets and dead letters. So while any handler has this option, the leader repeatedly
-scans all resources, one page each second. `machine/absent_hosts.py` decides which of them may be discarded.
+scans all resources, one page each second. `machine/cleaning/absent_hosts.py` decides which of them may be discarded.
 
 Invariants:
 
@@ -24,9 +24,9 @@ from garbagetruck.cluster.cleanup.ledger import Ledger, ProposalError
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import SETTLE_MS_MAX, Roster
-from garbagetruck.cluster.machine.model import HostKey, Resource
-from garbagetruck.cluster.machine.operations import DiscardAbsent, NoteAbsentHost
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import HostKey, Resource
+from garbagetruck.cluster.machine.records.operations import DiscardAbsent, NoteAbsentHost
+from garbagetruck.cluster.machine.records.outcomes import Refused
 
 PAGE_EVERY_S = 1.0
 RESOURCES_PER_PAGE = 1_000

@@ -37,7 +37,7 @@ from garbagetruck.cluster.handlers.interface import (
     Verdict,
 )
 from garbagetruck.cluster.handlers.witnesses import CachedIdentity, Doubted, Locked
-from garbagetruck.cluster.machine.model import WORKER_SCHEME, Resource
+from garbagetruck.cluster.machine.records import WORKER_SCHEME, Resource
 from garbagetruck.v1 import worker_pb2
 
 BEGIN_WITHIN_S = 5.0

@@ -27,8 +27,8 @@ from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.cleanup.workers.inherited import build_inherited_report
 from garbagetruck.cluster.errors import FeatureNotEnabled, NoLeader, NotLeader, Overloaded, Starting
 from garbagetruck.cluster.gateway import PeerUnreachable, WorkerCalls, WorkerRefused
-from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
+from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.replication.leadership import Leadership
 from garbagetruck.cluster.replication.peers.forwarding import expect_response
 from garbagetruck.cluster.replication.peers.mesh import PeerMesh

@@ -31,8 +31,8 @@ from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import SETTLE_MS_MAX, Roster, Worker
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
-from garbagetruck.cluster.machine.absent_hosts import common_handler_and_host
-from garbagetruck.cluster.machine.model import Resource
+from garbagetruck.cluster.machine.cleaning.absent_hosts import common_handler_and_host
+from garbagetruck.cluster.machine.records import Resource
 
 PATROL_EVERY_S = 1.0
 PATROL_HOSTS_MAX = 100

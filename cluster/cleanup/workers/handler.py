@@ -16,7 +16,7 @@ from garbagetruck.base.hosts import HOST_FORM
 from garbagetruck.cluster.handlers import CONTROL, RESERVED_PREFIX, reject_unknown_parameters
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, read_duration_ms, read_options
-from garbagetruck.cluster.machine.model import WORKER_SCHEME, worker_prefix
+from garbagetruck.cluster.machine.records import WORKER_SCHEME, worker_prefix
 
 PATH_BYTES_MAX = 2_048
 ABSENT_MS_MIN = 1_000

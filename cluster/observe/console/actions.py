@@ -24,8 +24,8 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.base.waits import CLOSE_IF_SILENT_RISK, IN_USE_RISK, Wait
 from garbagetruck.cluster.api.errors import CallError, from_refusal, invalid
-from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records import features
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.notices import SESSIONS_NAMED_MAX
 from garbagetruck.cluster.observe.console.pages import WAITING, has_sampled_lease_times
 from garbagetruck.cluster.observe.console.rendering import build_resource_url, format_timestamp

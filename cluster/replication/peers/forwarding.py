@@ -35,19 +35,19 @@ from garbagetruck.cluster.errors import (
 )
 from garbagetruck.cluster.fatal import OnFatal, Tasks, make_exceptions_fatal
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
-from garbagetruck.cluster.machine.codec import (
+from garbagetruck.cluster.machine.records.codec import (
     Unreadable,
     decode_operations,
     decode_outcomes,
     encode_operations,
     encode_outcomes,
 )
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.operations import (
     ForwardedOperation,
     Operation,
     ReportDigest,
 )
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.raft.wire import Frame
 from garbagetruck.cluster.replication.commit_queue import (
     BEGINNINGS,

@@ -27,7 +27,7 @@ from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.errors import OutcomeUnknown, Overloaded
 from garbagetruck.cluster.fatal import Tasks
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.machine.records import MemberRecord
 from garbagetruck.cluster.open_streams import OpenStreams, Sighting
 from garbagetruck.cluster.raft.connections import Admission, ConnectionListener, Disks, PeerConnection, Peering
 from garbagetruck.cluster.raft.network import Network, Refusals

@@ -21,7 +21,7 @@ from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api.errors import OPERATING_ERRORS
 from garbagetruck.cluster.errors import OperatingError, OutcomeUnknown
 from garbagetruck.cluster.gateway import PeerUnreachable, SnapshotRecord
-from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.cluster.machine.records import StoreRecord
 from garbagetruck.cluster.open_streams import Sighting
 from garbagetruck.cluster.raft.wire import Alive, Hello, Refused, WireFormat
 from garbagetruck.cluster.status import NodeRole, NodeStatus, RestartFacts

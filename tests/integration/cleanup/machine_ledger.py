@@ -6,11 +6,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import AbsentHost, BatchProgress, HostKey, Resource, ResourceKey, ResourceState
-from garbagetruck.cluster.machine.operations import Operation
-from garbagetruck.cluster.machine.outcomes import Outcome
-from garbagetruck.cluster.machine.queries import Page
+from garbagetruck.cluster.machine.reads.queries import Page
+from garbagetruck.cluster.machine.records import (
+    AbsentHost,
+    BatchProgress,
+    HostKey,
+    Resource,
+    ResourceKey,
+    ResourceState,
+)
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import Operation
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from tests.support.machine_driver import MachineDriver
 
 

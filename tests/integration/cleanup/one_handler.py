@@ -9,7 +9,7 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry, build_registr
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import ResourceState, Tombstone
+from garbagetruck.cluster.machine.records import ResourceState, Tombstone
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver

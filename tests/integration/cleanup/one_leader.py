@@ -9,8 +9,8 @@ from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.outcomes import LeaseGranted
+from garbagetruck.cluster.machine.records import Resource
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver, accepted

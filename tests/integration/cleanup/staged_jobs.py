@@ -3,7 +3,7 @@
 from contextlib import asynccontextmanager
 
 from garbagetruck.cluster.api import translate
-from garbagetruck.cluster.machine.model import EventType, ResourceState
+from garbagetruck.cluster.machine.records import EventType, ResourceState
 from tests.integration.cleanup.one_handler import cluster_with
 from tests.support.waiting import eventually
 

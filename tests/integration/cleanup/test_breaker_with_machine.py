@@ -12,9 +12,9 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.config.executor import BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ResourceState
-from garbagetruck.cluster.machine.operations import RegisterMember
-from garbagetruck.cluster.machine.outcomes import Acknowledged
+from garbagetruck.cluster.machine.records import CleanupSpec, EventType, ResourceState
+from garbagetruck.cluster.machine.records.operations import RegisterMember
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import AT_ONCE, MEMBER, MachineDriver, accepted

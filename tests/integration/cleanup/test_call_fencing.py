@@ -20,8 +20,8 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry, build_registr
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, HandlerSettings
-from garbagetruck.cluster.machine.model import ResourceState, Tombstone
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.records import ResourceState, Tombstone
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from tests.integration.cleanup.examples_of_services import example, rows, write
 from tests.integration.cleanup.http_service import LOOPBACK, SECRET
 from tests.integration.cleanup.machine_ledger import MachineLedger

@@ -11,8 +11,8 @@ from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.http import make_http_handler_factory
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Keep, NotYet, ObservationError
-from garbagetruck.cluster.machine.model import ResourceState
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.records import ResourceState
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from tests.integration.cleanup.databases import FENCED, OBSERVE
 from tests.integration.cleanup.http_service import LOOPBACK
 from tests.integration.cleanup.one_leader import leader_with

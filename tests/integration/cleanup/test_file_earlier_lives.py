@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
+from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS
 from tests.integration.cleanup.calls import DELETED, call_of, file_handler, names_in
 from tests.support.trash import in_trash, trash_command, write
 

@@ -11,7 +11,7 @@ from garbagetruck.cluster.cleanup.adapters import check_handlers
 from garbagetruck.cluster.cleanup.executor import CleanupExecutor
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.interface import Verdict, WrongStore
-from garbagetruck.cluster.machine.model import ResourceState, Tombstone
+from garbagetruck.cluster.machine.records import ResourceState, Tombstone
 from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, names_in
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock

@@ -8,9 +8,9 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import CleanupSpec, ResourceState, Tombstone
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import CleanupSpec, ResourceState, Tombstone
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Reason, ResourceChanged
 from tests.integration.cleanup.machine_ledger import MachineLedger
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver, accepted, refused

@@ -17,7 +17,7 @@ from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, ObservationError, Verdict
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.handlers.witnesses import Doubted
-from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.records import ReportResult
 from tests.integration.cleanup.calls import call_of
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading

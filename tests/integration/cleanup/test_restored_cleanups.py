@@ -4,9 +4,9 @@ import pytest
 
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Keep, NotYet, ObservationError
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.model import CleanupOutcome, ReportResult, ResourceState, Succession
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import CleanupOutcome, ReportResult, ResourceState, Succession
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeaseGranted, Reason, ResourceChanged
 from tests.integration.cleanup.one_leader import leader_with
 from tests.support import integrity
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, refused

@@ -10,7 +10,7 @@ from yarl import URL
 
 from garbagetruck.base.durations import parse_duration_ms
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
-from garbagetruck.cluster.machine.model import ResourceState
+from garbagetruck.cluster.machine.records import ResourceState
 from tests.integration.cleanup.manual import ROOT, blocks
 from tests.integration.cleanup.one_leader import leader_with
 from tests.integration.cleanup.s3_server import MinioServer

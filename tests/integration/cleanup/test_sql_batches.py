@@ -9,10 +9,9 @@ from garbagetruck.cluster.handlers.interface import Verdict
 from garbagetruck.cluster.handlers.settings import Rate
 from garbagetruck.cluster.handlers.sql import batching
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
-from garbagetruck.cluster.machine import features
-from garbagetruck.cluster.machine.model import EventType, ResourceState
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import EventType, ResourceState, features
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.integration.cleanup import staging_recipe
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import attempt, problems_of

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.handlers.interface import CleanupResult
-from garbagetruck.cluster.machine.model import ResourceState
+from garbagetruck.cluster.machine.records import ResourceState
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.databases import BARE, HERE, OBSERVE, attempt
 from tests.integration.cleanup.one_leader import leader_with

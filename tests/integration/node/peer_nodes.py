@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
-from garbagetruck.cluster.machine.codec import decode_operations, encode_outcomes
-from garbagetruck.cluster.machine.model import MemberRecord
-from garbagetruck.cluster.machine.outcomes import Acknowledged
+from garbagetruck.cluster.machine.records import MemberRecord
+from garbagetruck.cluster.machine.records.codec import decode_operations, encode_outcomes
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.cluster.raft.connections import Disks
 from garbagetruck.cluster.raft.settings import Identity, RaftMember, RaftSettings
 from garbagetruck.cluster.raft.tls import TlsFiles

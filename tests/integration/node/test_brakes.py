@@ -8,8 +8,8 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client.records.overview import CleanupSettings, CleanupStatus
-from garbagetruck.cluster.machine.model import CleanupSpec, EventType
-from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
+from garbagetruck.cluster.machine.records import CleanupSpec, EventType
+from garbagetruck.cluster.machine.records.operations import AcquireLease, ReleaseLeases
 from garbagetruck.cluster.node.running import ServerNode
 from tests.support.one_node import Place, http_handler, prepared, running
 

@@ -17,8 +17,8 @@ from garbagetruck.client.truck import Truck
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.fatal import StateDiverged
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.indexes import TimerKind
-from garbagetruck.cluster.machine.model import Lease
+from garbagetruck.cluster.machine.records import Lease
+from garbagetruck.cluster.machine.state.indexes import TimerKind
 from garbagetruck.cluster.members.identity import DataFolder
 from garbagetruck.cluster.node import running
 from garbagetruck.cluster.node.compose import Tuning

@@ -9,7 +9,7 @@ import pytest
 import garbagetruck
 from garbagetruck.cluster.access import issuing
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.model import REFUSED_HOLD, Resource
+from garbagetruck.cluster.machine.records import REFUSED_HOLD, Resource
 from tests.support.one_node import prepared, running
 from tests.support.waiting import eventually
 from tests.unit.api.callers import grant, token

@@ -11,8 +11,8 @@ from aiohttp.test_utils import TestServer
 
 import garbagetruck
 from garbagetruck.client.errors import OutcomeUnknown, StorageLow, Unavailable
-from garbagetruck.cluster.machine.codec import encode_operations
-from garbagetruck.cluster.machine.model import Tombstone
+from garbagetruck.cluster.machine.records import Tombstone
+from garbagetruck.cluster.machine.records.codec import encode_operations
 from garbagetruck.cluster.members.address_book import AddressBook
 from garbagetruck.cluster.raft.errors import JournalForeign, SnapshotDamaged
 from garbagetruck.cluster.replication.peers.wire import OutcomesResponse, SubmitRequest

@@ -10,7 +10,7 @@ import pytest
 
 from garbagetruck.cluster.errors import NoLeader, NotLeader, OutcomeUnknown
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.outcomes import Acknowledged
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.cluster.node.health import NodeStatusBoard
 from garbagetruck.cluster.replication.peers.wire import FailureResponse, SubmitRequest
 from tests.integration.node.peer_nodes import NAMES, SETTINGS, STATUS, Node, free_members, meshed, record, secured

@@ -20,7 +20,7 @@ from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, Recove
 from garbagetruck.cluster.backup.recovery.restore import Restored, restore
 from garbagetruck.cluster.backup.recovery.sources import Source
 from garbagetruck.cluster.config.loading import load_settings
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
+from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS
 from garbagetruck.cluster.members.identity import DataFolder, IdentityError
 from garbagetruck.cluster.raft.disk import RealFile
 from tests.support.one_node import Place, prepared, running

@@ -9,10 +9,10 @@ import pytest
 
 import garbagetruck
 from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, Features
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import EventType
-from garbagetruck.cluster.machine.operations import AcquireLease, NoteDigest
+from garbagetruck.cluster.machine.records import EventType
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, Features
+from garbagetruck.cluster.machine.records.operations import AcquireLease, NoteDigest
 from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.cluster.raft.errors import SnapshotTooNew
 from tests.support.one_node import Place, prepared, running

@@ -32,7 +32,7 @@ from garbagetruck.cluster.backup.recovery.restore import (
 )
 from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource
 from garbagetruck.cluster.config.loading import load_settings
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
+from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests.cluster_fixtures.restored import leases_in, machine_in
 from tests.contract.storage.rigs import PostgresRig

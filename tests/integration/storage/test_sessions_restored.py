@@ -16,7 +16,7 @@ from garbagetruck.client import Cleanup, Lease, LeaseState, Truck
 from garbagetruck.cluster.backup.recovery.restore import RestoreRequest, restore_from_storage
 from garbagetruck.cluster.backup.recovery.sources import Point
 from garbagetruck.cluster.config.loading import load_settings
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS
+from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from tests.integration.storage.storing import Kept, kept, until_archived
 

@@ -12,7 +12,7 @@ import tomlkit
 import garbagetruck
 from garbagetruck.client import Brake, CleanupSettings
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.cluster_fixtures.local import lay_out_one_node, ready_node
 from tests.cluster_fixtures.ports import free_base_port
 from tests.programs import program

@@ -5,9 +5,9 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.api.errors import invalid_parameters
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.s3.options import parse_location
-from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.model import CleanupSpec, Succession
+from garbagetruck.cluster.machine.records import CleanupSpec, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support.integrity import state_of
 from tests.unit.api.stand import OnlyFiles
 

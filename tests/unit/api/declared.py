@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from garbagetruck.base.references import Excess, PlaceFacts
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.model import HandlerStores, StoreRecord
-from garbagetruck.cluster.machine.operations import NoteTables, RecordPlace, RecordStores
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import HandlerStores, StoreRecord
+from garbagetruck.cluster.machine.records.operations import NoteTables, RecordPlace, RecordStores
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.references import NoReferences, RowsUnavailable
 
 TARGET = "file:/photos"

@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Any
 
 from garbagetruck.cluster.gateway import SnapshotRecord, UnknownSnapshot, Verified
-from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.machine.records import MemberRecord
 
 
 class Outside:

@@ -23,12 +23,11 @@ from garbagetruck.cluster.api.errors import invalid_parameters, unknown_handler
 from garbagetruck.cluster.api.server import ApiServer
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import CleanupResolver, Consistency, Header, PeerUnreachable, ReadView
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSpec, MemberRecord
-from garbagetruck.cluster.machine.operations import Batch, ClientOperation, CreateCluster, EnterEpoch, Operation
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records import CleanupSpec, MemberRecord, codec
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import Batch, ClientOperation, CreateCluster, EnterEpoch, Operation
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.open_streams import OpenStreams, Sighting
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import (

@@ -15,9 +15,9 @@ from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.server import extract_call_credentials
 from garbagetruck.cluster.errors import NoLeader
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import RECENT_MAX, Cleaned, CleanupSpec, Removed
-from garbagetruck.cluster.machine.operations import AcquireLease
+from garbagetruck.cluster.machine.records import RECENT_MAX, Cleaned, CleanupSpec, Removed
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.v1 import cleanup_pb2, lease_pb2, resource_pb2
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver

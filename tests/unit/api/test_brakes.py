@@ -2,7 +2,7 @@
 
 from dataclasses import replace as with_
 
-from garbagetruck.cluster.machine.operations import OpenBreaker
+from garbagetruck.cluster.machine.records.operations import OpenBreaker
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, event_pb2
 from tests.support.orphans import orphan
 from tests.unit.api.stand import Stand, refusal

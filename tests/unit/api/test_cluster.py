@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import NoLeader
-from garbagetruck.cluster.machine.operations import NoteDigest, RegisterMember, ReportDigest
+from garbagetruck.cluster.machine.records.operations import NoteDigest, RegisterMember, ReportDigest
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, lease_pb2
 from tests.unit.api.stand import NODES, Stand

@@ -7,15 +7,15 @@ from structlog.testing import capture_logs
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import (
     CancelErasure,
     ClaimCleanup,
     EraseResource,
     PostponeCleanup,
     ReportCleanup,
 )
-from garbagetruck.cluster.machine.outcomes import ErasureChanged
+from garbagetruck.cluster.machine.records.outcomes import ErasureChanged
 from tests.unit.api.callers import Caller
 from tests.unit.cli.running import fields, output_of
 from tests.unit.observe.site import served

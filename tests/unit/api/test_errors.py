@@ -19,7 +19,7 @@ from garbagetruck.cluster.errors import (
     StorageRefused,
     TransferFailed,
 )
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.v1 import error_pb2
 from tests.unit.api.stand import bad_fields
 from tools import generate_errors

@@ -5,8 +5,8 @@ import asyncio
 import grpc
 
 from garbagetruck.cluster.api.call import ApiLimits
-from garbagetruck.cluster.machine.model import Bounds, EventType
-from garbagetruck.cluster.machine.operations import SetBounds
+from garbagetruck.cluster.machine.records import Bounds, EventType
+from garbagetruck.cluster.machine.records.operations import SetBounds
 from garbagetruck.v1 import event_pb2, lease_pb2, namespace_pb2
 from tests.unit.api.stand import Stand, refusal, stand
 from tests.unit.api.watching import acquire, events_until

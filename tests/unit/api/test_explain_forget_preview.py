@@ -1,8 +1,8 @@
 """Explaining, forgetting and previewing, over a real server and a bare machine."""
 
-from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource
-from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, ReportCleanup
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed
+from garbagetruck.cluster.machine.records import CleanupSpec, ReportResult, Resource
+from garbagetruck.cluster.machine.records.operations import AcquireLease, ClaimCleanup, ReleaseLeases, ReportCleanup
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2, resource_pb2
 from tests.support.machine_driver import STORIES_MS
 from tests.support.orphans import FILE, claim, orphan

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import SetBounds
+from garbagetruck.cluster.machine.records import Bounds
+from garbagetruck.cluster.machine.records.operations import SetBounds
 from garbagetruck.v1 import event_pb2
 from tests.unit.api.stand import refusal
 from tests.unit.api.watching import acquire, events_until

@@ -7,7 +7,7 @@ import pytest
 from garbagetruck.cluster.access.grants import GrantsError, parse_grants
 from garbagetruck.cluster.access.spellings import Spellings
 from garbagetruck.cluster.handlers.s3.options import Place
-from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.cluster.machine.records import StoreRecord
 from tests.unit.api.callers import grant
 
 

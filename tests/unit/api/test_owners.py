@@ -10,8 +10,8 @@ import pytest
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.output.advice import format_advised_command
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from garbagetruck.v1 import resource_pb2
 from tests.support.orphans import claim
 from tests.unit.api.callers import Caller, file, grant

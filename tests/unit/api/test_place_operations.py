@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
-from garbagetruck.cluster.machine.model import StoreRecord
-from garbagetruck.cluster.machine.operations import NoteTables, RecordPlace, TrustTables
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import StoreRecord
+from garbagetruck.cluster.machine.records.operations import NoteTables, RecordPlace, TrustTables
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, lease_pb2
 from tests.unit.api.declared import (
     DATABASE,

@@ -14,16 +14,16 @@ from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.client.records.overview import Limits
 from garbagetruck.cluster.api import reader_limits, readers
 from garbagetruck.cluster.errors import NoLeader, StorageLow
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import Resource
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import Resource
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     ForgetResource,
     OrphanDropped,
     RecordPlace,
     ReleaseLeases,
 )
-from garbagetruck.cluster.machine.outcomes import DroppedKept, DroppedOrphaned, Refused
+from garbagetruck.cluster.machine.records.outcomes import DroppedKept, DroppedOrphaned, Refused
 from garbagetruck.cluster.references import NoReferences, RowsUnavailable
 from tests.support.orphans import claim
 from tests.support.waiting import eventually

@@ -6,8 +6,8 @@ from garbagetruck.cluster.cleanup.adapters import RegistryResolver
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import CleanupSpec, ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from tests.support.orphans import claim
 from tests.unit.api.stand import OnlyFiles
 from tests.unit.cli.running import fields, output_of

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from garbagetruck.cluster.api.lease import derive_item_request_id
 from garbagetruck.cluster.api.parsing import REQUEST_ID_BYTES_MAX
-from garbagetruck.cluster.machine import validation
+from garbagetruck.cluster.machine.records import validation
 from garbagetruck.v1 import cleanup_pb2, lease_pb2
 from tests.unit.api.stand import Stand, refusal
 

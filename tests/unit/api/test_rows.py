@@ -12,8 +12,8 @@ from garbagetruck.base.references import Holding, Outlook, PlaceFacts
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.api import rows
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup, KeepCleanup, RecordPlace, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup, KeepCleanup, RecordPlace, ReportCleanup
 from garbagetruck.cluster.references import NoReferences, RowsUnavailable
 from garbagetruck.v1 import resource_pb2
 from tests.unit.api.callers import Caller, file, grant

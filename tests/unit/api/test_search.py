@@ -6,7 +6,7 @@ import garbagetruck
 from garbagetruck.client.errors import FeatureNotBuilt
 from garbagetruck.client.records import ResourceState
 from garbagetruck.cluster.api import server
-from garbagetruck.cluster.machine import queries
+from garbagetruck.cluster.machine.reads import queries
 from garbagetruck.v1 import lease_pb2, resource_pb2
 from tests.unit.api.stand import stand
 

@@ -8,8 +8,8 @@ from google.protobuf.message import Message
 
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.gateway import Consistency
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup, ReportCleanup
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2, header_pb2, lease_pb2, namespace_pb2, resource_pb2, session_pb2
 from tests.support.orphans import FILE, claim, dead_letter, orphan
 from tests.unit.api.callers import Caller, file

@@ -12,7 +12,7 @@ from garbagetruck.cluster.api import session_stream, stream_closes
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.api.server import OPTIONS
 from garbagetruck.cluster.errors import NoLeader
-from garbagetruck.cluster.machine.operations import NoteRefusal, NoteStreamClosed
+from garbagetruck.cluster.machine.records.operations import NoteRefusal, NoteStreamClosed
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, file, grant
 from tests.unit.api.stand import closed, stand

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from garbagetruck.cluster.machine.model import CleanupSpec, Quarantine
-from garbagetruck.cluster.machine.operations import AcquireLease, ReleaseLeases
+from garbagetruck.cluster.machine.records import CleanupSpec, Quarantine
+from garbagetruck.cluster.machine.records.operations import AcquireLease, ReleaseLeases
 from garbagetruck.v1 import cleanup_pb2, resource_pb2
 from tests.support.orphans import claim, dead_letter, orphan
 from tests.unit.api.stand import Stand, refusal

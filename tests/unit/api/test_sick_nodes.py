@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from garbagetruck.cluster.api.status import _compute_quorum_status, status_warnings
-from garbagetruck.cluster.machine.model import MemberRole
+from garbagetruck.cluster.machine.records import MemberRole
 from garbagetruck.cluster.status import NodeRole, NodeStatus
 from garbagetruck.v1 import cluster_pb2
 

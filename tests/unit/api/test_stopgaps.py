@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from garbagetruck.cluster.machine import stopgaps
-from garbagetruck.cluster.machine.model import CleanupSpec
-from garbagetruck.cluster.machine.operations import AcquireLease, PauseCleanups, PlaceHold, SetNamespace
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import CleanupSpec
+from garbagetruck.cluster.machine.records.operations import AcquireLease, PauseCleanups, PlaceHold, SetNamespace
+from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.machine.references import stopgaps
 from garbagetruck.v1 import cluster_pb2
 from tests.unit.api.declared import PHOTOS, TARGET, declare, seeing
 from tests.unit.api.stand import stand, upgrade

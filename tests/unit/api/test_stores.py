@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from garbagetruck.cluster.machine.model import StoreRecord
+from garbagetruck.cluster.machine.records import StoreRecord
 from garbagetruck.v1 import cleanup_pb2, cluster_pb2
 from tests.unit.api.stand import refusal, stand
 

@@ -14,8 +14,8 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.client.calls import keeps
 from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.cluster.api import tickets
-from garbagetruck.cluster.machine.model import HandlerStores, ReportResult, StoreRecord
-from garbagetruck.cluster.machine.operations import CancelErasure, EraseResource, RecordStores, ReportCleanup
+from garbagetruck.cluster.machine.records import HandlerStores, ReportResult, StoreRecord
+from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource, RecordStores, ReportCleanup
 from garbagetruck.v1.cleanup_spec_pb2 import CleanupSpec as CleanupMessage
 from garbagetruck.v1.temporary_pb2 import KeepRequest, Place
 from tests.support.orphans import claim

@@ -5,7 +5,7 @@ import base64
 import pytest
 
 from garbagetruck.cluster.api import history
-from garbagetruck.cluster.machine import queries
+from garbagetruck.cluster.machine.reads import queries
 from tests.support.history import Recorded, row
 from tests.unit.api.callers import Caller, file, grant
 from tests.unit.api.stand import closed, stand

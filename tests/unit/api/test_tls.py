@@ -15,7 +15,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from garbagetruck.cluster.access.certificates import ApiTls
 from garbagetruck.cluster.access.grants import token_proof
 from garbagetruck.cluster.access.guard import Credentials
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, file, grant, token
 from tests.unit.api.stand import closed, refusal, stand

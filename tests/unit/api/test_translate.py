@@ -5,7 +5,7 @@ import pytest
 from google.protobuf.message import Message
 
 from garbagetruck.cluster.api import status, translate
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     BrakeSettings,
     CleanupSettings,
     LeaseState,

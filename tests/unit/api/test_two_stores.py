@@ -11,8 +11,8 @@ import garbagetruck
 from garbagetruck.base.object_stores import AZURE, OBJECT_STORES, S3
 from garbagetruck.cluster.api import owners
 from garbagetruck.cluster.handlers import buckets
-from garbagetruck.cluster.machine.model import CleanupSpec, HandlerStores, StoreRecord
-from garbagetruck.cluster.machine.operations import RecordStores
+from garbagetruck.cluster.machine.records import CleanupSpec, HandlerStores, StoreRecord
+from garbagetruck.cluster.machine.records.operations import RecordStores
 from tests.unit.api.buckets import outcome
 from tests.unit.api.callers import Caller, grant, token
 from tests.unit.api.stand import OnlyFiles, closed, stand

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from garbagetruck.cluster.access.grants import GrantsError, Mode, parse_grants
-from garbagetruck.cluster.machine.operations import NoteAbsentHost
+from garbagetruck.cluster.machine.records.operations import NoteAbsentHost
 from garbagetruck.v1 import cleanup_pb2, worker_pb2
 from tests.support.waiting import eventually
 from tests.unit.api.callers import Caller, grant

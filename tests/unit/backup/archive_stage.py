@@ -18,10 +18,10 @@ from garbagetruck.cluster.backup.archiving.archiver import (
 )
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.namespaces import pause_cleanups
-from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records.operations import Operation, PauseCleanups
+from garbagetruck.cluster.machine.records.outcomes import Outcome
+from garbagetruck.cluster.machine.records.validation import check_operation
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.validation import check_operation
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
 from garbagetruck.cluster.raft.snapshots.format import SnapshotHeader
 from garbagetruck.storage.errors import StorageUnreachable

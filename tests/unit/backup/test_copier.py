@@ -12,8 +12,8 @@ import pytest
 from garbagetruck.cluster.backup.archiving.archiver import NothingToCopy, SnapshotCopier, format_rollback_message
 from garbagetruck.cluster.backup.recovery import restore
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.model import Succession
-from garbagetruck.cluster.machine.snapshot import build_header
+from garbagetruck.cluster.machine.records import Succession
+from garbagetruck.cluster.machine.snapshots.snapshot import build_header
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run

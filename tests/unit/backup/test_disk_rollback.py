@@ -3,9 +3,9 @@
 import pytest
 
 from garbagetruck.cluster.backup.archiving.archiver import format_rollback_message
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.namespaces import pause_cleanups, resume_cleanups
-from garbagetruck.cluster.machine.operations import PauseCleanups, ResumeCleanups
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import PauseCleanups, ResumeCleanups
 from garbagetruck.storage.memory import Vault
 from garbagetruck.storage.records import Span
 from tests.support.waiting import eventually

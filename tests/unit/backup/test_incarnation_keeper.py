@@ -9,9 +9,9 @@ import pytest
 from garbagetruck.cluster.backup.archiving.archiver import IncarnationKeeper, IncarnationNotReady, StorageConfirmation
 from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Quarantine
-from garbagetruck.cluster.machine.operations import Operation, PauseCleanups
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records import Quarantine
+from garbagetruck.cluster.machine.records.operations import Operation, PauseCleanups
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.storage.errors import Fenced, IncarnationTaken
 from garbagetruck.storage.memory import MemoryStorage, Vault

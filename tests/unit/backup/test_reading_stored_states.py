@@ -21,10 +21,10 @@ from garbagetruck.cluster.backup.recovery.sources import (
 )
 from garbagetruck.cluster.backup.storage_setup import open_storage
 from garbagetruck.cluster.config.settings import StorageSection
-from garbagetruck.cluster.machine.codec import encode_batch
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import Session
-from garbagetruck.cluster.machine.operations import AcquireLease, Batch
+from garbagetruck.cluster.machine.records import Session
+from garbagetruck.cluster.machine.records.codec import encode_batch
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import AcquireLease, Batch
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces, parse_snapshot_header

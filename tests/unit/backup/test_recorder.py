@@ -10,8 +10,8 @@ from garbagetruck.chaos.simulator.remote_storage import run_without_loop
 from garbagetruck.cluster.backup.archiving import backlog, recorder
 from garbagetruck.cluster.backup.archiving.recorder import Recorder
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Succession
-from garbagetruck.cluster.machine.operations import NameIncarnation
+from garbagetruck.cluster.machine.records import Succession
+from garbagetruck.cluster.machine.records.operations import NameIncarnation
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.storage.errors import StorageFull, StorageTimedOut

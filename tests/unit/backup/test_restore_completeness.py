@@ -9,7 +9,7 @@ import pytest
 
 from garbagetruck.cluster.backup.recovery.restore import stream_restored_snapshot, to_blocking_iterator
 from garbagetruck.cluster.backup.recovery.sources import StoredSource
-from garbagetruck.cluster.machine.model import MemberRecord, Succession
+from garbagetruck.cluster.machine.records import MemberRecord, Succession
 from garbagetruck.storage.errors import EntriesMissing
 from garbagetruck.storage.memory import MemoryStorage, Vault
 from garbagetruck.storage.records import ArchivedEntry, Incarnation, Writer

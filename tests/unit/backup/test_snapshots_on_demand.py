@@ -15,7 +15,7 @@ from garbagetruck.cluster.backup.archiving.service import (
     SnapshotsOnDemand,
 )
 from garbagetruck.cluster.gateway import SnapshotRecord, UnknownSnapshot, Verified
-from garbagetruck.cluster.machine.model import MemberRecord
+from garbagetruck.cluster.machine.records import MemberRecord
 from garbagetruck.cluster.raft.errors import LogStopped
 from garbagetruck.storage.errors import (
     Fenced,

@@ -5,8 +5,8 @@ import pytest
 from garbagetruck.base.commands import decode_words, encode_words, format_inline, format_words
 from garbagetruck.base.printing import truncate_message
 from garbagetruck.cluster.cleanup.reports import make_failure_permanent
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from tests.support.shells import HOSTILE_NAMES, paste, random_names
 
 UNPRINTABLE = ["new\nline \\ ' \u202e", "\x1b[2J", "-\t", "not UTF-8: \udc81\udcff", "\x01" + "7"]

@@ -1,7 +1,7 @@
 """The reasons to wait are part of the API."""
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.model import AnswerKind
+from garbagetruck.cluster.machine.records import AnswerKind
 
 RELEASED = """accepted backoff brake breaker claim contains_kept dead_letter due finished fleet_brake goes_on grace
     handler_disabled hold holder_refused kept lease no_cleanup no_worker not_yet paused released restored straggler

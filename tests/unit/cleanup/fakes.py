@@ -11,10 +11,10 @@ from typing_extensions import override
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.cleanup.meter import AttemptEnd, NullMeter
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, InvalidParametersError
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import Claim, CleanupSpec, ReportResult, Resource, ResourceKey, ResourceState
-from garbagetruck.cluster.machine.operations import ClaimCleanup, OpenBreaker, PostponeCleanup, ReportCleanup
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.records import Claim, CleanupSpec, ReportResult, Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup, OpenBreaker, PostponeCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records.outcomes import (
     Acknowledged,
     CleanupClaimed,
     CleanupReported,

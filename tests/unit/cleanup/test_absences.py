@@ -8,7 +8,7 @@ from garbagetruck.cluster.api.rights import EVERYTHING
 from garbagetruck.cluster.cleanup.workers import absences
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-from garbagetruck.cluster.machine.model import EventType, ResourceState
+from garbagetruck.cluster.machine.records import EventType, ResourceState
 from tests.support.machine_driver import MachineDriver
 from tests.unit.cleanup.workplace import HOST_A, HOST_B, workplace
 

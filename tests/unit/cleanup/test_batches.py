@@ -8,9 +8,9 @@ import pytest
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
 from garbagetruck.cluster.config.executor import BATCH_MAX, BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 

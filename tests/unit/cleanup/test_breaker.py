@@ -8,8 +8,8 @@ from garbagetruck.cluster.cleanup.breaker import WINDOW_ATTEMPTS_MAX, FailureWat
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
 from garbagetruck.cluster.config.executor import BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import OpenBreaker, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import OpenBreaker, ReportCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ManualClock, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 

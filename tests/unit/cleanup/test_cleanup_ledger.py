@@ -7,9 +7,15 @@ import pytest
 from garbagetruck.cluster.cleanup import adapters
 from garbagetruck.cluster.cleanup.adapters import NodeLedger
 from garbagetruck.cluster.cleanup.ledger import NotProposedError, ProposalUnknownError
-from garbagetruck.cluster.machine.model import CleanupSettings, CleanupSpec, NamespaceLimits, Resource
-from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, RenewLeases, SetNamespace
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed
+from garbagetruck.cluster.machine.records import CleanupSettings, CleanupSpec, NamespaceLimits, Resource
+from garbagetruck.cluster.machine.records.operations import (
+    AcquireLease,
+    ClaimCleanup,
+    ReleaseLeases,
+    RenewLeases,
+    SetNamespace,
+)
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed
 from tests.unit.replication.rig import Rig, turns
 
 

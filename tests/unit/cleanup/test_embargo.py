@@ -9,7 +9,7 @@ from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ObservationError
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings
-from garbagetruck.cluster.machine.operations import ClaimCleanup
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading
 

@@ -10,7 +10,7 @@ from typing_extensions import override
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, NotProposedError
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
-from garbagetruck.cluster.machine.model import ReportResult, Steps
+from garbagetruck.cluster.machine.records import ReportResult, Steps
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 

@@ -16,11 +16,11 @@ from garbagetruck.cluster.handlers.interface import (
     NotYet,
     ObservationError,
 )
-from garbagetruck.cluster.machine.codec import decode_batch, encode_batch, encode_operations
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import Batch, ClaimCleanup, PostponeCleanup, ReportCleanup
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.codec import decode_batch, encode_batch, encode_operations
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import Batch, ClaimCleanup, PostponeCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 

@@ -8,7 +8,7 @@ from garbagetruck.cluster.cleanup.ledger import CleanupOperation
 from garbagetruck.cluster.cleanup.meter import AttemptEnd
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
-from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.records import ReportResult
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 

@@ -2,8 +2,14 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, LeaseGranted, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.outcomes import (
+    CleanupClaimed,
+    CleanupReported,
+    LeaseGranted,
+    Reason,
+    ResourceChanged,
+)
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced
 from tests.unit.cleanup.workplace import workplace

@@ -8,8 +8,8 @@ from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.api.rights import EVERYTHING
 from garbagetruck.cluster.cleanup.workers.calls import NodeWorkerCalls
 from garbagetruck.cluster.config.tables import parse_handler
-from garbagetruck.cluster.machine.model import CleanupOutcome, ResourceState
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import CleanupOutcome, ResourceState
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from garbagetruck.v1 import worker_pb2
 from tests.support.machine_driver import MachineDriver, refused
 from tests.unit.cleanup.workplace import workplace

@@ -4,9 +4,9 @@ import pytest
 from structlog.testing import capture_logs
 
 from garbagetruck.cluster.handlers import interface
-from garbagetruck.cluster.machine.endings import End
-from garbagetruck.cluster.machine.model import NOT_OBSERVED, CleanupOutcome, CleanupSettings, ReportResult
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported
+from garbagetruck.cluster.machine.records import NOT_OBSERVED, CleanupOutcome, CleanupSettings, ReportResult
+from garbagetruck.cluster.machine.records.endings import End
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, CleanupReported
 from tests.support.machine_driver import MachineDriver, accepted, file
 from tests.unit.cleanup.workplace import ATTEMPT_S, workplace
 

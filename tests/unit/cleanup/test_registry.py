@@ -26,7 +26,7 @@ from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop, Retirable
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import Handler, InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
-from garbagetruck.cluster.machine.model import CleanupSpec
+from garbagetruck.cluster.machine.records import CleanupSpec
 from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
 

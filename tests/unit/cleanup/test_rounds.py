@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from garbagetruck.cluster.cleanup.scheduling import PROMPT_ROUNDS_MAX, ROUND_CLEANUPS, ROUND_NS
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupResult
-from garbagetruck.cluster.machine.model import Steps
+from garbagetruck.cluster.machine.records import Steps
 from garbagetruck.cluster.replication.leadership import DEADLINE_TICK_MS_MIN
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns

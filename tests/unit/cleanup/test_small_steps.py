@@ -10,7 +10,7 @@ from garbagetruck.cluster.cleanup import executor
 from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog
 from garbagetruck.cluster.config.executor import BATCH_MAX, ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 

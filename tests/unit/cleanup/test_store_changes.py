@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.config.executor import BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupResult, ObservationError, WrongStore
-from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.records import ReportResult
 from tests.unit.cleanup.fakes import FakeLedger, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 

@@ -11,7 +11,7 @@ from garbagetruck.cluster.cleanup.store_description import build_store_records, 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import ANY_HANDLER, HandlerStores, StoreRecord
+from garbagetruck.cluster.machine.records import ANY_HANDLER, HandlerStores, StoreRecord
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.cluster.store_comparison import (
     build_updated_record,

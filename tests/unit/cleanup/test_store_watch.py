@@ -11,8 +11,8 @@ from garbagetruck.cluster.cleanup.store_watch import StoreWatch
 from garbagetruck.cluster.handlers.interface import Store
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import HandlerStores, StoreRecord
-from garbagetruck.cluster.machine.operations import RecordStores
+from garbagetruck.cluster.machine.records import HandlerStores, StoreRecord
+from garbagetruck.cluster.machine.records.operations import RecordStores
 from garbagetruck.cluster.raft.log import Entry
 from garbagetruck.cluster.replication.applier import Applier
 from tests.support.integrity import restored, state_of

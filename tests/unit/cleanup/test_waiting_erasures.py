@@ -4,9 +4,9 @@ import pytest
 
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import make_file_handler_factory
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Reason, ResourceChanged
 from tests.integration.cleanup.one_leader import leader_with
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.unit.cleanup.workplace import workplace

@@ -12,8 +12,8 @@ from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.gateway import WorkerRefused
 from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError, Rate
-from garbagetruck.cluster.machine.model import CleanupOutcome, ResourceState
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.records import CleanupOutcome, ResourceState
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from garbagetruck.v1 import worker_pb2
 from tests.support.integrity import restored
 from tests.support.machine_driver import refused

@@ -9,9 +9,9 @@ import pytest
 
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.cleanup.attempt import MAY_BE_IN_USE
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
-from garbagetruck.cluster.machine.sentences import TARGET_MOVED
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records.sentences import TARGET_MOVED
 from tests.unit.cli.running import as_printed, fields, output_of
 
 NAMES = ["it's $HOME; a b", "-dash"]

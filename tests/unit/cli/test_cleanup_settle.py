@@ -10,8 +10,8 @@ from typer.testing import CliRunner, Result
 from garbagetruck.cli.app import app
 from garbagetruck.cli.commands import cleanup
 from garbagetruck.cluster.errors import OutcomeUnknown
-from garbagetruck.cluster.machine.operations import ClientOperation
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records.operations import ClientOperation
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from tests.support.orphans import dead_letter, orphan
 from tests.unit.api.stand import Stand, stand
 

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.cluster.machine.operations import RenewSessions
+from garbagetruck.cluster.machine.records.operations import RenewSessions
 from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 from tests.support.silence import silent_session
 from tests.unit.api.stand import stand

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from garbagetruck.base.hosts import make_label_from_hostname, make_label_from_node_name
 from garbagetruck.cluster.access.grants import new_token, token_proof
 from garbagetruck.cluster.api import translate
-from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import CleanupSpec, ReportResult, Resource
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     ClaimCleanup,
     PauseCleanups,

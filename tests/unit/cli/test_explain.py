@@ -11,8 +11,8 @@ from garbagetruck.cli.output.events import format_event_detail
 from garbagetruck.cli.output.render import format_local_time
 from garbagetruck.cli.output.shapes import format_utc
 from garbagetruck.client import Event, LeaseState, LeaseSummary, Resource, ResourceState, Story
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from tests.support.orphans import claim, trashed
 from tests.unit.cli.running import fields, output_of
 

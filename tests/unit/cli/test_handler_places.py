@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
-from garbagetruck.cluster.machine.model import CleanupSpec
-from garbagetruck.cluster.machine.operations import AcquireLease, NoteTables, PostponeCleanup
+from garbagetruck.cluster.machine.records import CleanupSpec
+from garbagetruck.cluster.machine.records.operations import AcquireLease, NoteTables, PostponeCleanup
 from tests.unit.api.declared import DATABASE, EXCESS, LACKING, PHOTOS, TARGET, declare, seeing
 from tests.unit.cli.running import fields, output_of
 

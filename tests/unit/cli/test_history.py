@@ -12,7 +12,7 @@ from garbagetruck.cli.arguments.flags import parse_time_flag
 from garbagetruck.cli.commands import history
 from garbagetruck.client import HistoryCause, HistoryOutcome
 from garbagetruck.cluster.api import server
-from garbagetruck.cluster.machine.model import Cause
+from garbagetruck.cluster.machine.records import Cause
 from garbagetruck.storage.errors import StorageDamaged
 from garbagetruck.storage.history import Gap
 from garbagetruck.v1 import history_pb2

@@ -5,8 +5,8 @@ import shlex
 
 import pytest
 
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import KeepCleanup, KeepTarget, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import KeepCleanup, KeepTarget, ReportCleanup
 from tests.support.orphans import claim
 from tests.unit.cli.running import as_printed, fields, names, output_of
 

@@ -15,7 +15,7 @@ from garbagetruck.cli import calling
 from garbagetruck.cli.app import app
 from garbagetruck.client import Listing, Unavailable
 from garbagetruck.cluster.api.call import ApiLimits
-from garbagetruck.cluster.machine.operations import OpenSession
+from garbagetruck.cluster.machine.records.operations import OpenSession
 from garbagetruck.v1 import lease_pb2
 from tests.unit.api.stand import Stand, stand
 from tests.unit.cli.running import fields, output_of

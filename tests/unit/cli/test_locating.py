@@ -4,8 +4,8 @@ import pytest
 
 from garbagetruck.base.hosts import ensure_host_id
 from garbagetruck.base.roots import HANDLER_FILE
-from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
-from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, ReleaseLeases, ReportCleanup
+from garbagetruck.cluster.machine.records import CleanupSpec, ReportResult
+from garbagetruck.cluster.machine.records.operations import AcquireLease, ClaimCleanup, ReleaseLeases, ReportCleanup
 from tests.unit.api.callers import grant, token
 from tests.unit.api.stand import closed, stand
 from tests.unit.cli.running import fields, output_of

@@ -9,9 +9,9 @@ from prometheus_client import generate_latest
 
 from garbagetruck.base.moments import parse_moment
 from garbagetruck.client import Verdict, connect
-from garbagetruck.cluster.machine import queries
-from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, ReportResult
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.records import Bounds, CleanupSpec, ReportResult
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     OpenBreaker,
     OpenSession,

@@ -17,8 +17,8 @@ from garbagetruck.base.printing import printable
 from garbagetruck.base.units import MINUTE_MS
 from garbagetruck.cli.app import app
 from garbagetruck.cluster.cleanup.attempt import MAY_BE_IN_USE
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import OpenBreaker, PostponeCleanup, RenewSessions, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import OpenBreaker, PostponeCleanup, RenewSessions, ReportCleanup
 from tests.cluster_fixtures.advised import COMMANDS
 from tests.support.orphans import claim, orphan
 from tests.support.shells import HOSTILE_NAMES, paste, random_names

@@ -23,7 +23,7 @@ from garbagetruck.cli.listings.spool import spool_input
 from garbagetruck.cli.listings.text import LINE_BYTES_MAX
 from garbagetruck.client import Cleanup, LeaseRequest, Unavailable, connect
 from garbagetruck.cluster.api import server
-from garbagetruck.cluster.machine.model import Resource, ResourceState
+from garbagetruck.cluster.machine.records import Resource, ResourceState
 from tests.unit.api.stand import stand
 from tests.unit.cli.running import fields, output_of
 

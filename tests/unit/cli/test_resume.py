@@ -10,8 +10,8 @@ import pytest
 
 import garbagetruck
 from garbagetruck.client import Verdict
-from garbagetruck.cluster.machine.model import Succession
-from garbagetruck.cluster.machine.operations import NoteRefusal
+from garbagetruck.cluster.machine.records import Succession
+from garbagetruck.cluster.machine.records.operations import NoteRefusal
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.support.integrity import state_of

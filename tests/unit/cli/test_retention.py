@@ -8,8 +8,8 @@ import pytest
 
 from garbagetruck.cli.arguments import flags
 from garbagetruck.cli.commands import namespace
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ClaimCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ClaimCleanup, ReportCleanup
 from tests.unit.cli.running import fields, names, output_of
 
 

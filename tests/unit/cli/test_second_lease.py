@@ -14,9 +14,9 @@ from garbagetruck.cli.processes.lease_exec import LeasedCommand
 from garbagetruck.client import Cleanup, LeaseRequest, connect
 from garbagetruck.client.errors import Unavailable
 from garbagetruck.cluster.api.call import ApiLimits
-from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.model import NamespaceLimits, Succession
+from garbagetruck.cluster.machine.records import NamespaceLimits, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver
 from tests.support.waiting import eventually

@@ -20,8 +20,8 @@ from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import Markers
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
-from garbagetruck.cluster.machine.model import CleanupSpec, StoreRecord
-from garbagetruck.cluster.machine.operations import NoteReusedRoot
+from garbagetruck.cluster.machine.records import CleanupSpec, StoreRecord
+from garbagetruck.cluster.machine.records.operations import NoteReusedRoot
 from tests.architecture.checkout import ROOT
 from tests.unit.cli.running import as_printed
 

@@ -19,7 +19,7 @@ from garbagetruck.cli.commands.config import EXAMPLE
 from garbagetruck.cluster.backup.recovery import report, restore
 from garbagetruck.cluster.backup.recovery.restore import Beginning
 from garbagetruck.cluster.config.values import parse_address
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.members.identity import DataFolder, NodeIdentity
 from garbagetruck.cluster.replication.machine_snapshots import encode_as_pieces
 from garbagetruck.storage.directory import DirectoryStorage

@@ -10,8 +10,8 @@ from garbagetruck.base.units import DAY_MS, MIB, MINUTE_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.api import cluster
-from garbagetruck.cluster.machine.model import CleanupSpec, MemberRole, Removed
-from garbagetruck.cluster.machine.operations import AcquireLease
+from garbagetruck.cluster.machine.records import CleanupSpec, MemberRole, Removed
+from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.status import NodeRole
 from garbagetruck.v1 import cluster_pb2
 from tests.unit.cli.running import fields, output_of

@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 from garbagetruck.client import Brake, CleanupSettings, connect
 from garbagetruck.cluster.errors import NoLeader
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from tests.support.waiting import eventually
 from tests.unit.api.stand import stand
 from tests.unit.client.fake_cluster import world

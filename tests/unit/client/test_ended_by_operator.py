@@ -7,8 +7,8 @@ import pytest
 
 from garbagetruck.client import Session, Truck, connect
 from garbagetruck.client.errors import LeaseLost
-from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import RenewSessions, SetBounds
+from garbagetruck.cluster.machine.records import Bounds
+from garbagetruck.cluster.machine.records.operations import RenewSessions, SetBounds
 from tests.support.waiting import eventually
 from tests.unit.api.stand import Stand, stand
 from tests.unit.client.fake_cluster import world

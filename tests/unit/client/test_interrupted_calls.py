@@ -7,8 +7,8 @@ import pytest
 
 from garbagetruck import OutcomeUnknown, connect, connect_sync
 from garbagetruck.client.session import leaked_leases
-from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import AcquireLease
+from garbagetruck.cluster.machine.records import Bounds
+from garbagetruck.cluster.machine.records.operations import AcquireLease
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import refusal, truck_of
 from tests.unit.client.outages import GRACE_S, TTL_S, thing

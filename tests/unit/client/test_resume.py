@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from garbagetruck import LeaseEnded, OutcomeUnknown, SessionLost
-from garbagetruck.cluster.machine.operations import AcquireLease, ClaimCleanup, CloseSession, ForgetResource
+from garbagetruck.cluster.machine.records.operations import AcquireLease, ClaimCleanup, CloseSession, ForgetResource
 from garbagetruck.v1 import lease_pb2, session_pb2
 from tests.support.waiting import eventually
 from tests.unit.client.fake_cluster import acquired, refusal, truck_of

@@ -10,7 +10,7 @@ from garbagetruck.client.connection import endpoints
 from garbagetruck.client.errors import OutcomeUnknown
 from garbagetruck.cluster.api import server, session_stream
 from garbagetruck.cluster.api.call import ApiLimits
-from garbagetruck.cluster.machine.operations import RenewSessions
+from garbagetruck.cluster.machine.records.operations import RenewSessions
 from garbagetruck.v1 import session_pb2
 from tests.support.waiting import eventually
 from tests.unit.api.callers import grant, token

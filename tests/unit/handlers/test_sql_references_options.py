@@ -8,7 +8,7 @@ from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql.references.migration import format_migration
-from garbagetruck.cluster.machine.model import HandlerStores, StoreRecord
+from garbagetruck.cluster.machine.records import HandlerStores, StoreRecord
 from garbagetruck.cluster.store_comparison import compare_with_record, find_voter_disagreement, name_edit
 
 PHOTOS = {"place": "s3://media/photos/", "columns": ["photos.key"]}

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
-from garbagetruck.cluster.machine.outcomes import CleanupReported, LeaseGranted
+from garbagetruck.cluster.machine.records import CleanupSpec, ReportResult
+from garbagetruck.cluster.machine.records.outcomes import CleanupReported, LeaseGranted
 from tests.support.machine_driver import accepted, file
 
 

@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.outcomes import LeaseGranted
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file
 

@@ -7,10 +7,11 @@ from dataclasses import dataclass, field
 
 from garbagetruck.base.units import HOUR_MS, NS_PER_MS
 from garbagetruck.chaos.model import LeaseModel, Lifetime, Promise
-from garbagetruck.cluster.machine.endings import End, Ending
+from garbagetruck.cluster.machine.leasing.resources import finished_step_outcomes
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import KEPT, LeaseState, ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import KEPT, LeaseState, ReportResult, ResourceState
+from garbagetruck.cluster.machine.records.endings import End, Ending
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     CancelErasure,
     ClaimCleanup,
@@ -34,7 +35,7 @@ from garbagetruck.cluster.machine.operations import (
     ResumeCleanups,
     SettleCleanup,
 )
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.records.outcomes import (
     Acknowledged,
     CleanupClaimed,
     CleanupReported,
@@ -50,7 +51,6 @@ from garbagetruck.cluster.machine.outcomes import (
     SessionsRenewed,
     TargetKept,
 )
-from garbagetruck.cluster.machine.resources import finished_step_outcomes
 from tests.support.integrity import state_of
 
 Key = tuple[str, str]

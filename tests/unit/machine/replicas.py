@@ -11,12 +11,11 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import Succession
-from garbagetruck.cluster.machine.operations import Batch, Operation
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import Succession, codec
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import Batch, Operation
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support import integrity
 from tests.support.machine_driver import MEMBER

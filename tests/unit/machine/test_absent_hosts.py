@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
-from garbagetruck.cluster.machine.endings import End
-from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSpec, EventType, ReportResult
-from garbagetruck.cluster.machine.operations import DiscardAbsent, NoteAbsentHost
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSpec, EventType, ReportResult
+from garbagetruck.cluster.machine.records.endings import End
+from garbagetruck.cluster.machine.records.operations import DiscardAbsent, NoteAbsentHost
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.support.restores import restore

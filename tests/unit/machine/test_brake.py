@@ -2,8 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine import state
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     TICKET_HOLDER,
     Bounds,
     BrakeSettings,
@@ -11,7 +10,8 @@ from garbagetruck.cluster.machine.model import (
     EventType,
     ResourceState,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupClaimed, Reason
+from garbagetruck.cluster.machine.state import state
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, NO_BRAKE, MachineDriver, accepted, file, refused
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.model import CleanupSettings, EventType
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import CleanupSettings, EventType
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.support.integrity import restored
 from tests.support.machine_driver import file, refused
 from tests.unit.machine.fleets import TTL_MS, Fleet

@@ -3,10 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import breakers, restoring
-from garbagetruck.cluster.machine.model import CleanupSpec, EventType, ReportResult, ResourceState, Succession
-from garbagetruck.cluster.machine.operations import CloseBreaker, OpenBreaker
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, CleanupReported, Reason
+from garbagetruck.cluster.machine import restoring
+from garbagetruck.cluster.machine.delays import breakers
+from garbagetruck.cluster.machine.records import CleanupSpec, EventType, ReportResult, ResourceState, Succession
+from garbagetruck.cluster.machine.records.operations import CloseBreaker, OpenBreaker
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupClaimed, CleanupReported, Reason
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
 

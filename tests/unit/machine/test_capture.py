@@ -4,11 +4,11 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, CleanupSpec, Tombstone
-from garbagetruck.cluster.machine.operations import SetLimits
-from garbagetruck.cluster.machine.validation import HOLDER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX, PARAMETERS_MAX
+from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings, CleanupSpec, Tombstone
+from garbagetruck.cluster.machine.records.operations import SetLimits
+from garbagetruck.cluster.machine.records.validation import HOLDER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX, PARAMETERS_MAX
+from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file

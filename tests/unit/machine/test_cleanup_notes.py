@@ -4,8 +4,8 @@ import pytest
 
 from garbagetruck.cluster.cleanup.reports import build_report
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
-from garbagetruck.cluster.machine.model import EventType, ReportResult
-from garbagetruck.cluster.machine.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records import EventType, ReportResult
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
 from tests.support.machine_driver import MachineDriver, file
 
 NOTE = "something remains"

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     Bounds,
     CleanupOutcome,
     CleanupSettings,
@@ -12,8 +12,8 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, CleanupReported, Reason, ResourceChanged
 from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file, refused
 
 FAILED, FOR_GOOD, UNTRIED = ReportResult.FAILED, ReportResult.FAILED_FOR_GOOD, ReportResult.NOT_ATTEMPTED

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import comebacks
-from garbagetruck.cluster.machine.model import Bounds, NamespaceLimits, Succession
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, SessionOpened
+from garbagetruck.cluster.machine.holders import comebacks
+from garbagetruck.cluster.machine.records import Bounds, NamespaceLimits, Succession
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, SessionOpened
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support.integrity import check, restored, state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine import tables
-from garbagetruck.cluster.machine.tables import CreationOrder
+from garbagetruck.cluster.machine.state import tables
+from garbagetruck.cluster.machine.state.tables import CreationOrder
 
 
 @pytest.fixture(autouse=True)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.model import BrakeSettings, FleetSettings, ResourceState
-from garbagetruck.cluster.machine.operations import Operation, OperatorVerdict, ReleaseHolder, SetFleetBrake
-from garbagetruck.cluster.machine.outcomes import Acknowledged, LeasesReleased, LeasesRenewed, Reason
+from garbagetruck.cluster.machine.records import BrakeSettings, FleetSettings, ResourceState
+from garbagetruck.cluster.machine.records.operations import Operation, OperatorVerdict, ReleaseHolder, SetFleetBrake
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeasesReleased, LeasesRenewed, Reason
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 

@@ -5,8 +5,8 @@ import pytest
 from garbagetruck.cluster.cleanup.reports import build_report
 from garbagetruck.cluster.handlers.http import response_to_result
 from garbagetruck.cluster.machine import sweep
-from garbagetruck.cluster.machine.model import Bounds, CleanupOutcome, ReportResult
-from garbagetruck.cluster.machine.operations import BoundStories, SetLimits
+from garbagetruck.cluster.machine.records import Bounds, CleanupOutcome, ReportResult
+from garbagetruck.cluster.machine.records.operations import BoundStories, SetLimits
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MachineDriver, file
 

@@ -3,9 +3,9 @@
 import pytest
 
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine import mass_losses
-from garbagetruck.cluster.machine.model import EventType
-from garbagetruck.cluster.machine.operations import ResumeCleanups
+from garbagetruck.cluster.machine.holders.brakes import mass_losses
+from garbagetruck.cluster.machine.records import EventType
+from garbagetruck.cluster.machine.records.operations import ResumeCleanups
 from tests.support import integrity
 from tests.support.machine_driver import file
 from tests.unit.machine.fleets import BEAT_MS, BRAKE, MINUTE_MS, TTL_MS, Pods

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.kinds import LeaseKind
-from garbagetruck.cluster.machine.model import Lease, Session
-from garbagetruck.cluster.machine.tables import DeadlineTable, DigestSum
+from garbagetruck.cluster.machine.records import Lease, Session
+from garbagetruck.cluster.machine.state.tables import DeadlineTable, DigestSum
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, MachineDriver, file
 

@@ -4,15 +4,15 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import membership
-from garbagetruck.cluster.machine.model import DigestNote, Event, EventType, MemberRole
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import DigestNote, Event, EventType, MemberRole
+from garbagetruck.cluster.machine.records.operations import (
     ClaimCleanup,
     NoteDigest,
     PauseCleanups,
     ReportDigest,
     ResumeCleanups,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupClaimed, Reason
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, founder, refused

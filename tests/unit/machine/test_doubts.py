@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, TOKEN_COUNTER_BITS
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import TICKET_HOLDER, TOKEN_COUNTER_BITS
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeaseGranted, Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import INCARNATION, MachineDriver, accepted, file, refused
 from tests.support.restores import restore

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.model import BrakeSettings, NamespaceLimits
-from garbagetruck.cluster.machine.operations import DeleteNamespace, KeepTarget, NoteRefusal, NoteReusedRoot
-from garbagetruck.cluster.machine.outcomes import Acknowledged, DroppedKept, DroppedOrphaned, Reason
+from garbagetruck.cluster.machine.records import BrakeSettings, NamespaceLimits
+from garbagetruck.cluster.machine.records.operations import DeleteNamespace, KeepTarget, NoteRefusal, NoteReusedRoot
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, DroppedKept, DroppedOrphaned, Reason
 from tests.support import integrity
 from tests.support.machine_driver import accepted, file, refused, unfenced
 from tests.support.restores import restore

@@ -5,11 +5,11 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.api.translate import summarize_resource_status
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.model import EMBARGO_MS_MAX, CleanupSettings, NamespaceLimits, ReportResult
-from garbagetruck.cluster.machine.operations import BoundStories, ClaimCleanup
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.leasing.resources import CONTAINS_EMBARGO_RETRY_MS
+from garbagetruck.cluster.machine.records import EMBARGO_MS_MAX, CleanupSettings, NamespaceLimits, ReportResult
+from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
+from garbagetruck.cluster.machine.records.operations import BoundStories, ClaimCleanup
+from garbagetruck.cluster.machine.records.outcomes import (
     CleanupClaimed,
     CleanupReported,
     LeaseGranted,
@@ -17,7 +17,7 @@ from garbagetruck.cluster.machine.outcomes import (
     Refused,
     ResourceChanged,
 )
-from garbagetruck.cluster.machine.resources import CONTAINS_EMBARGO_RETRY_MS
+from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced

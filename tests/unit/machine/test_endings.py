@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.endings import End, Ending
-from garbagetruck.cluster.machine.model import BYTES_MAX, Cause, CleanupSpec, Removed, ReportResult
-from garbagetruck.cluster.machine.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records import BYTES_MAX, Cause, CleanupSpec, Removed, ReportResult
+from garbagetruck.cluster.machine.records.endings import End, Ending
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
 from tests.support.machine_driver import MachineDriver, file, unfenced
 
 ALL = A, B, C = file("a"), CleanupSpec("sql", (("id", "b"),), "sql:/b"), file("c")

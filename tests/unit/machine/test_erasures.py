@@ -5,9 +5,8 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.endings import End
-from garbagetruck.cluster.machine.erasure_tables import ErasureEnd
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.records import (
     AnswerKind,
     Cause,
     CleanupSpec,
@@ -18,8 +17,9 @@ from garbagetruck.cluster.machine.model import (
     Succession,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import KeepTarget, OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.records.endings import End
+from garbagetruck.cluster.machine.records.operations import KeepTarget, OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import (
     CleanupClaimed,
     ErasureChanged,
     LeaseGranted,
@@ -27,8 +27,8 @@ from garbagetruck.cluster.machine.outcomes import (
     ResourceChanged,
     TargetKept,
 )
-from garbagetruck.cluster.machine.queries import LeaseFilter
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.state.erasure_tables import ErasureEnd
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced

@@ -2,8 +2,8 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.model import Bounds, EventType
-from garbagetruck.cluster.machine.queries import EventsGone
+from garbagetruck.cluster.machine.reads.queries import EventsGone
+from garbagetruck.cluster.machine.records import Bounds, EventType
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 

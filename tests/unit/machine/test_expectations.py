@@ -7,11 +7,11 @@ from msgspec.structs import replace
 
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine import restoring
+from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, BrakeSettings, EventType, ReportResult, Resource
-from garbagetruck.cluster.machine.obstacles import Obstacle
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import TICKET_HOLDER, BrakeSettings, EventType, ReportResult, Resource
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.support.machine_driver import AT_ONCE, MachineDriver, file, refused
 from tests.support.sizes import long_except
 

@@ -5,9 +5,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import mass_losses
-from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, EventType, ReportResult, ResourceState
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason, Refused
+from garbagetruck.cluster.machine.holders.brakes import mass_losses
+from garbagetruck.cluster.machine.records import Bounds, BrakeSettings, EventType, ReportResult, ResourceState
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Reason, Refused
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, NO_BRAKE, MachineDriver, accepted, file, refused, unfenced
 

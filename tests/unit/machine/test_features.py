@@ -4,12 +4,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import codec, features, forms, snapshot
-from garbagetruck.cluster.machine.codec import FormatTooNew
-from garbagetruck.cluster.machine.features import Features
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSettings, MemberRecord, ReportResult
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import CleanupSettings, MemberRecord, ReportResult, codec, features, forms
+from garbagetruck.cluster.machine.records.codec import FormatTooNew
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import (
     AdoptLevel,
     Batch,
     BoundStories,
@@ -22,7 +21,8 @@ from garbagetruck.cluster.machine.operations import (
     RegisterMember,
     SettleMember,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, MemberChanged, Reason
+from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused

@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, CleanupReported, LeaseGranted, ResourceChanged
+from garbagetruck.cluster.machine.records import CleanupSpec, ReportResult
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, CleanupReported, LeaseGranted, ResourceChanged
 from tests.support.machine_driver import MachineDriver, accepted
 
 

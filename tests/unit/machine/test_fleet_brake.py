@@ -4,11 +4,11 @@ from random import Random
 
 import pytest
 
-from garbagetruck.cluster.machine import brake_scopes, mass_losses
+from garbagetruck.cluster.machine.holders.brakes import brake_scopes, mass_losses
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import EventType, FleetSettings, ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import OpenBreaker, SetFleetBrake
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, Reason
+from garbagetruck.cluster.machine.records import EventType, FleetSettings, ReportResult, ResourceState
+from garbagetruck.cluster.machine.records.operations import OpenBreaker, SetFleetBrake
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupClaimed, Reason
 from tests.support import integrity
 from tests.support.machine_driver import NO_BRAKE, MachineDriver, accepted, file, refused
 from tests.support.sizes import sized

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import codec, features, forms
-from garbagetruck.cluster.machine.operations import Batch, Caller, Operation, OperatorVerdict
+from garbagetruck.cluster.machine.records import codec, features, forms
+from garbagetruck.cluster.machine.records.operations import Batch, Caller, Operation, OperatorVerdict
 from tests.support.machine_driver import MachineDriver, file
 
 LOG = MachineDriver().begin()

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine.indexes import HashedNumbers
+from garbagetruck.cluster.machine.state.indexes import HashedNumbers
 
 
 def test_behaves_like_dictionary(seed: int) -> None:

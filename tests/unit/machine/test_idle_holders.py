@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine import idle_holders
+from garbagetruck.cluster.machine.holders.brakes import idle_holders
 from tests.support import integrity
 from tests.unit.machine.fleets import BEAT_MS, MINUTE_MS, Hosts
 

@@ -6,8 +6,8 @@ import tracemalloc
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import keep_table, keeps
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine.records import (
     KEPT,
     CleanupOutcome,
     EventType,
@@ -15,9 +15,10 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Succession,
 )
-from garbagetruck.cluster.machine.operations import DeleteNamespace, OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupReported, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records.operations import DeleteNamespace, OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupReported, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.state import keep_table
 from tests.support.integrity import check, restored, state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused
 from tests.unit.machine.lives import abandon, acquire, acquiring, clean, keep, keep_many, row

@@ -4,9 +4,9 @@ from collections.abc import Callable
 
 import pytest
 
-from garbagetruck.cluster.machine.model import ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import Operation, OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import ReportResult, ResourceState
+from garbagetruck.cluster.machine.records.operations import Operation, OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine import lateness, tables
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.reads import lateness
+from garbagetruck.cluster.machine.records import (
     Bounds,
     BrakeSettings,
     CleanupSpec,
@@ -14,9 +14,10 @@ from garbagetruck.cluster.machine.model import (
     Succession,
     worker_prefix,
 )
-from garbagetruck.cluster.machine.operations import NoteRefusal, OpenBreaker, OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Acknowledged, ResourceChanged
+from garbagetruck.cluster.machine.records.operations import NoteRefusal, OpenBreaker, OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
+from garbagetruck.cluster.machine.state import tables
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file
 

@@ -7,9 +7,9 @@ from itertools import islice
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import lease_ids
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Bounds
+from garbagetruck.cluster.machine.records import Bounds
+from garbagetruck.cluster.machine.state import lease_ids
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 

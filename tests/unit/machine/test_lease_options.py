@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import ResourceState
-from garbagetruck.cluster.machine.operations import ReleaseHolder
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import ResourceState
+from garbagetruck.cluster.machine.records.operations import ReleaseHolder
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, ResourceChanged
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 

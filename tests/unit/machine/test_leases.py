@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     Bounds,
     CleanupSettings,
     CleanupSpec,
@@ -12,7 +12,7 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Tombstone,
 )
-from garbagetruck.cluster.machine.outcomes import LeasesReleased, Reason
+from garbagetruck.cluster.machine.records.outcomes import LeasesReleased, Reason
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, INCARNATION, MachineDriver, accepted, file, refused
 

@@ -4,11 +4,13 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine import indexes, queries, sweep
-from garbagetruck.cluster.machine.model import BrakeSettings, ResourceState
-from garbagetruck.cluster.machine.operations import DeleteNamespace, SetLimits
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
-from garbagetruck.cluster.machine.queries import LeaseFilter, ResourceFilter
+from garbagetruck.cluster.machine import sweep
+from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter, ResourceFilter
+from garbagetruck.cluster.machine.records import BrakeSettings, ResourceState
+from garbagetruck.cluster.machine.records.operations import DeleteNamespace, SetLimits
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason
+from garbagetruck.cluster.machine.state import indexes
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 

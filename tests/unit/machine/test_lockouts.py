@@ -4,10 +4,10 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.lockouts import AUTHORITY_MISSING, TIMERS_MS_MAX
-from garbagetruck.cluster.machine.model import REFUSED_HOLD, Bounds, LockoutCause
-from garbagetruck.cluster.machine.operations import Caller, NoteRefusal
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason, ResourceChanged
+from garbagetruck.cluster.machine.holders.lockouts import AUTHORITY_MISSING, TIMERS_MS_MAX
+from garbagetruck.cluster.machine.records import REFUSED_HOLD, Bounds, LockoutCause
+from garbagetruck.cluster.machine.records.operations import Caller, NoteRefusal
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 

@@ -2,9 +2,9 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, LEVEL_OLDEST, required_batch_format
-from garbagetruck.cluster.machine.model import FleetSettings
-from garbagetruck.cluster.machine.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records import FleetSettings
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, LEVEL_OLDEST, required_batch_format
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
 from tests.support.machine_driver import STORIES_MS, MachineDriver
 
 

@@ -10,12 +10,11 @@ import pytest
 from hypothesis import example, given, settings
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.records import ReportResult, codec
+from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.support.sizes import sized

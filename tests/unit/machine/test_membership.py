@@ -4,10 +4,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import Bounds, EventType, MemberRecord, MemberRole
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import Bounds, EventType, MemberRecord, MemberRole, codec
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import (
     Batch,
     CreateCluster,
     EnterEpoch,
@@ -15,7 +14,7 @@ from garbagetruck.cluster.machine.operations import (
     RegisterMember,
     SettleMember,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, MemberChanged, Reason, Refused
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, MemberChanged, Reason, Refused
 from tests.support import integrity
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, founder, member, refused
 

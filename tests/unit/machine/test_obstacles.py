@@ -2,8 +2,8 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.operations import ReleaseLeases
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records.operations import ReleaseLeases
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.support.machine_driver import MachineDriver, file, refused
 
 

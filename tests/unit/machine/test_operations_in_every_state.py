@@ -9,7 +9,7 @@ after a failure · PARKED as a dead letter · CLEANED a tombstone · NONE never 
 
 import pytest
 
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     Bounds,
     BrakeSettings,
     CleanupSettings,
@@ -17,14 +17,14 @@ from garbagetruck.cluster.machine.model import (
     Resource,
     ResourceState,
 )
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.operations import (
     ClaimCleanup,
     Operation,
     OperatorVerdict,
     PostponeCleanup,
     ReleaseHolder,
 )
-from garbagetruck.cluster.machine.outcomes import LeasesReleased, LeasesRenewed, Outcome, Refused
+from garbagetruck.cluster.machine.records.outcomes import LeasesReleased, LeasesRenewed, Outcome, Refused
 from tests.support import integrity
 from tests.support.machine_driver import EXECUTOR, NO_BRAKE, MachineDriver, file
 

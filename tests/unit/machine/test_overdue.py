@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine.model import EventType
-from garbagetruck.cluster.machine.outcomes import Reason
-from garbagetruck.cluster.machine.overdue import POSTPONED_MS_MAX
+from garbagetruck.cluster.machine.holders.overdue import POSTPONED_MS_MAX
+from garbagetruck.cluster.machine.records import EventType
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file, refused
 from tests.unit.machine.fleets import TTL_MS, Fleet

@@ -4,9 +4,15 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine import codec, places, snapshot
-from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, NamespaceLimits, ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import (
+    Bounds,
+    CleanupSpec,
+    NamespaceLimits,
+    ReportResult,
+    ResourceState,
+    codec,
+)
+from garbagetruck.cluster.machine.records.operations import (
     DeleteNamespace,
     NoteTables,
     OperatorVerdict,
@@ -14,7 +20,9 @@ from garbagetruck.cluster.machine.operations import (
     RenamePlace,
     TrustTables,
 )
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, PlaceEnded, Reason
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, PlaceEnded, Reason
+from garbagetruck.cluster.machine.references import places
+from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced
 from tests.support.restores import restore

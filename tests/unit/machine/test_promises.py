@@ -5,9 +5,9 @@ from contextlib import nullcontext
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import CloseSession, ReleaseHolder, ReleaseLeases
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Refused
+from garbagetruck.cluster.machine.records import Bounds
+from garbagetruck.cluster.machine.records.operations import CloseSession, ReleaseHolder, ReleaseLeases
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Refused
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 from tests.unit.machine.promises import Promises

@@ -5,16 +5,18 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.model import TOKEN_COUNTER_BITS, BrakeSettings, CleanupSpec
-from garbagetruck.cluster.machine.obstacles import first_lasting_obstacle
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.cleaning.obstacles import first_lasting_obstacle
+from garbagetruck.cluster.machine.keeping.standings import Standing
+from garbagetruck.cluster.machine.leasing.protections import BRAKE_CHECK_MS
+from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS, BrakeSettings, CleanupSpec
+from garbagetruck.cluster.machine.records.operations import (
     DeleteNamespace,
     KeepTarget,
     NoteRefusal,
     OpenBreaker,
     OperatorVerdict,
 )
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.records.outcomes import (
     CleanupClaimed,
     CleanupReported,
     DroppedKept,
@@ -24,8 +26,6 @@ from garbagetruck.cluster.machine.outcomes import (
     Refused,
     TargetKept,
 )
-from garbagetruck.cluster.machine.protections import BRAKE_CHECK_MS
-from garbagetruck.cluster.machine.standings import Standing
 from tests.support import integrity
 from tests.support.machine_driver import INCARNATION, accepted, file, refused
 from tests.support.restores import restore

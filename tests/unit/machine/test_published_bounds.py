@@ -7,10 +7,16 @@ from pathlib import Path
 import pytest
 
 from garbagetruck import v1
-from garbagetruck.cluster.machine import validation
-from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSettings, Namespace, NamespaceLimits
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
+from garbagetruck.cluster.machine.records import (
+    Bounds,
+    BrakeSettings,
+    CleanupSettings,
+    Namespace,
+    NamespaceLimits,
+    validation,
+)
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason
 from tests.support.machine_driver import MachineDriver, accepted, refused
 
 PROTO = Path(v1.__path__[0])

@@ -5,11 +5,11 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine import doubts
-from garbagetruck.cluster.machine.model import KEEP_REFUSED_HOLD, REFUSED_HOLD, TICKET_HOLDER
-from garbagetruck.cluster.machine.operations import KeepTarget, NoteRefusal
-from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason, TargetKept
-from garbagetruck.cluster.machine.quarantine import RECENT_MS, RETURN_MS
+from garbagetruck.cluster.machine.delays import doubts
+from garbagetruck.cluster.machine.delays.quarantine import RECENT_MS, RETURN_MS
+from garbagetruck.cluster.machine.records import KEEP_REFUSED_HOLD, REFUSED_HOLD, TICKET_HOLDER
+from garbagetruck.cluster.machine.records.operations import KeepTarget, NoteRefusal
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeaseGranted, Reason, TargetKept
 from tests.support import restores
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, refused

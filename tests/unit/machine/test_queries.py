@@ -4,11 +4,11 @@ import sys
 
 import pytest
 
-from garbagetruck.cluster.machine import queries
-from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, Resource, ResourceKey, ResourceState
-from garbagetruck.cluster.machine.outcomes import LeaseGranted
-from garbagetruck.cluster.machine.queries import LeaseFilter, ResourceFilter
-from garbagetruck.cluster.machine.tables import ResourceTable
+from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter, ResourceFilter
+from garbagetruck.cluster.machine.records import Bounds, CleanupSpec, Resource, ResourceKey, ResourceState
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted
+from garbagetruck.cluster.machine.state.tables import ResourceTable
 from tests.simulation.work import Work
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, accepted, file

@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine import indexes
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.operations import EnterEpoch, ResumeCleanups
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import EnterEpoch, ResumeCleanups
+from garbagetruck.cluster.machine.state import indexes
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import LONG_TTL_MS, OPERATIONS, Walker
 

@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import ReportResult, ResourceState
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.support.integrity import check, restored
 from tests.support.machine_driver import MachineDriver, file, refused, unfenced
 from tests.unit.machine.lives import abandon, acquire, acquiring, clean, keep, row

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import snapshot
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Bounds, EventType, ReportResult
-from garbagetruck.cluster.machine.operations import BoundStories
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
+from garbagetruck.cluster.machine.records import Bounds, EventType, ReportResult
+from garbagetruck.cluster.machine.records.operations import BoundStories
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason
+from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import STORIES_MS, MachineDriver, accepted, file, refused

@@ -6,9 +6,9 @@ import msgspec
 import pytest
 import xxhash
 
-from garbagetruck.cluster.machine import tables
-from garbagetruck.cluster.machine.model import RequestKey, RequestRecord
-from garbagetruck.cluster.machine.tables import NEVER_MS, DigestSum, RequestTable
+from garbagetruck.cluster.machine.records import RequestKey, RequestRecord
+from garbagetruck.cluster.machine.state import tables
+from garbagetruck.cluster.machine.state.tables import NEVER_MS, DigestSum, RequestTable
 
 RECORD_SALT = 9
 

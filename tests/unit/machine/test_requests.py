@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import requests
-from garbagetruck.cluster.machine.model import Bounds, EventType, LeaseState, ResourceState
-from garbagetruck.cluster.machine.operations import ClientOperation, Operation, RegisterMember
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, Refused, SessionOpened
+from garbagetruck.cluster.machine.leasing import requests
+from garbagetruck.cluster.machine.records import Bounds, EventType, LeaseState, ResourceState
+from garbagetruck.cluster.machine.records.operations import ClientOperation, Operation, RegisterMember
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, Refused, SessionOpened
 from tests.support.machine_driver import MachineDriver, accepted, file, founder, member, refused
 
 

@@ -6,8 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import tables
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     Cause,
     Claim,
     CleanupSpec,
@@ -17,7 +16,8 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Why,
 )
-from garbagetruck.cluster.machine.tables import DigestSum, ResourceTable
+from garbagetruck.cluster.machine.state import tables
+from garbagetruck.cluster.machine.state.tables import DigestSum, ResourceTable
 
 RESOURCE = Resource(
     namespace="default",

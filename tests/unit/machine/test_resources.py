@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     Bounds,
     CleanupSettings,
     CleanupSpec,
@@ -11,7 +11,7 @@ from garbagetruck.cluster.machine.model import (
     ReportResult,
     ResourceState,
 )
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, ResourceChanged
 from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file, refused
 
 

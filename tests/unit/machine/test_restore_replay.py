@@ -11,15 +11,16 @@ import pytest
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import restoring, snapshot
-from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.features import Features
+from garbagetruck.cluster.machine import restoring
+from garbagetruck.cluster.machine.delays.quarantine import longest_ttl_by_namespace, ttls_in_state
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import LaterEntry, Succession
-from garbagetruck.cluster.machine.quarantine import longest_ttl_by_namespace, ttls_in_state
-from garbagetruck.cluster.machine.queries import Queries
+from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.records import LaterEntry, Succession
+from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
+from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.snapshot import Inspection
+from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots.snapshot import Inspection
 from garbagetruck.cluster.machine.state import State
 from tests.support import integrity
 from tests.support.integrity import check, state_of

@@ -5,9 +5,9 @@ import random
 import pytest
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.cluster.machine import doubts
+from garbagetruck.cluster.machine.delays import doubts
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     INCARNATION_MAX,
     TOKEN_COUNTER_BITS,
     EventType,
@@ -16,10 +16,16 @@ from garbagetruck.cluster.machine.model import (
     ResourceState,
     Succession,
 )
-from garbagetruck.cluster.machine.operations import EnterEpoch, ResumeCleanups
-from garbagetruck.cluster.machine.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records.operations import EnterEpoch, ResumeCleanups
+from garbagetruck.cluster.machine.records.outcomes import (
+    Acknowledged,
+    CleanupClaimed,
+    LeaseGranted,
+    Reason,
+    ResourceChanged,
+)
+from garbagetruck.cluster.machine.records.sentences import format_pause_reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.sentences import format_pause_reason
 from tests.support import integrity
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import INCARNATION, MachineDriver, accepted, file, refused

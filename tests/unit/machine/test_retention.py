@@ -3,9 +3,9 @@
 import pytest
 
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.model import Bounds, CleanupSettings, EventType, ReportResult
-from garbagetruck.cluster.machine.operations import OperatorVerdict, ReleaseLeases
-from garbagetruck.cluster.machine.outcomes import Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import Bounds, CleanupSettings, EventType, ReportResult
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict, ReleaseLeases
+from garbagetruck.cluster.machine.records.outcomes import Reason, ResourceChanged
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.unit.machine.fleets import Fleet

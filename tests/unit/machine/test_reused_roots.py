@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.operations import NoteReusedRoot
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.records.operations import NoteReusedRoot
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.support.restores import restore

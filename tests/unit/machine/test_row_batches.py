@@ -6,10 +6,10 @@ from msgspec.structs import replace
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.cleanup.row_batches import count_batches_to_reserve
-from garbagetruck.cluster.machine.endings import End
-from garbagetruck.cluster.machine.model import BatchReport, ReportResult, ResourceState
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import BatchReport, ReportResult, ResourceState
+from garbagetruck.cluster.machine.records.endings import End
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Reason, ResourceChanged
 from garbagetruck.v1 import event_pb2
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.support.restores import restore

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from garbagetruck.base.waits import RELEASE_BRAKE_RISK, Wait
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import DUE, TICKET_HOLDER
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import DUE, TICKET_HOLDER
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from tests.support import integrity
 from tests.support.machine_driver import file
 from tests.support.restores import restore

@@ -6,8 +6,8 @@ from msgspec.structs import replace
 from garbagetruck.base.kinds import TICKET_HOLDER
 from garbagetruck.cluster.api.translate import build_explain_response
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.model import CleanupSettings, ResourceState, Succession
-from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason
+from garbagetruck.cluster.machine.records import CleanupSettings, ResourceState, Succession
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeaseGranted, Reason
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support.integrity import check, restored, state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused

@@ -3,8 +3,7 @@
 import pytest
 
 from garbagetruck.base import wording
-from garbagetruck.cluster.machine import sentences
-from garbagetruck.cluster.machine.model import Claim, Event, EventType
+from garbagetruck.cluster.machine.records import Claim, Event, EventType, sentences
 
 
 @pytest.mark.parametrize("due_ms", [0, 17_624])

@@ -2,10 +2,10 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.leases import UNSWEPT_OTHERS_MAX
-from garbagetruck.cluster.machine.model import Bounds, EventType, LeaseState, NamespaceLimits, ResourceState
-from garbagetruck.cluster.machine.operations import ReleaseHolder, SetBounds
-from garbagetruck.cluster.machine.outcomes import (
+from garbagetruck.cluster.machine.leasing.leases import UNSWEPT_OTHERS_MAX
+from garbagetruck.cluster.machine.records import Bounds, EventType, LeaseState, NamespaceLimits, ResourceState
+from garbagetruck.cluster.machine.records.operations import ReleaseHolder, SetBounds
+from garbagetruck.cluster.machine.records.outcomes import (
     LeaseGranted,
     LeasesReleased,
     LeasesRenewed,

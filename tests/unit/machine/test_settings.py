@@ -3,19 +3,19 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import validation
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
+from garbagetruck.cluster.machine.records import (
     Bounds,
     BrakeSettings,
     CleanupSettings,
     EventType,
     NamespaceLimits,
     ResourceState,
+    validation,
 )
-from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
-from garbagetruck.cluster.machine.operations import CreateCluster, RegisterMember, SetBounds
-from garbagetruck.cluster.machine.outcomes import Acknowledged, LeaseGranted, Reason
+from garbagetruck.cluster.machine.records.operations import CreateCluster, RegisterMember, SetBounds
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeaseGranted, Reason
 from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
 
 

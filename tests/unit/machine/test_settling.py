@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.features import required_batch_format
-from garbagetruck.cluster.machine.model import EventType, ReportResult, ResourceState, Succession, Tombstone
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import CleanupReported, Reason, ResourceChanged
+from garbagetruck.cluster.machine.records import EventType, ReportResult, ResourceState, Succession, Tombstone
+from garbagetruck.cluster.machine.records.features import required_batch_format
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import CleanupReported, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support import integrity
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused

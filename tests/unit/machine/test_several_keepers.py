@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.support.integrity import check, restored, state_of
 from tests.support.machine_driver import MachineDriver, file, refused
 from tests.unit.machine.lives import abandon, acquiring, keep, row

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.model import REFUSED_HOLD, BrakeSettings
-from garbagetruck.cluster.machine.operations import CloseSession, NoteRefusal
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import REFUSED_HOLD, BrakeSettings
+from garbagetruck.cluster.machine.records.operations import CloseSession, NoteRefusal
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.support.machine_driver import refused
 from tests.unit.machine.fleets import MINUTE_MS, TTL_MS, Hosts, Pods
 

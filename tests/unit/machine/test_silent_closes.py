@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import Bounds, NamespaceLimits
-from garbagetruck.cluster.machine.operations import CloseSession, NoteRefusal
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, SessionClosed
+from garbagetruck.cluster.machine.records import Bounds, NamespaceLimits
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import CloseSession, NoteRefusal
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, SessionClosed
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 

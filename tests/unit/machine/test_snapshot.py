@@ -8,14 +8,14 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.codec import FormatTooNew, Unreadable
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import Bounds, BrakeSettings, CleanupSettings, ReportResult, Resource
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason
-from garbagetruck.cluster.machine.queries import LeaseFilter
-from garbagetruck.cluster.machine.snapshot import ChunkKind
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.records import Bounds, BrakeSettings, CleanupSettings, ReportResult, Resource
+from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Reason
+from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots.snapshot import ChunkKind
 from garbagetruck.cluster.machine.state import State
 from tests.support import integrity
 from tests.support.integrity import restored, state_of

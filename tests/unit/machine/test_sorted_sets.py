@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
-from garbagetruck.cluster.machine import indexes
-from garbagetruck.cluster.machine.indexes import SortedSets
+from garbagetruck.cluster.machine.state import indexes
+from garbagetruck.cluster.machine.state.indexes import SortedSets
 
 
 @pytest.mark.parametrize("reads", [0.01, 0.5])

@@ -7,8 +7,8 @@ milliseconds. So each span here begins with a fraction of a millisecond on the c
 import pytest
 
 from garbagetruck.base.units import NS_PER_MS
-from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, ResourceState
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings, ResourceState
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from garbagetruck.cluster.replication.clock import ClusterClock
 from tests.support.machine_driver import NO_BRAKE, MachineDriver, file, refused
 

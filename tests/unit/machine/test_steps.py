@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     CleanupOutcome,
     CleanupSpec,
     EventType,
@@ -13,10 +13,10 @@ from garbagetruck.cluster.machine.model import (
     Steps,
     Succession,
 )
-from garbagetruck.cluster.machine.operations import OperatorVerdict
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
+from garbagetruck.cluster.machine.records.sentences import TARGET_MOVED
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.sentences import TARGET_MOVED
 from tests.support import integrity
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced
 from tests.unit.machine import lives

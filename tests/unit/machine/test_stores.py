@@ -2,9 +2,9 @@
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import ANY_HANDLER, CleanupSpec, HandlerStores, StoreRecord
-from garbagetruck.cluster.machine.operations import RecordStores
-from garbagetruck.cluster.machine.outcomes import Acknowledged, Reason
+from garbagetruck.cluster.machine.records import ANY_HANDLER, CleanupSpec, HandlerStores, StoreRecord
+from garbagetruck.cluster.machine.records.operations import RecordStores
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
 ROOT = StoreRecord("files", "/srv/files", "file:/srv/files", "options", "id", "file:/srv/files")

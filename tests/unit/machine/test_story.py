@@ -2,9 +2,8 @@
 
 import pytest
 
-from garbagetruck.cluster.machine import state as chronicle
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.reads.queries import Story
+from garbagetruck.cluster.machine.records import (
     Bounds,
     BrakeSettings,
     CleanupSettings,
@@ -12,8 +11,9 @@ from garbagetruck.cluster.machine.model import (
     ReportResult,
     Tombstone,
 )
-from garbagetruck.cluster.machine.operations import KeepChronicles
-from garbagetruck.cluster.machine.queries import Story
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import KeepChronicles
+from garbagetruck.cluster.machine.state import state as chronicle
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import NO_BRAKE, MachineDriver, file

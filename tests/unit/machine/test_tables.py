@@ -5,8 +5,14 @@ from operator import attrgetter
 
 import pytest
 
-from garbagetruck.cluster.machine.model import Cleaned
-from garbagetruck.cluster.machine.tables import DigestSum, HistoryTable, Table, TallyTable, encode_and_estimate_sizes
+from garbagetruck.cluster.machine.records import Cleaned
+from garbagetruck.cluster.machine.state.tables import (
+    DigestSum,
+    HistoryTable,
+    Table,
+    TallyTable,
+    encode_and_estimate_sizes,
+)
 
 
 def empty(kind):

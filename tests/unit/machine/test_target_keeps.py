@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.model import ReportResult, ResourceState, Succession
-from garbagetruck.cluster.machine.operations import KeepTarget
-from garbagetruck.cluster.machine.outcomes import CleanupClaimed, Reason, TargetKept
+from garbagetruck.cluster.machine.records import ReportResult, ResourceState, Succession
+from garbagetruck.cluster.machine.records.operations import KeepTarget
+from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Reason, TargetKept
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support.integrity import check, restored, state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced

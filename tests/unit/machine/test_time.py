@@ -3,12 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import Bounds, CleanupSettings, EventType, ResourceState
-from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason
-from garbagetruck.cluster.machine.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.records import Bounds, CleanupSettings, EventType, ResourceState, codec
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.support.sizes import sized
 

@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.api.translate import summarize_resource_status
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.model import EventType, Succession
+from garbagetruck.cluster.machine.records import EventType, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, file

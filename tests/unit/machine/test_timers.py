@@ -4,9 +4,9 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine import indexes
-from garbagetruck.cluster.machine.indexes import ONE_LANE, TimerKey, TimerKind, Timers
-from garbagetruck.cluster.machine.model import CleanupSettings
+from garbagetruck.cluster.machine.records import CleanupSettings
+from garbagetruck.cluster.machine.state import indexes
+from garbagetruck.cluster.machine.state.indexes import ONE_LANE, TimerKey, TimerKind, Timers
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 

@@ -4,9 +4,9 @@ from typing import get_args
 
 import pytest
 
-from garbagetruck.cluster.machine import transitions
-from garbagetruck.cluster.machine.model import Claim, ResourceState
-from garbagetruck.cluster.machine.transitions import TRANSITIONS, Cause
+from garbagetruck.cluster.machine.records import Claim, ResourceState
+from garbagetruck.cluster.machine.state import transitions
+from garbagetruck.cluster.machine.state.transitions import TRANSITIONS, Cause
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file
 

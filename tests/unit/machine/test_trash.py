@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.model import TRASH_UNTIL_MS_MAX, CleanupSpec, EventType, ReportResult
-from garbagetruck.cluster.machine.outcomes import Reason
+from garbagetruck.cluster.machine.records import TRASH_UNTIL_MS_MAX, CleanupSpec, EventType, ReportResult
+from garbagetruck.cluster.machine.records.outcomes import Reason
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file, refused
 

@@ -3,9 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSpec, FleetSettings
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSpec, FleetSettings, codec
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,
     BoundStories,
@@ -32,8 +31,8 @@ from garbagetruck.cluster.machine.operations import (
     SetNamespace,
     TrustTables,
 )
-from garbagetruck.cluster.machine.outcomes import Reason, Refused
-from garbagetruck.cluster.machine.validation import check_operation
+from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.records.validation import check_operation
 from tests.support.machine_driver import MachineDriver, file, member, refused
 
 SPEC = file("a/b")

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.operations import OperatorVerdict
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 

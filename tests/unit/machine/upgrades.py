@@ -10,11 +10,12 @@ import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import codec, features, restoring, snapshot
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import LaterEntry, Succession
-from garbagetruck.cluster.machine.operations import EnterEpoch, RegisterMember, ResumeCleanups
+from garbagetruck.cluster.machine.records import LaterEntry, Succession, codec, features
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import EnterEpoch, RegisterMember, ResumeCleanups
+from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, announcements, leader_defaults, member

@@ -4,8 +4,7 @@ import random
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import (
+from garbagetruck.cluster.machine.records import (
     BYTES_MAX,
     BatchReport,
     Bounds,
@@ -22,7 +21,8 @@ from garbagetruck.cluster.machine.model import (
     RootConflict,
     StoreRecord,
 )
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,
     AdoptLevel,

@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace as with_
 
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.model import MemberRecord
-from garbagetruck.cluster.machine.operations import CreateCluster, Operation, RegisterMember
+from garbagetruck.cluster.machine.records import MemberRecord
+from garbagetruck.cluster.machine.records.operations import CreateCluster, Operation, RegisterMember
 from garbagetruck.cluster.members.address_book import BOOK, AddressBook, MemberAddresses, SavedAddresses
 from garbagetruck.cluster.members.directory import MemberDirectory, MemberFinder, merge_addresses, to_wire_addresses
 from garbagetruck.cluster.members.identity import IdentityError

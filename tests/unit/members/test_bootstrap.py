@@ -12,8 +12,8 @@ from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.fatal import CopyServed
 from garbagetruck.cluster.gateway import Consistency, ReadView
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST, required_feature_level
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_feature_level
+from garbagetruck.cluster.machine.records.operations import (
     AddMember,
     CreateCluster,
     Operation,
@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.operations import (
     RemoveMember,
     SettleMember,
 )
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.members.identity import IdentityError, NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment
 from tests.support.machine_driver import member

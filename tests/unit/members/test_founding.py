@@ -5,7 +5,7 @@ import pytest
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.local.layout import UpOptions, plan_cluster, write_node_configs
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import CleanupSettings
+from garbagetruck.cluster.machine.records import CleanupSettings
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.members.membership import Enrolment
 from tests.support.machine_driver import MachineDriver

@@ -6,9 +6,9 @@ from contextlib import asynccontextmanager
 from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import NoQuorum
-from garbagetruck.cluster.machine.features import Features, required_feature_level
-from garbagetruck.cluster.machine.model import FleetBrake, FleetSettings
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import FleetBrake, FleetSettings
+from garbagetruck.cluster.machine.records.features import Features, required_feature_level
+from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     BoundStories,
     KeepChronicles,
@@ -16,7 +16,7 @@ from garbagetruck.cluster.machine.operations import (
     RegisterMember,
     SetFleetBrake,
 )
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.replication.leadership import PAUSE_MS, STORIES_MS, BackgroundProposal, LeaderDefaults
 from tests.unit.replication.rig import Rig, turns
 

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.model import MemberRole
-from garbagetruck.cluster.machine.operations import AddMember, CreateCluster, RegisterMember, RemoveMember
+from garbagetruck.cluster.machine.records import MemberRole
+from garbagetruck.cluster.machine.records.operations import AddMember, CreateCluster, RegisterMember, RemoveMember
 from garbagetruck.cluster.members import membership
 from garbagetruck.cluster.members.membership import MembershipDriver
 from garbagetruck.cluster.raft.errors import ChangeRefused, ChangeUnknown

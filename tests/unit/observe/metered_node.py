@@ -6,10 +6,10 @@ from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
 from garbagetruck.cluster.errors import NotSealed
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, Operation
+from garbagetruck.cluster.machine.records import codec
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from tests.unit.observe.node import a_node
 

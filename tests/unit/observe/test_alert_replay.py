@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import MINUTE_MS
-from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.model import BrakeSettings, CleanupSettings, ReportResult
-from garbagetruck.cluster.machine.operations import NoteStreamClosed
+from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings, ReportResult
+from garbagetruck.cluster.machine.records.operations import NoteStreamClosed
+from garbagetruck.cluster.machine.snapshots import snapshot
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.status import NodeRole
 from tests.support.integrity import state_of

@@ -9,8 +9,8 @@ import pytest
 
 from garbagetruck.cluster.access.guard import AccessFacts
 from garbagetruck.cluster.errors import NoLeader, OutcomeUnknown, StorageAway
-from garbagetruck.cluster.machine.model import CleanupSpec, ReportResult, Resource, ResourceState, Tombstone
-from garbagetruck.cluster.machine.operations import AcquireLease, OpenBreaker, ReleaseLeases, ReportCleanup
+from garbagetruck.cluster.machine.records import CleanupSpec, ReportResult, Resource, ResourceState, Tombstone
+from garbagetruck.cluster.machine.records.operations import AcquireLease, OpenBreaker, ReleaseLeases, ReportCleanup
 from garbagetruck.cluster.observe.console import visit
 from garbagetruck.cluster.observe.console.rendering import get_template_environment
 from garbagetruck.cluster.open_streams import Sighting

@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from garbagetruck.cluster.machine import queries
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import AcquireLease, BoundStories, OpenBreaker, ReportCleanup
+from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import AcquireLease, BoundStories, OpenBreaker, ReportCleanup
 from garbagetruck.cluster.observe.console import browsing, visit
 from garbagetruck.cluster.observe.console.rendering import get_template_environment
 from tests.support.console import GRANTS, TOKENS

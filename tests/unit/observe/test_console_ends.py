@@ -9,8 +9,8 @@ import pytest
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.client import ResourceState
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import PauseCleanups, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import PauseCleanups, ReportCleanup
 from garbagetruck.cluster.observe.console.rendering import format_timestamp
 from garbagetruck.cluster.observe.console.visit import Visit
 from garbagetruck.v1 import cluster_pb2, history_pb2, resource_pb2

@@ -7,8 +7,8 @@ import aiohttp.web
 import pytest
 
 from garbagetruck.cluster.access.grants import Mode
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from garbagetruck.cluster.observe.console import site as console
 from garbagetruck.cluster.observe.console.actions import ACTIONS
 from garbagetruck.v1 import cluster_pb2, lease_pb2

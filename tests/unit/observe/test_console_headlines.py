@@ -8,9 +8,9 @@ import pytest
 
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import OpenBreaker, PauseCleanups, ReportCleanup
-from garbagetruck.cluster.machine.queries import HOLDER_SAMPLE_MAX
+from garbagetruck.cluster.machine.reads.queries import HOLDER_SAMPLE_MAX
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import OpenBreaker, PauseCleanups, ReportCleanup
 from garbagetruck.cluster.observe.console import actions
 from garbagetruck.v1 import cluster_pb2, resource_pb2
 from tests.support.console import GRANTS, TOKENS

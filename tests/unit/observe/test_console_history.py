@@ -6,8 +6,8 @@ from urllib.parse import quote, urlencode
 
 import pytest
 
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from garbagetruck.cluster.observe.console import history
 from garbagetruck.storage.errors import StorageDamaged
 from garbagetruck.storage.history import Gap

@@ -3,8 +3,8 @@
 from prometheus_client import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import KeepCleanup, ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import KeepCleanup, ReportCleanup
 from garbagetruck.v1 import cluster_pb2, lease_pb2, namespace_pb2
 from tests.support.orphans import claim
 

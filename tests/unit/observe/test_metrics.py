@@ -6,8 +6,8 @@ from pathlib import Path
 from prometheus_client.parser import text_string_to_metric_families
 
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.machine.model import Bounds, CleanupSpec, EventType
-from garbagetruck.cluster.machine.operations import AcquireLease, PauseCleanups, ReleaseLeases, SetBounds
+from garbagetruck.cluster.machine.records import Bounds, CleanupSpec, EventType
+from garbagetruck.cluster.machine.records.operations import AcquireLease, PauseCleanups, ReleaseLeases, SetBounds
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.status import HandlerFacts, NodeRole
 from tests.unit.observe import metrics_page

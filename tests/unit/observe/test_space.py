@@ -9,7 +9,7 @@ import pytest
 
 from garbagetruck.cluster.cleanup.adapters import SPACES_MAX, collect_disk_usage
 from garbagetruck.cluster.handlers.interface import Space
-from garbagetruck.cluster.machine.model import Removed
+from garbagetruck.cluster.machine.records import Removed
 from tests.unit.observe.metered_node import World
 
 GOOD = Space(store="a", free_bytes=1, total_bytes=2)

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
-from garbagetruck.cluster.machine.model import ReportResult
+from garbagetruck.cluster.machine.records import ReportResult
 from tests.support import integrity
 from tests.support.machine_driver import file
 from tests.unit.observe.week import Site

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS, MINUTE_MS
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine import snapshot
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import TICKET_HOLDER, BrakeSettings, CleanupSpec, ReportResult
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
-from garbagetruck.cluster.machine.operations import DiscardAbsent, NoteAbsentHost, NoteStreamClosed
-from garbagetruck.cluster.machine.outcomes import ResourceChanged
+from garbagetruck.cluster.machine.records import TICKET_HOLDER, BrakeSettings, CleanupSpec, ReportResult
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import DiscardAbsent, NoteAbsentHost, NoteStreamClosed
+from garbagetruck.cluster.machine.records.outcomes import ResourceChanged
+from garbagetruck.cluster.machine.snapshots import snapshot
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.status import HandlerFacts, NodeRole
 from tests.support.integrity import state_of

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import NoLeader
-from garbagetruck.cluster.machine import codec
-from garbagetruck.cluster.machine.features import required_batch_format
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.operations import (
+from garbagetruck.cluster.machine.records import codec
+from garbagetruck.cluster.machine.records.features import required_batch_format
+from garbagetruck.cluster.machine.records.operations import (
     Batch,
     CreateCluster,
     EnterEpoch,
@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.operations import (
     Operation,
     ReportDigest,
 )
-from garbagetruck.cluster.machine.outcomes import Outcome
+from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.replication.digests import EVERY_ENTRIES, NOTED_AFTER_ENTRIES, DigestWatch
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MEMBER

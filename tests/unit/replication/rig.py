@@ -8,10 +8,10 @@ from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.config.settings import ClockSection, QueueSection
-from garbagetruck.cluster.machine.codec import decode_batch
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.model import MemberRecord
-from garbagetruck.cluster.machine.operations import AcquireLease, Batch, CreateCluster, RenewLeases
+from garbagetruck.cluster.machine.records import MemberRecord
+from garbagetruck.cluster.machine.records.codec import decode_batch
+from garbagetruck.cluster.machine.records.operations import AcquireLease, Batch, CreateCluster, RenewLeases
 from garbagetruck.cluster.raft.errors import LogStopped, NotLeader, RaftError
 from garbagetruck.cluster.raft.log import (
     AddVoter,

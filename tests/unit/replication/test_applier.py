@@ -11,11 +11,11 @@ from typing_extensions import override
 
 from garbagetruck.cluster.config.settings import SKIPPED_ENTRIES
 from garbagetruck.cluster.fatal import EntryNotApplied, EntryTooNew
-from garbagetruck.cluster.machine.codec import encode_batch
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.model import EventType
-from garbagetruck.cluster.machine.operations import Batch, EnterEpoch, NoteDigest
+from garbagetruck.cluster.machine.records import EventType
+from garbagetruck.cluster.machine.records.codec import encode_batch
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, NoteDigest
 from garbagetruck.cluster.raft.log import Entry, LogStatus, Role
 from garbagetruck.cluster.replication.applier import SLICE_NS_MAX, Applier
 from tests.unit.replication.rig import Monotonic, turns

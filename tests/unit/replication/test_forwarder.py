@@ -6,9 +6,9 @@ import pytest
 
 from garbagetruck.cluster.errors import NoLeader, NotLeader, OutcomeUnknown, Overloaded
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.codec import decode_operations, encode_outcomes
-from garbagetruck.cluster.machine.operations import ForgetResource, ForwardedOperation
-from garbagetruck.cluster.machine.outcomes import Acknowledged
+from garbagetruck.cluster.machine.records.codec import decode_operations, encode_outcomes
+from garbagetruck.cluster.machine.records.operations import ForgetResource, ForwardedOperation
+from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.cluster.replication.peers.forwarding import BULK_MESSAGES_MAX, Forwarder, MessageBounds
 from garbagetruck.cluster.replication.peers.wire import (
     FailureResponse,

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.errors import Draining, FeatureNotEnabled, NoLeader, StorageLow, TransferFailed
 from garbagetruck.cluster.gateway import Consistency
-from garbagetruck.cluster.machine.codec import decode_outcomes, encode_operations
-from garbagetruck.cluster.machine.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.model import Bounds
-from garbagetruck.cluster.machine.operations import AcquireLease, AddMember, RegisterMember
-from garbagetruck.cluster.machine.outcomes import LeaseGranted, Reason, Refused
+from garbagetruck.cluster.machine.records import Bounds
+from garbagetruck.cluster.machine.records.codec import decode_outcomes, encode_operations
+from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
+from garbagetruck.cluster.machine.records.operations import AcquireLease, AddMember, RegisterMember
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, Refused
 from garbagetruck.cluster.replication.peers.wire import (
     FailureResponse,
     OutcomesResponse,

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.cluster.errors import NoLeader, NoQuorum, OutcomeUnknown, Starting
 from garbagetruck.cluster.gateway import Consistency
-from garbagetruck.cluster.machine.outcomes import LeaseGranted
+from garbagetruck.cluster.machine.records.outcomes import LeaseGranted
 from garbagetruck.cluster.replication.peers.wire import FailureResponse, PeerRequest, PeerResponse, SubmitRequest
 from tests.unit.replication.gateway_rig import Node, ScriptedPeer
 from tests.unit.replication.rig import acquire, turns

@@ -8,8 +8,8 @@ from garbagetruck.cluster.cleanup.adapters import RegistryResolver
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import ReportResult
-from garbagetruck.cluster.machine.operations import ReportCleanup
+from garbagetruck.cluster.machine.records import ReportResult
+from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from garbagetruck.v1 import erasure_pb2
 from tests.integration.cleanup.calls import call_of, file_handler
 from tests.support.orphans import claim

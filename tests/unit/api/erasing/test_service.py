@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from structlog.testing import capture_logs
 
-from garbagetruck.cluster.machine.model import CleanupSpec
-from garbagetruck.cluster.machine.operations import AcquireLease
+from garbagetruck.cluster.machine.records import CleanupSpec
+from garbagetruck.cluster.machine.records.operations import AcquireLease
 from tests.support.orphans import claim
 from tests.support.waiting import eventually
 from tests.unit.api.erasing.site import CANCELLED, ERASED, PLANNED, WAITING, served

@@ -21,8 +21,8 @@ from garbagetruck.cluster.handlers.interface import CleanupResult, Handler
 from garbagetruck.cluster.handlers.references import Answer, Decision, Drop, EndingValues, Review, RowsUnknownError
 from garbagetruck.cluster.handlers.s3.options import parse_location
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine.model import CleanupSettings
-from garbagetruck.cluster.machine.operations import AcquireLease
+from garbagetruck.cluster.machine.records import CleanupSettings
+from garbagetruck.cluster.machine.records.operations import AcquireLease
 from tests.integration.cleanup.one_leader import Leader
 from tests.integration.clock import loop_clock
 from tests.support.machine_driver import MachineDriver

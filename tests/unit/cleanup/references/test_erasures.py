@@ -4,9 +4,9 @@ import pytest
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.cleanup.references.questions import is_wait_for_place
-from garbagetruck.cluster.machine.model import Resource, ResourceState
-from garbagetruck.cluster.machine.operations import EndPlace
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import Resource, ResourceState
+from garbagetruck.cluster.machine.records.operations import EndPlace
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from tests.unit.cleanup.references.stage import RowsHandler, doing, failing
 
 AGAIN_MS_MAX = 31_000

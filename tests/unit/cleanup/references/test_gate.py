@@ -9,9 +9,9 @@ from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.cleanup import scheduling
 from garbagetruck.cluster.cleanup.references import gate
 from garbagetruck.cluster.handlers.interface import CleanupResult, Keep
-from garbagetruck.cluster.machine.model import Resource, ResourceState
-from garbagetruck.cluster.machine.operations import EndPlace, OperatorVerdict, RecordPlace, SettleCleanup
-from garbagetruck.cluster.machine.outcomes import Refused
+from garbagetruck.cluster.machine.records import Resource, ResourceState
+from garbagetruck.cluster.machine.records.operations import EndPlace, OperatorVerdict, RecordPlace, SettleCleanup
+from garbagetruck.cluster.machine.records.outcomes import Refused
 from tests.support.waiting import eventually
 from tests.unit.cleanup.fakes import ProbeHandler
 from tests.unit.cleanup.references.stage import (

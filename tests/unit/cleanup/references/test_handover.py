@@ -12,9 +12,9 @@ from garbagetruck.cluster.cleanup.ledger import NotProposedError
 from garbagetruck.cluster.cleanup.references import dropped_files, handover
 from garbagetruck.cluster.handlers.interface import ABSENT, NotYet, ObservationError
 from garbagetruck.cluster.handlers.references import RowsUnknownError
-from garbagetruck.cluster.machine.model import ResourceState
-from garbagetruck.cluster.machine.obstacles import list_dead_letter_advice
-from garbagetruck.cluster.machine.operations import PauseCleanups, SetNamespace
+from garbagetruck.cluster.machine.cleaning.obstacles import list_dead_letter_advice
+from garbagetruck.cluster.machine.records import ResourceState
+from garbagetruck.cluster.machine.records.operations import PauseCleanups, SetNamespace
 from garbagetruck.cluster.notices import held_back_notices
 from tests.unit.cleanup.references.stage import (
     Bucket,

@@ -4,8 +4,8 @@ import pytest
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.cleanup.references.questions import MAY_HAVE_LOST_ROW
-from garbagetruck.cluster.machine.operations import OperatorVerdict, SettleCleanup
-from garbagetruck.cluster.machine.outcomes import ResourceChanged
+from garbagetruck.cluster.machine.records.operations import OperatorVerdict, SettleCleanup
+from garbagetruck.cluster.machine.records.outcomes import ResourceChanged
 from tests.support.machine_driver import accepted
 
 

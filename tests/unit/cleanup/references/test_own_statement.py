@@ -6,7 +6,7 @@ from garbagetruck.base.references import Holding
 from garbagetruck.base.units import HOUR_MS
 from garbagetruck.cluster.handlers.interface import CleanupResult
 from garbagetruck.cluster.handlers.references import Answer, Decision
-from garbagetruck.cluster.machine.model import ResourceState
+from garbagetruck.cluster.machine.records import ResourceState
 from tests.unit.cleanup.fakes import ProbeHandler
 from tests.unit.cleanup.references.stage import RowsHandler, register, register_files, staged
 

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.cleanup.references.recording import Holds
-from garbagetruck.cluster.machine.features import Features
-from garbagetruck.cluster.machine.operations import PauseCleanups, RemoveHold, ResumeCleanups, SetNamespace
+from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.records.operations import PauseCleanups, RemoveHold, ResumeCleanups, SetNamespace
 from tests.support.machine_driver import MachineDriver
 from tests.unit.cleanup.references.stage import RowsHandler, register, register_files, staged
 

@@ -1,0 +1,96 @@
+"""Tracks the progress of SQL cleanups that delete rows in separately committed batches.
+
+A claim reserves a number of batches, and the attempt's report states how many of them it used. If no report arrives,
+all reserved batches count as used. A step therefore never commits more than its `batches_max`, however many leaders
+crash.
+
+Invariants (I13):
+- A resource has a `BatchProgress` if and only if a batch of its current cleanup may have committed. The resource then
+  counts as partly deleted, and can be neither leased nor kept. This also holds while that cleanup is suspended after a
+  restore.
+- The number of deleted rows is a lower bound. It is marked as exact only if the outcome of every commit was reported.
+"""
+
+from itertools import zip_longest
+
+from msgspec.structs import replace
+
+from garbagetruck.cluster.machine.records import (
+    ALREADY_GONE,
+    BatchCounts,
+    BatchProgress,
+    BatchReport,
+    Resource,
+    sentences,
+)
+from garbagetruck.cluster.machine.records.endings import Ending
+from garbagetruck.cluster.machine.state import State
+
+
+def reserve_batches(state: State, resource: Resource, batches: BatchCounts) -> None:
+    """Record how many batches of row deletions a new cleanup claim is allowed to commit."""
+    progress = state.batch_progress.get(resource.key)
+    if progress is None:
+        had_no_effect = resource.if_gone is ALREADY_GONE
+        progress = BatchProgress(resource.namespace, resource.name, is_exact=had_no_effect)
+    state.batch_progress.put(resource.key, replace(progress, reserved=batches))
+
+
+def record_batches_used_by_claim(state: State, resource: Resource, report: BatchReport | None) -> None:
+    """Count the batches of row deletions that a claim has used, when the claim ends.
+
+    The count comes from the attempt's report. If there is no report, all batches that the claim reserved count as used.
+    """
+    progress = state.batch_progress.get(resource.key)
+    if progress is None:
+        return
+    if report is None:
+        report = BatchReport(used=progress.reserved, is_exact=False)
+    # A cleanup that reaches `batches_max` becomes a dead letter. Reset the count, so a retry gets the full limit again.
+    used = () if report.is_at_limit else _add_counts(progress.used, report.used)
+    progress = replace(
+        progress,
+        reserved=(),
+        used=used,
+        batches=progress.batches + report.batches,
+        rows=progress.rows + report.rows,
+        is_exact=progress.is_exact and report.is_exact,
+    )
+    if progress.batches or not progress.is_exact:
+        state.batch_progress.put(resource.key, progress)
+    else:
+        state.batch_progress.pop(resource.key)
+
+
+def _add_counts(one: BatchCounts, other: BatchCounts) -> BatchCounts:
+    """Add two tuples of batch counts element by element. The shorter tuple is padded with zeros."""
+    return tuple(map(sum, zip_longest(one, other, fillvalue=0)))
+
+
+def is_deleting_in_batches(state: State, resource: Resource) -> bool:
+    """Return True if the resource's running cleanup deletes database rows in batches.
+
+    Such a cleanup checks for a hold before it commits each batch.
+    """
+    progress = state.batch_progress.get(resource.key)
+    return progress is not None and bool(progress.reserved)
+
+
+def has_committed_batch(state: State, resource: Resource) -> bool:
+    """Return True if the resource's current cleanup is known to have committed at least one batch of row deletions."""
+    progress = state.batch_progress.get(resource.key)
+    return progress is not None and progress.batches > 0 and resource.interrupted is None
+
+
+def append_deleted_row_count(state: State, resource: Resource, ending: Ending) -> Ending:
+    """Return the history record `ending` with the number of deleted rows appended to its reason.
+
+    This applies only to the record of a cleanup step that deleted rows in batches. Any other record is returned
+    unchanged.
+    """
+    progress = state.batch_progress.get(resource.key)
+    step = resource.step if resource.interrupted is None else resource.interrupted.step
+    if progress is None or ending.step != step:
+        return ending
+    rows = sentences.describe_deleted_rows(progress)
+    return replace(ending, reason=f"{ending.reason}; {rows}" if ending.reason else rows)

@@ -1,0 +1,1 @@
+"""The doubts that delay a cleanup."""

@@ -1,0 +1,1 @@
+"""Holders that stop renewing."""

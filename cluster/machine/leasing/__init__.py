@@ -1,0 +1,1 @@
+"""Leases, sessions and resources."""

@@ -1,0 +1,77 @@
+"""The read-only queries about erasures, which `Machine` offers."""
+
+from collections.abc import Iterator
+
+from garbagetruck.cluster.machine import erasures
+from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
+from garbagetruck.cluster.machine.erasing import erasure_marks
+from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine.leasing import requests
+from garbagetruck.cluster.machine.records import CleanupSpec, Resource, Tombstone
+from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource
+from garbagetruck.cluster.machine.records.outcomes import Outcome, Refused
+from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.state.erasure_tables import EndedErasure, Erasure
+
+
+class ErasureQueries:
+    _state: State
+
+    def erasure(self, resource: Resource) -> Erasure | None:
+        """Return the erasure for which the resource is marked, if there is one."""
+        return self._state.erasures.get(resource.key) if resource.erasure_id else None
+
+    def ended_erasure(self, erasure_id: int) -> EndedErasure | None:
+        """Return how this erasure has ended, or None if it still stands or is not known."""
+        return self._state.ended_erasures.get(erasure_id)
+
+    def list_erasures(self, namespace: str = "") -> Iterator[Erasure]:
+        """Iterate over the erasures that stand, in one namespace or in all, oldest first."""
+        return (each for each in self._state.erasures.values() if namespace in ("", each.namespace))
+
+    def find_marked_owner(self, target: str) -> Resource | None:
+        """Return the resource whose erasure will delete this target, or a folder around it."""
+        return erasure_marks.find_marked_owner(self._state, target) if self._state.erasures.rows else None
+
+    def leases_on(self, resource: Resource) -> tuple[str, ...]:
+        """Return the ids of the resource's leases, including those that an erasure has set aside, oldest first."""
+        return erasure_marks.list_leases(self._state, resource)
+
+    def is_set_aside(self, lease_id: str) -> bool:
+        """Return True if this lease is active, but an erasure of its resource does not wait for it."""
+        lease = self._state.leases.get(lease_id) if self._state.erasures.rows else None
+        return lease is not None and erasure_marks.is_set_aside(self._state, lease)
+
+    def is_keep_being_erased(self, namespace: str, name: str) -> bool:
+        """Return True if an erasure, of whatever resource, will delete something that was kept under this name."""
+        fingerprints = self._state.erasures.kept_fingerprints
+        return bool(fingerprints) and keeps.is_any_kept_under_name(self._state, (namespace, name), fingerprints)
+
+    def check_erasure(self, operation: EraseResource) -> Refused | None:
+        """Return the refusal that this valid operation would get now, or None."""
+        return erasures.check_erasure(self._state, operation)
+
+    def check_cancellation(self, operation: CancelErasure) -> Refused | None:
+        """Return the refusal that this valid operation would get now, or None."""
+        return erasures.check_cancellation(self._state, operation)
+
+    def foresee_erasure(self, operation: EraseResource) -> list[Obstacle]:
+        """Return what an erasure that `check_erasure` accepts would wait for, as far as the state knows."""
+        return erasures.foresee_obstacles(self._state, operation)
+
+    def find_first_outcome(self, operation: EraseResource | CancelErasure) -> Outcome | None:
+        """Return the outcome of an earlier request with this namespace, actor, id, thing and reason, or None."""
+        return requests.find_first_outcome(self._state, operation)
+
+    def guess_cleanups_of_kept_name(self, namespace: str, name: str) -> tuple[CleanupSpec, ...]:
+        """Return the cleanups with which this name was last kept, if that was recently. They may be out of date."""
+        recent = self._state.recent_keeps.get((namespace, name))
+        return () if recent is None else recent.cleanups
+
+    def keeps_other_targets(self, resource: Resource) -> bool:
+        """Return True if a target that is not one of the resource's is kept under its name."""
+        return keeps.has_other_targets(self._state, resource)
+
+    def list_latest_deletions(self, namespace: str) -> Iterator[Tombstone]:
+        """Iterate over the namespace's finished cleanups in the record of deletions, the latest first."""
+        return (each for each in reversed(self._state.deletions.rows.values()) if each.namespace == namespace)

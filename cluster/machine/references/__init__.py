@@ -1,0 +1,1 @@
+"""Places whose files rows hold."""

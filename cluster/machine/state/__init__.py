@@ -1,0 +1,43 @@
+"""The replicated state."""
+
+from garbagetruck.cluster.machine.state.state import (
+    ARRIVALS_MAX,
+    EVENTS_PER_CHRONICLE_MAX,
+    IDLE_RENEWERS_MAX,
+    OFF_MS_MAX,
+    TIME_NOTES_MAX,
+    AnswerTable,
+    DrainingTable,
+    EmbargoTable,
+    MarkTable,
+    OverdueTable,
+    PlaceTable,
+    State,
+    compute_digest,
+    mark_wall_clock_time_unknown,
+    must_record_wall_clock_time,
+    record_wall_clock_time,
+    time_of_event,
+    to_wall_clock_ms,
+)
+
+__all__ = [
+    "ARRIVALS_MAX",
+    "EVENTS_PER_CHRONICLE_MAX",
+    "IDLE_RENEWERS_MAX",
+    "OFF_MS_MAX",
+    "TIME_NOTES_MAX",
+    "AnswerTable",
+    "DrainingTable",
+    "EmbargoTable",
+    "MarkTable",
+    "OverdueTable",
+    "PlaceTable",
+    "State",
+    "compute_digest",
+    "mark_wall_clock_time_unknown",
+    "must_record_wall_clock_time",
+    "record_wall_clock_time",
+    "time_of_event",
+    "to_wall_clock_ms",
+]
