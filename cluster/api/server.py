@@ -431,7 +431,7 @@ class ApiServer:
         self._node.budget.record_call_arrival()
         limits = self._node.limits
         if right is ATTACHES and call.rights.effective_grant.can(LEASE):
-            # Session streams have their own limit, because every program has one, and each takes 25 KiB.
+            # Session streams have their own limit, because every program has one, and each takes 30 KiB.
             running = self._node.session_streams
             limit = (limits.streams_max + 1) // 2
             if len(running) >= limit and _may_use_reserved_streams(call, peek(), running, limit):
