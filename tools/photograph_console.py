@@ -1,48 +1,90 @@
-"""Take the README's picture of the console: photograph_console.py. It needs `chromium` on the PATH.
+"""Take the manual's two pictures of the console: photograph_console.py. It needs `chromium` on the PATH.
 
-It starts a node in a temporary folder, and gives it a file with a ticket, a file in its grace, and a folder in use.
+Each picture gets a cluster of its own, in a temporary folder. The second takes over a minute, because the console
+lists a cleanup as late only then.
 """
 
 import json
 import os
 import subprocess
 import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import garbagetruck
 from garbagetruck.cli.bench.subject import GARBAGETRUCK
 
-PICTURE = Path(__file__).resolve().parents[1] / "docs/learn/resources.png"
+DOCS = Path(__file__).resolve().parents[1] / "docs"
 BROWSER = (
     "chromium --headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-sync"
-    " --disable-component-update --hide-scrollbars --window-size=1280,430"
+    " --disable-component-update --hide-scrollbars"
 )
+UNTIL_LATE_S = 75
 
 
-def photograph(folder: Path) -> None:
-    (node,) = json.loads((folder / "cluster.json").read_bytes())["nodes"]
-    with garbagetruck.connect_sync(node["api"], timeout=60) as truck:
+@dataclass(frozen=True)
+class TrialCluster:
+    """A running cluster of `garbagetruck up`, with the addresses of its first node."""
+
+    folder: Path
+    api: str
+    http: str
+
+
+@contextmanager
+def start_cluster(nodes: int) -> Iterator[TrialCluster]:
+    with tempfile.TemporaryDirectory(prefix="") as folder:
+        command = [*GARBAGETRUCK, "up", "--nodes", str(nodes), "--base-port", "0", "--data-dir", folder]
+        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as up:
+            try:
+                assert any(line.startswith("ready") for line in up.stdout or ()), "`up` has failed"
+                node, *_ = json.loads(Path(folder, "cluster.json").read_bytes())["nodes"]
+                yield TrialCluster(Path(folder), node["api"], node["http"])
+            finally:
+                up.terminate()
+
+
+def photograph(cluster: TrialCluster, page: str, picture: Path, height: int) -> None:
+    flags = [f"--user-data-dir={cluster.folder}/browser", f"--window-size=1280,{height}", f"--screenshot={picture}"]
+    flags += ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium has no sandbox for root
+    subprocess.run([*BROWSER.split(), *flags, f"http://{cluster.http}{page}"], check=True, capture_output=True)
+
+
+def photograph_resources() -> None:
+    """Show a file with a ticket, a file in its grace, and a folder in use."""
+    with start_cluster(nodes=1) as cluster, garbagetruck.connect_sync(cluster.api, timeout=60) as truck:
         with truck.temp_file(prefix="upload-", suffix=".jpg", grace="15m", labels={"service": "api"}) as upload:
             upload.hand_over("7d")
         with truck.temp_file(prefix="export-", suffix=".csv", grace="15m", labels={"service": "reports"}):
             pass
         with truck.temp_dir(prefix="build-", grace="15m", labels={"service": "ci"}):
-            flags = [f"--user-data-dir={folder}/browser", f"--screenshot={PICTURE}"]
-            flags += ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium has no sandbox for root
-            page = f"http://{node['http']}/resources"
-            subprocess.run([*BROWSER.split(), *flags, page], check=True, capture_output=True)
+            photograph(cluster, "/resources", DOCS / "learn/resources.png", height=430)
 
 
-def main() -> None:
-    with tempfile.TemporaryDirectory(prefix="") as folder:
-        command = [*GARBAGETRUCK, "up", "--nodes", "1", "--base-port", "0", "--data-dir", folder]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as up:
-            try:
-                assert any(line.startswith("ready") for line in up.stdout or ()), "`up` has failed"
-                photograph(Path(folder))
-            finally:
-                up.terminate()
+def photograph_first_page() -> None:
+    """Show an engaged brake, a pause and a dead letter, each in a namespace of its own."""
+    with start_cluster(nodes=3) as cluster, garbagetruck.connect_sync(cluster.api, timeout=60) as truck:
+        for name in ("ci", "media", "shop"):
+            truck.namespaces.set(name)
+        ci, media, shop = map(truck.in_namespace, ("ci", "media", "shop"))
+
+        for runner in ("runner-1", "runner-2", "runner-3"):
+            ci.acquire(runner, ttl="2s", holder=runner, renewed=True, cleanup=f"file:path={runner}")
+
+        media.cleanups.pause(reason="moving the bucket")
+        media.acquire("clip", ttl="1s", cleanup="file:path=clip.mp4")
+
+        (cluster.folder / "files/cart").symlink_to("elsewhere")  # the handler refuses to delete a link
+        shop.acquire("cart", ttl="1s", cleanup="file:path=cart")
+
+        with truck.temp_dir():
+            time.sleep(UNTIL_LATE_S)
+            photograph(cluster, "/", DOCS / "operations/console.png", height=830)
 
 
 if __name__ == "__main__":
-    main()
+    photograph_resources()
+    photograph_first_page()
