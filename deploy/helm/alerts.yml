@@ -2,7 +2,7 @@
 # The rules group by job, so scrape each cluster as a job of its own.
 # An alert is critical only if somebody must act tonight: holders cannot renew, data is at risk, or a disk is about to
 # fill. A warning means that somebody must act. Whatever ends by itself without harm raises no alert.
-# `garbagetruck status` and the console rank alike, by cluster/notices.py.
+# `garbagetruck status` and the console rank alike, by cluster/notices.
 groups:
   - name: garbagetruck
     rules:

@@ -10,6 +10,7 @@ from garbagetruck.cluster.machine.delays.quarantine import RECENT_MS, RETURN_MS
 from garbagetruck.cluster.machine.records import KEEP_REFUSED_HOLD, REFUSED_HOLD, TICKET_HOLDER
 from garbagetruck.cluster.machine.records.operations import KeepTarget, NoteRefusal
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeaseGranted, Reason, TargetKept
+from garbagetruck.cluster.notices.quarantine import build_restore_wait_notices
 from tests.support import restores
 from tests.support.integrity import restored, state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
@@ -128,9 +129,7 @@ def test_operator_ends_the_wait_for_a_long_heartbeat(log):
     accepted(ending(log, "team"), Acknowledged)
     log.advance(RETURN_MS + 1)
     assert ready(log) == {"theirs"}
-    assert [each.namespace for each in notices._build_restore_wait_notices(log.machine, log.machine.clock_ms)] == [
-        "default"
-    ]
+    assert [each.namespace for each in build_restore_wait_notices(log.machine, log.machine.clock_ms)] == ["default"]
 
 
 def test_neither_resume_nor_end_of_wait_does_the_other(log):
