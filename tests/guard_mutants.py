@@ -28,7 +28,7 @@ def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.record_lease_e
 
 MUTANTS = {
     "nothing-is-in-doubt": (
-        "cluster.machine.delays.doubts.is_in_doubt",
+        "cluster.machine.lost_writes.doubts.is_in_doubt",
         lambda *_: False,
         "unit/machine/test_doubts.py::test_i14_no_end_of_a_lease_ends_the_doubt",
     ),
@@ -38,7 +38,7 @@ MUTANTS = {
         "released/test_random_upgrades.py",
     ),
     "a-released-level-gets-a-new-rule": (
-        "cluster.machine.holders.comebacks.record_lost_lease",
+        "cluster.machine.leasing.comebacks.record_lost_lease",
         lambda *_, **__: None,
         "released/test_random_upgrades.py::test_i1_i3_i4_i9_hold_across_an_upgrade[4-f422cee9]",
     ),
@@ -68,7 +68,7 @@ MUTANTS = {
         "integration/cleanup/test_file_uses.py::test_i18_change_anywhere_within_is_a_use",
     ),
     "a-death-asks-for-no-quiet": (
-        "cluster.machine.delays.witnesses.record_holder_death",
+        "cluster.machine.holders.witnesses.record_holder_death",
         lambda *_: None,
         "unit/machine/test_witnesses.py::test_i18_thing_of_a_dead_holder_must_be_quiet",
     ),
@@ -113,7 +113,7 @@ MUTANTS = {
         "unit/machine/test_kinds.py::test_i4_timers_of_renewing_holders_engage_no_brake",
     ),
     "a-ticket-admits-nobody": (
-        "cluster.machine.holders.comebacks.ticket_admits",
+        "cluster.machine.leasing.comebacks.ticket_admits",
         lambda *_: False,
         "unit/machine/test_kinds.py::test_i12_ticket_admits_one_lease_at_a_time",
     ),

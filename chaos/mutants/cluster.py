@@ -18,11 +18,12 @@ from garbagetruck.cluster.errors import NotLeader
 from garbagetruck.cluster.machine.cleaning import cleanups
 from garbagetruck.cluster.machine.holders import lockouts
 from garbagetruck.cluster.machine.holders.brakes import brakes
-from garbagetruck.cluster.machine.leasing import leases, requests, resources
+from garbagetruck.cluster.machine.leasing import leases, requests
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import CLAIMED, RequestKey
 from garbagetruck.cluster.machine.records.operations import EnterEpoch
 from garbagetruck.cluster.machine.records.outcomes import LeaseView
+from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, transitions
 from garbagetruck.cluster.machine.state.indexes import TargetIndex, TimerKind, Timers
 from garbagetruck.cluster.replication import commit_queue

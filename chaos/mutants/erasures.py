@@ -9,8 +9,8 @@ from garbagetruck.chaos.mutants.patch import Patch
 from garbagetruck.chaos.mutants.programs import DELETED_IN_USE
 from garbagetruck.cluster.cleanup import attempt
 from garbagetruck.cluster.handlers.interface import CleanupCall
-from garbagetruck.cluster.machine import erasures
-from garbagetruck.cluster.machine.erasing import erasure_marks
+from garbagetruck.cluster.machine import erasure_marks
+from garbagetruck.cluster.machine.erasing import erasures
 
 
 @mutant(

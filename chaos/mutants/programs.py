@@ -16,12 +16,13 @@ from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.cluster.api import places
 from garbagetruck.cluster.cleanup import store_watch
 from garbagetruck.cluster.machine.cleaning import cleanups
-from garbagetruck.cluster.machine.holders import comebacks, lockouts, overdue
+from garbagetruck.cluster.machine.holders import lockouts, overdue
 from garbagetruck.cluster.machine.holders.brakes import brakes
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.keeping.standings import Ownership, find_ownership
-from garbagetruck.cluster.machine.leasing import resources
+from garbagetruck.cluster.machine.leasing import comebacks
 from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.resources import resources
+from garbagetruck.cluster.machine.targets.standings import Ownership, find_ownership
 
 DELETED_IN_USE = "I15: .* under a running block|I1: .* while lease"
 DELETED_THOUGH_KEPT = "I14: .* then deleted"

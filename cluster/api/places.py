@@ -26,7 +26,6 @@ from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.errors import FeatureNotEnabled, Overloaded
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.keeping.standings import Standing
 from garbagetruck.cluster.machine.records import (
     ANY_HANDLER,
     CleanupSpec,
@@ -38,6 +37,7 @@ from garbagetruck.cluster.machine.records import (
     worker_prefix,
 )
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.targets.standings import Standing
 from garbagetruck.cluster.store_comparison import Sights
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
 

@@ -18,10 +18,10 @@ from garbagetruck.cluster.api.place_acquires import OTHER_RESOURCE, PRESENCE_PRO
 from garbagetruck.cluster.api.reader_limits import ALARM, describe_full_quota
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.keeping.standings import Ownership
 from garbagetruck.cluster.machine.records import Resource, ResourceState
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
+from garbagetruck.cluster.machine.targets.standings import Ownership
 from garbagetruck.cluster.references import RowsUnavailable
 
 DECISION_WAIT_S_MAX = 1.0

@@ -20,9 +20,9 @@ from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.parsing import check_text
 from garbagetruck.cluster.api.place_folders import describe_folder, find_place_of_folder
 from garbagetruck.cluster.api.rights import Rights
-from garbagetruck.cluster.machine.keeping.standings import Standing
 from garbagetruck.cluster.machine.records import CleanupSpec
 from garbagetruck.cluster.machine.records.validation import HANDLER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX
+from garbagetruck.cluster.machine.targets.standings import Standing
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import cleanup_spec_pb2, resource_pb2
 

@@ -43,7 +43,6 @@ from garbagetruck.cluster.api.place_folders import describe_folder
 from garbagetruck.cluster.api.places import ANY_NAME, Match
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.keeping.standings import Ownership
 from garbagetruck.cluster.machine.records import (
     TICKET_HOLDER,
     CleanupSpec,
@@ -64,6 +63,7 @@ from garbagetruck.cluster.machine.records.outcomes import (
     Refused,
     TargetKept,
 )
+from garbagetruck.cluster.machine.targets.standings import Ownership
 from garbagetruck.v1 import temporary_pb2
 
 LOCATION_BYTES_MAX = 700

@@ -122,14 +122,14 @@ class Ledger(Protocol):
     def has_lost_keeps(self) -> bool:
         """Return True if an earlier cluster with the same id may have kept targets that this cluster has no record of.
 
-        See `machine/delays/reused_roots.py`.
+        See `machine/lost_writes/reused_roots.py`.
         """
 
     def quiet_ms(self, resource: Resource) -> int | None:
         """Return how long the resource's target must have been unmodified before the handler may delete it.
 
         With 0, the handler checks only whether a program has locked the file. With None, it does not check at all
-        whether the target is in use. See `machine/delays/witnesses.py`.
+        whether the target is in use. See `machine/holders/witnesses.py`.
         """
 
     def grace_ends_ms(self, resource: Resource) -> int:
@@ -138,7 +138,7 @@ class Ledger(Protocol):
     def orphaned_for_ms(self, resource: Resource) -> int:
         """Return the time since the resource's last lease ended, so that the handler can check for writes since then.
 
-        Return 0 if that check is not needed. See `machine/delays/witnesses.py`.
+        Return 0 if that check is not needed. See `machine/holders/witnesses.py`.
         """
 
     def batch_progress(self, resource: Resource) -> BatchProgress | None:

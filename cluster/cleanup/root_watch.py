@@ -18,8 +18,8 @@ Invariants:
   cluster has recorded the root, or if the root's file already belongs to this incarnation.
 - A root has one writer. Another incarnation takes the root over only after that writer has stopped.
 - A file from before this cluster's founding is not a conflict, but marks its root as *reused*
-  (`machine/delays/reused_roots.py`). The log records that before any cleanup starts. The root stays reused until an
-  operator removes the file, or removes the root from the configuration.
+  (`machine/lost_writes/reused_roots.py`). The log records that before any cleanup starts. The root stays reused until
+  an operator removes the file, or removes the root from the configuration.
 
 This module does not deal with reading and writing the progress file: see `handlers/file/progress.py`.
 """

@@ -1,6 +1,6 @@
 """The types that the executor exchanges with a built-in handler that can detect that a target is still in use (I18).
 
-`machine/delays/witnesses.py` decides when the handler must check for use. Other handlers see only ordinary parameters.
+`machine/holders/witnesses.py` decides when the handler must check for use. Other handlers see only ordinary parameters.
 """
 
 from collections.abc import Callable, Mapping

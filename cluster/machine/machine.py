@@ -14,14 +14,15 @@ from typing import Any, get_args
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import erasures, membership, namespaces, sweep
-from garbagetruck.cluster.machine.cleaning import absent_hosts, cleanups, obstacles
-from garbagetruck.cluster.machine.delays import breakers, reused_roots, stores
-from garbagetruck.cluster.machine.holders import comebacks, lockouts
+from garbagetruck.cluster.machine import membership, migrations, namespaces, sweep
+from garbagetruck.cluster.machine.cleaning import absent_hosts, breakers, cleanups, obstacles
+from garbagetruck.cluster.machine.erasing import erasures
+from garbagetruck.cluster.machine.erasing.queries import ErasureQueries
+from garbagetruck.cluster.machine.holders import lockouts
 from garbagetruck.cluster.machine.holders.brakes import brakes, departures
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import leases, requests, resources, target_keeps
-from garbagetruck.cluster.machine.reads.erasure_queries import ErasureQueries
+from garbagetruck.cluster.machine.leasing import comebacks, leases, requests, target_keeps
+from garbagetruck.cluster.machine.lost_writes import reused_roots
 from garbagetruck.cluster.machine.reads.queries import Queries
 from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
@@ -46,10 +47,11 @@ from garbagetruck.cluster.machine.records.operations import (
 )
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Outcome, Reason, Refused
 from garbagetruck.cluster.machine.references import dropped_rows, places
-from garbagetruck.cluster.machine.snapshots import migrations
+from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.snapshots.snapshot import Capture
 from garbagetruck.cluster.machine.state import State, record_wall_clock_time
 from garbagetruck.cluster.machine.state.indexes import parent_paths
+from garbagetruck.cluster.machine.targets import stores
 
 
 class Applied(msgspec.Struct, frozen=True):

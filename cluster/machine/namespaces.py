@@ -8,11 +8,10 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import membership, sweep
-from garbagetruck.cluster.machine.delays import doubts, quarantine
 from garbagetruck.cluster.machine.holders import overdue
 from garbagetruck.cluster.machine.holders.brakes import brake_scopes, brakes
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import resources
+from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
 from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
     BrakeSettings,
@@ -31,6 +30,7 @@ from garbagetruck.cluster.machine.records.operations import (
     SetNamespace,
 )
 from garbagetruck.cluster.machine.records.outcomes import UNKEEP, Acknowledged, Reason, Refused, build_quota_refusal
+from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State
 
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)

@@ -27,9 +27,10 @@ from isal import isal_zlib
 from msgspec.structs import replace
 
 from garbagetruck.base.batching import batched
+from garbagetruck.cluster.machine import migrations
 from garbagetruck.cluster.machine.cleaning import cleanups
-from garbagetruck.cluster.machine.delays import doubts, quarantine
 from garbagetruck.cluster.machine.holders import overdue
+from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import (
     INCARNATION_MAX,
@@ -46,7 +47,7 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, Features
-from garbagetruck.cluster.machine.snapshots import migrations, snapshot
+from garbagetruck.cluster.machine.snapshots import snapshot
 from garbagetruck.cluster.machine.snapshots.snapshot import ChunkKind, Header
 from garbagetruck.cluster.machine.state import State, kinds, mark_wall_clock_time_unknown
 from garbagetruck.cluster.machine.state.tables import DeadlineTable

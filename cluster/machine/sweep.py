@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.cleaning import cleanups, obstacles
 from garbagetruck.cluster.machine.holders import overdue
 from garbagetruck.cluster.machine.holders.brakes import brakes, cuts, idle_holders, scale_ins
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import leases, protections, resources
+from garbagetruck.cluster.machine.leasing import leases
 from garbagetruck.cluster.machine.records import (
     HISTORY_MIB_DEFAULT,
     ORPHANED,
@@ -35,6 +35,7 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.operations import BoundStories
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged
+from garbagetruck.cluster.machine.resources import protections, resources
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import Lane, TimerKind
 from garbagetruck.cluster.machine.state.tables import ROW_BYTES, HistoryTable, Table

@@ -3,7 +3,7 @@
 from pathlib import PurePosixPath
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.delays import reused_roots
+from garbagetruck.cluster.machine.lost_writes import reused_roots
 from garbagetruck.cluster.notices.notice import LIST, Notice, format_command
 
 

@@ -4,10 +4,9 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from garbagetruck.cluster.machine import sweep
-from garbagetruck.cluster.machine.delays import doubts
-from garbagetruck.cluster.machine.erasing import erasure_marks
+from garbagetruck.cluster.machine import erasure_marks, sweep
 from garbagetruck.cluster.machine.holders.brakes import mass_losses
+from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import (
     REFUSAL_HOLDS,

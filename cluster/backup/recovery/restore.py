@@ -48,7 +48,7 @@ from garbagetruck.cluster.backup.recovery.sources import (
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, format_storage_location, open_storage
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.delays import quarantine
+from garbagetruck.cluster.machine.lost_writes import quarantine
 from garbagetruck.cluster.machine.reads.queries import Holdings, Queries
 from garbagetruck.cluster.machine.records import INCARNATION_MAX, LaterEntry, MemberRecord, Succession, features
 from garbagetruck.cluster.machine.records.features import Features

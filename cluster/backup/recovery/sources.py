@@ -30,7 +30,7 @@ from garbagetruck.cluster.backup.recovery.errors import (
     to_source_error,
 )
 from garbagetruck.cluster.config.settings import NodeSettings
-from garbagetruck.cluster.machine.delays import quarantine
+from garbagetruck.cluster.machine.lost_writes import quarantine
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Bounds
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable, decode_batch, require_readable

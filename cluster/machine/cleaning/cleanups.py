@@ -28,12 +28,12 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine.cleaning import obstacles, row_batches
-from garbagetruck.cluster.machine.delays import breakers, quarantine
-from garbagetruck.cluster.machine.delays.witnesses import PAUSE_MS_PER_LOCK
-from garbagetruck.cluster.machine.erasing import erasure_ends, erasure_marks
+from garbagetruck.cluster.machine import erasure_marks
+from garbagetruck.cluster.machine.cleaning import breakers, erasure_ends, obstacles, row_batches
+from garbagetruck.cluster.machine.holders.witnesses import PAUSE_MS_PER_LOCK
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import leases, protections, resources
+from garbagetruck.cluster.machine.leasing import leases
+from garbagetruck.cluster.machine.lost_writes import quarantine
 from garbagetruck.cluster.machine.records import (
     AGAIN_MS_MAX,
     ALREADY_GONE,
@@ -87,6 +87,7 @@ from garbagetruck.cluster.machine.records.outcomes import (
 from garbagetruck.cluster.machine.records.sentences import Sentence
 from garbagetruck.cluster.machine.records.validation import ERROR_BYTES_MAX
 from garbagetruck.cluster.machine.references import places
+from garbagetruck.cluster.machine.resources import protections, resources
 from garbagetruck.cluster.machine.state import State, transitions
 from garbagetruck.cluster.machine.state.erasure_tables import ErasureEnd
 

@@ -24,13 +24,13 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import IN_USE_RISK, PASSING, EndedBy, Wait
-from garbagetruck.cluster.machine.delays import breakers, doubts, quarantine, reused_roots
-from garbagetruck.cluster.machine.erasing.erasure_marks import CANCEL_COMMAND, ERASE_COMMAND
+from garbagetruck.cluster.machine.cleaning import breakers
+from garbagetruck.cluster.machine.erasure_marks import CANCEL_COMMAND, ERASE_COMMAND
 from garbagetruck.cluster.machine.holders import overdue
 from garbagetruck.cluster.machine.holders.brakes import brake_scopes, brake_status, brakes, scale_ins
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import protections, resources
 from garbagetruck.cluster.machine.leasing.leases import lease_deadline_ms
+from garbagetruck.cluster.machine.lost_writes import doubts, quarantine, reused_roots
 from garbagetruck.cluster.machine.records import (
     DUE,
     EMBARGO_MS_MAX,
@@ -47,6 +47,7 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.operations import ClaimCleanup
 from garbagetruck.cluster.machine.records.outcomes import UNKEEP, Reason, Refused
+from garbagetruck.cluster.machine.resources import protections, resources
 from garbagetruck.cluster.machine.state import State, kinds
 from garbagetruck.cluster.machine.state.indexes import Queue
 

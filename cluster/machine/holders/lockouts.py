@@ -27,8 +27,8 @@ mark for each `LockoutCause`, and one for each holder name prefix of a refused g
 from collections.abc import Iterator
 from itertools import islice
 
-from garbagetruck.cluster.machine.delays import quarantine
 from garbagetruck.cluster.machine.holders.brakes import brakes
+from garbagetruck.cluster.machine.lost_writes import quarantine
 from garbagetruck.cluster.machine.records import (
     EXPIRY,
     KEEP_REFUSED_HOLD,

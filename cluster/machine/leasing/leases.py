@@ -21,12 +21,11 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import HEARTBEAT, HEARTBEAT_TTL_MS_MAX, TICKET
 from garbagetruck.base.plurals import counted
-from garbagetruck.cluster.machine.delays import stores, witnesses
-from garbagetruck.cluster.machine.erasing import erasure_marks
-from garbagetruck.cluster.machine.holders import comebacks, lockouts, overdue
+from garbagetruck.cluster.machine import erasure_marks
+from garbagetruck.cluster.machine.holders import lockouts, overdue, witnesses
 from garbagetruck.cluster.machine.holders.brakes import brakes, departures
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import protections, resources
+from garbagetruck.cluster.machine.leasing import comebacks
 from garbagetruck.cluster.machine.records import (
     EXPIRY,
     Cause,
@@ -68,8 +67,10 @@ from garbagetruck.cluster.machine.records.outcomes import (
     build_quota_refusal,
 )
 from garbagetruck.cluster.machine.records.sentences import NOTHING, Sentence
+from garbagetruck.cluster.machine.resources import protections, resources
 from garbagetruck.cluster.machine.state import State, kinds, transitions
 from garbagetruck.cluster.machine.state.indexes import TimerKind
+from garbagetruck.cluster.machine.targets import stores
 
 # -- Leases ------------------------------------------------------------------------------------------------------------
 

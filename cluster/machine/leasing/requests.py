@@ -17,8 +17,7 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.cluster.machine.holders import comebacks
-from garbagetruck.cluster.machine.leasing import leases
+from garbagetruck.cluster.machine.leasing import comebacks, leases
 from garbagetruck.cluster.machine.records import RequestKey, RequestRecord, forms
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,

@@ -12,12 +12,10 @@ Invariants:
 - Each keep gets a fencing token, with which the caller can later check whether a restore has lost the keep.
 """
 
-from garbagetruck.cluster.machine.delays import quarantine, stores
-from garbagetruck.cluster.machine.erasing import erasure_marks
+from garbagetruck.cluster.machine import erasure_marks
 from garbagetruck.cluster.machine.holders import lockouts
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.keeping.standings import find_ownership
-from garbagetruck.cluster.machine.leasing import resources
+from garbagetruck.cluster.machine.lost_writes import quarantine
 from garbagetruck.cluster.machine.records import (
     TOKEN_COUNTER_BITS,
     Cause,
@@ -31,7 +29,10 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.endings import End, Ending
 from garbagetruck.cluster.machine.records.operations import AcquireLease, KeepTarget
 from garbagetruck.cluster.machine.records.outcomes import LeaseView, Reason, Refused, TargetKept
+from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.targets import stores
+from garbagetruck.cluster.machine.targets.standings import find_ownership
 
 
 def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:

@@ -13,9 +13,9 @@ from garbagetruck.base.waits import PASSING, EndedBy, Wait
 from garbagetruck.cluster.machine.cleaning import obstacles
 from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
 from garbagetruck.cluster.machine.holders import overdue
-from garbagetruck.cluster.machine.leasing import resources
 from garbagetruck.cluster.machine.leasing.leases import lease_deadline_ms
 from garbagetruck.cluster.machine.records import LIVE, LeaseEnds, Resource
+from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, kinds
 
 

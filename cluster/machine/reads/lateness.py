@@ -17,9 +17,9 @@ from itertools import islice
 
 from garbagetruck.base.waits import REPEATED, Wait
 from garbagetruck.cluster.machine.cleaning import obstacles
-from garbagetruck.cluster.machine.delays import doubts, quarantine
 from garbagetruck.cluster.machine.holders.brakes import brake_status, brakes
 from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
+from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
 from garbagetruck.cluster.machine.records import CLAIMED, FleetBrake, Resource
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import TimerKind

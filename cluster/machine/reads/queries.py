@@ -16,12 +16,10 @@ from typing import Generic, NamedTuple, TypeVar
 
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine import membership, sweep
-from garbagetruck.cluster.machine.cleaning import absent_hosts, obstacles
+from garbagetruck.cluster.machine import erasure_marks, membership, sweep
+from garbagetruck.cluster.machine.cleaning import absent_hosts, breakers, obstacles
 from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.delays import breakers, doubts, quarantine, witnesses
-from garbagetruck.cluster.machine.erasing import erasure_marks
-from garbagetruck.cluster.machine.holders import lockouts, overdue
+from garbagetruck.cluster.machine.holders import lockouts, overdue, witnesses
 from garbagetruck.cluster.machine.holders.brakes import (
     brake_scopes,
     brake_status,
@@ -33,8 +31,7 @@ from garbagetruck.cluster.machine.holders.brakes import (
 )
 from garbagetruck.cluster.machine.keeping import keeps
 from garbagetruck.cluster.machine.keeping.keeps import KeepFacts
-from garbagetruck.cluster.machine.keeping.standings import Ownership, Standing, classify_targets, find_ownership
-from garbagetruck.cluster.machine.leasing import protections, resources, target_keeps
+from garbagetruck.cluster.machine.leasing import target_keeps
 from garbagetruck.cluster.machine.leasing.leases import (
     find_lease,
     find_session,
@@ -42,7 +39,7 @@ from garbagetruck.cluster.machine.leasing.leases import (
     view_lease,
     view_session,
 )
-from garbagetruck.cluster.machine.leasing.resources import find_overlapping_owners
+from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
 from garbagetruck.cluster.machine.reads import expectations, lateness
 from garbagetruck.cluster.machine.records import (
     LONG_MS,
@@ -81,6 +78,8 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import NoteRefusal, Operation
 from garbagetruck.cluster.machine.records.outcomes import LeaseView, Refused, SessionView
+from garbagetruck.cluster.machine.resources import protections, resources
+from garbagetruck.cluster.machine.resources.resources import find_overlapping_owners
 from garbagetruck.cluster.machine.state import (
     State,
     compute_digest,
@@ -90,6 +89,7 @@ from garbagetruck.cluster.machine.state import (
 )
 from garbagetruck.cluster.machine.state.indexes import Queue
 from garbagetruck.cluster.machine.state.tables import ITEM_BYTES, estimate_table_bytes
+from garbagetruck.cluster.machine.targets.standings import Ownership, Standing, classify_targets, find_ownership
 
 T = TypeVar("T")
 

@@ -8,16 +8,17 @@ Invariants:
 """
 
 from garbagetruck.cluster.machine import namespaces
-from garbagetruck.cluster.machine.delays import doubts, stores
 from garbagetruck.cluster.machine.holders import lockouts
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import resources
+from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.records import Cause, EventType, endings, sentences
 from garbagetruck.cluster.machine.records.endings import End, Ending
 from garbagetruck.cluster.machine.records.operations import OrphanDropped
 from garbagetruck.cluster.machine.records.outcomes import DroppedKept, DroppedOrphaned, Reason, Refused
 from garbagetruck.cluster.machine.records.validation import check_place_operation
+from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, transitions
+from garbagetruck.cluster.machine.targets import stores
 
 
 def orphan_dropped(state: State, operation: OrphanDropped) -> DroppedOrphaned | DroppedKept | Refused:

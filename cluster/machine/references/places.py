@@ -12,9 +12,7 @@ Invariants:
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.delays import stores
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import resources
 from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
     Cause,
@@ -34,8 +32,10 @@ from garbagetruck.cluster.machine.records.operations import EndPlace, NoteTables
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, PlaceEnded, Reason, Refused, build_quota_refusal
 from garbagetruck.cluster.machine.references import stopgaps
 from garbagetruck.cluster.machine.references.place_relations import loses_cover, may_replace
+from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, transitions
 from garbagetruck.cluster.machine.state.erasure_tables import PLACE_ENDED_HOLD
+from garbagetruck.cluster.machine.targets import stores
 
 PLACES_MAX = 1_000
 UNKNOWN_ACTOR = "an operator"

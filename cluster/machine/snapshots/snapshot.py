@@ -22,7 +22,7 @@ import msgspec
 from isal import isal_zlib
 from msgspec.structs import force_setattr
 
-from garbagetruck.cluster.machine.delays import doubts, quarantine
+from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
 from garbagetruck.cluster.machine.reads.queries import Holdings, Queries
 from garbagetruck.cluster.machine.records import (
     HISTORY_MIB_DEFAULT,

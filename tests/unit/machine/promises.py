@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 
 from garbagetruck.base.units import HOUR_MS, NS_PER_MS
 from garbagetruck.chaos.model import LeaseModel, Lifetime, Promise
-from garbagetruck.cluster.machine.leasing.resources import finished_step_outcomes
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import KEPT, LeaseState, ReportResult, ResourceState
 from garbagetruck.cluster.machine.records.endings import End, Ending
@@ -51,6 +50,7 @@ from garbagetruck.cluster.machine.records.outcomes import (
     SessionsRenewed,
     TargetKept,
 )
+from garbagetruck.cluster.machine.resources.resources import finished_step_outcomes
 from tests.support.integrity import state_of
 
 Key = tuple[str, str]

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.delays import breakers
+from garbagetruck.cluster.machine.cleaning import breakers
 from garbagetruck.cluster.machine.records import CleanupSpec, EventType, ReportResult, ResourceState, Succession
 from garbagetruck.cluster.machine.records.operations import CloseBreaker, OpenBreaker
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupClaimed, CleanupReported, Reason

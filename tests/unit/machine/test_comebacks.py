@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.holders import comebacks
+from garbagetruck.cluster.machine.leasing import comebacks
 from garbagetruck.cluster.machine.records import Bounds, NamespaceLimits, Succession
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, SessionOpened
 from garbagetruck.cluster.machine.restoring import begin_incarnation

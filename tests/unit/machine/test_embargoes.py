@@ -5,7 +5,6 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.api.translate import summarize_resource_status
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.leasing.resources import CONTAINS_EMBARGO_RETRY_MS
 from garbagetruck.cluster.machine.records import EMBARGO_MS_MAX, CleanupSettings, NamespaceLimits, ReportResult
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.operations import BoundStories, ClaimCleanup
@@ -17,6 +16,7 @@ from garbagetruck.cluster.machine.records.outcomes import (
     Refused,
     ResourceChanged,
 )
+from garbagetruck.cluster.machine.resources.resources import CONTAINS_EMBARGO_RETRY_MS
 from garbagetruck.cluster.machine.snapshots import snapshot
 from tests.support import integrity
 from tests.support.integrity import state_of

@@ -6,8 +6,6 @@ from msgspec.structs import replace
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine.cleaning.obstacles import first_lasting_obstacle
-from garbagetruck.cluster.machine.keeping.standings import Standing
-from garbagetruck.cluster.machine.leasing.protections import BRAKE_CHECK_MS
 from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS, BrakeSettings, CleanupSpec
 from garbagetruck.cluster.machine.records.operations import (
     DeleteNamespace,
@@ -26,6 +24,8 @@ from garbagetruck.cluster.machine.records.outcomes import (
     Refused,
     TargetKept,
 )
+from garbagetruck.cluster.machine.resources.protections import BRAKE_CHECK_MS
+from garbagetruck.cluster.machine.targets.standings import Standing
 from tests.support import integrity
 from tests.support.machine_driver import INCARNATION, accepted, file, refused
 from tests.support.restores import restore

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster import notices
-from garbagetruck.cluster.machine.delays import doubts
-from garbagetruck.cluster.machine.delays.quarantine import RECENT_MS, RETURN_MS
+from garbagetruck.cluster.machine.lost_writes import doubts
+from garbagetruck.cluster.machine.lost_writes.quarantine import RECENT_MS, RETURN_MS
 from garbagetruck.cluster.machine.records import KEEP_REFUSED_HOLD, REFUSED_HOLD, TICKET_HOLDER
 from garbagetruck.cluster.machine.records.operations import KeepTarget, NoteRefusal
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeaseGranted, Reason, TargetKept

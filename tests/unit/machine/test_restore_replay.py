@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.delays.quarantine import longest_ttl_by_namespace, ttls_in_state
+from garbagetruck.cluster.machine.lost_writes.quarantine import longest_ttl_by_namespace, ttls_in_state
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.reads.queries import Queries
 from garbagetruck.cluster.machine.records import LaterEntry, Succession

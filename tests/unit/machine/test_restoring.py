@@ -5,7 +5,7 @@ import random
 import pytest
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.cluster.machine.delays import doubts
+from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import (
     INCARNATION_MAX,

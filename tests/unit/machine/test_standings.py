@@ -3,8 +3,8 @@
 import random
 from itertools import product
 
-from garbagetruck.cluster.machine.keeping.standings import Standing
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted
+from garbagetruck.cluster.machine.targets.standings import Standing
 from tests.support.integrity import check, restored
 from tests.support.machine_driver import MachineDriver, file
 from tests.unit.machine.lives import abandon, acquiring, clean, keep

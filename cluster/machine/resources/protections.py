@@ -20,8 +20,7 @@ Invariants:
 from collections.abc import Collection
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.erasing import erasure_marks
-from garbagetruck.cluster.machine.keeping.standings import find_ownership
+from garbagetruck.cluster.machine import erasure_marks
 from garbagetruck.cluster.machine.records import (
     ORPHANED,
     CleanupSpec,
@@ -34,6 +33,7 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.state import State, transitions
+from garbagetruck.cluster.machine.targets.standings import find_ownership
 
 BRAKE_CHECK_MS = 60_000
 """How often a resource that only protects, and stays because of a brake, checks whether the brake still applies."""

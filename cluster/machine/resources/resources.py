@@ -15,13 +15,12 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
+from garbagetruck.cluster.machine import erasure_marks
 from garbagetruck.cluster.machine.cleaning import row_batches
-from garbagetruck.cluster.machine.delays import doubts, witnesses
-from garbagetruck.cluster.machine.erasing import erasure_marks
-from garbagetruck.cluster.machine.holders import lockouts, overdue
+from garbagetruck.cluster.machine.holders import lockouts, overdue, witnesses
 from garbagetruck.cluster.machine.holders.brakes import scale_ins
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import protections
+from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.records import (
     CLAIMED,
     DUE,
@@ -54,6 +53,7 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.endings import End
 from garbagetruck.cluster.machine.records.operations import AcquireLease, PlaceHold, RemoveHold, SettleCleanup
 from garbagetruck.cluster.machine.records.outcomes import UNKEEP, Reason, Refused, ResourceChanged, build_quota_refusal
+from garbagetruck.cluster.machine.resources import protections
 from garbagetruck.cluster.machine.state import State, transitions
 from garbagetruck.cluster.machine.state.indexes import Overlap, TimerKind
 

@@ -24,7 +24,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.delays import quarantine
+from garbagetruck.cluster.machine.lost_writes import quarantine
 from garbagetruck.cluster.machine.records import (
     TOKEN_COUNTER_BITS,
     EndedSession,

@@ -11,9 +11,10 @@ Invariants:
 from msgspec.structs import replace
 
 from garbagetruck.base.kinds import HEARTBEAT, TIMER, LeaseKind, kind_after_renewal
-from garbagetruck.cluster.machine.delays import doubts
-from garbagetruck.cluster.machine.holders import comebacks, lockouts
+from garbagetruck.cluster.machine.holders import lockouts
 from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine.leasing import comebacks
+from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.records import Lease, LeaseEnds, Renewal, Resource, Why
 from garbagetruck.cluster.machine.records.operations import AcquireLease, RenewLeases
 from garbagetruck.cluster.machine.records.outcomes import NO_RETRY, Reason, Refused

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.kinds import HEARTBEAT, LeaseKind
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.delays import doubts
+from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.records import Claim, EndedLease, Lease, NamespaceWait, Quarantine, Resource
 from garbagetruck.cluster.machine.records.operations import AcquireLease, OpenSession, Operation, RenewLeases
 from garbagetruck.cluster.machine.state import State, kinds

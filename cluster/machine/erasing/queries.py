@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from garbagetruck.cluster.machine import erasures
+from garbagetruck.cluster.machine import erasure_marks
 from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.erasing import erasure_marks
+from garbagetruck.cluster.machine.erasing import erasures
 from garbagetruck.cluster.machine.keeping import keeps
 from garbagetruck.cluster.machine.leasing import requests
 from garbagetruck.cluster.machine.records import CleanupSpec, Resource, Tombstone

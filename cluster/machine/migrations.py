@@ -8,13 +8,14 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine import namespaces
 from garbagetruck.cluster.machine.cleaning import cleanups
-from garbagetruck.cluster.machine.delays import doubts, quarantine, stores
 from garbagetruck.cluster.machine.holders.brakes import brakes
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import resources
+from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, EXPIRY, Namespace, Retiming
 from garbagetruck.cluster.machine.records.features import Features
+from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, transitions
+from garbagetruck.cluster.machine.targets import stores
 
 
 def migrate(state: State, level: int) -> None:

@@ -16,13 +16,12 @@ Invariants:
 from msgspec.structs import replace
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.cleaning import cleanups, obstacles
+from garbagetruck.cluster.machine import erasure_marks
+from garbagetruck.cluster.machine.cleaning import cleanups, erasure_ends, obstacles
 from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.delays import doubts, stores
-from garbagetruck.cluster.machine.erasing import erasure_ends, erasure_marks
 from garbagetruck.cluster.machine.holders import lockouts
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import protections, resources
+from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.records import (
     DEAD_LETTER,
     DUE,
@@ -40,8 +39,10 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource
 from garbagetruck.cluster.machine.records.outcomes import ErasureChanged, Reason, Refused
+from garbagetruck.cluster.machine.resources import protections, resources
 from garbagetruck.cluster.machine.state import State, transitions
 from garbagetruck.cluster.machine.state.erasure_tables import PLACE_ENDED_HOLD, Erasure, ErasureEnd
+from garbagetruck.cluster.machine.targets import stores
 
 _ENDED_BY_MARK = frozenset({Wait.KEPT, Wait.CONTAINS_KEPT, Wait.NO_CLEANUP, Wait.SWEEP})
 """The reasons to wait that a dry run leaves out, because they pass, or do not apply to a marked resource."""
