@@ -48,7 +48,7 @@ MUTANTS = {
         "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
     "a-scale-in-forgets-an-early-loss": (
-        "cluster.machine.records.model.Resource.lost_a_renewed_lease",
+        "cluster.machine.records.resources.Resource.lost_a_renewed_lease",
         False,
         "unit/machine/test_scale_ins.py::test_i1_lease_that_expired_long_before_the_brake_is_held[session]",
     ),

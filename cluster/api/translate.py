@@ -32,6 +32,7 @@ from garbagetruck.cluster.machine.records import (
     CleanupOutcome,
     CleanupSpec,
     EndReason,
+    Erasure,
     Event,
     EventType,
     HandlerAnswer,
@@ -44,7 +45,6 @@ from garbagetruck.cluster.machine.records import (
     sentences,
 )
 from garbagetruck.cluster.machine.records.outcomes import LeaseView
-from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, event_pb2, lease_pb2, resource_pb2
 
 M = TypeVar("M", bound=Message)

@@ -65,6 +65,7 @@ from garbagetruck.cluster.machine.records import (
     BatchProgress,
     CleanupOutcome,
     CleanupSpec,
+    Erasure,
     HostKey,
     Resource,
     ResourceKey,
@@ -74,7 +75,6 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.outcomes import Outcome
-from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 from garbagetruck.cluster.replication.applier import ApplyListener
 from garbagetruck.cluster.replication.clock import ClusterClock, NotLeadingError
 from garbagetruck.cluster.replication.commit_queue import CommitQueue

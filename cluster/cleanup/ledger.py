@@ -14,6 +14,7 @@ from garbagetruck.cluster.machine.records import (
     AbsentHost,
     BatchProgress,
     CleanupSpec,
+    Erasure,
     HostKey,
     Resource,
     ResourceKey,
@@ -31,7 +32,6 @@ from garbagetruck.cluster.machine.records.operations import (
     ReportCleanup,
 )
 from garbagetruck.cluster.machine.records.outcomes import Outcome
-from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 
 CleanupOperation = (
     ClaimCleanup

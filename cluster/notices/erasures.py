@@ -9,7 +9,7 @@ from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MINUTE_MS
 from garbagetruck.base.waits import ERASING, Wait
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.state.erasure_tables import Erasure
+from garbagetruck.cluster.machine.records import Erasure
 from garbagetruck.cluster.notices.notice import OVERDUE_MS_MAX, Notice, Severity, format_command
 
 ERASURE_QUIET_MS = MINUTE_MS

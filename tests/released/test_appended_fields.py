@@ -11,11 +11,11 @@ import pytest
 ROOT = Path(__file__).parents[2]
 USE_THE_FIELD = """
 from msgspec.structs import replace
-from garbagetruck.cluster.machine.records import model
+from garbagetruck.cluster.machine import records
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 
-assert "appended" in model.EndedLease.__struct_fields__, "the changed source was not imported"
+assert "appended" in records.EndedLease.__struct_fields__, "the changed source was not imported"
 log = MachineDriver().begin()
 log.one(replace(log.acquiring(cleanup=file("a")), later=(file("b"),)))
 integrity.state_of(log.machine).replace_resource(replace(log.resource(), appended=7), log.resource())
@@ -38,8 +38,8 @@ def with_appended_fields(source):
 def test_pinned_logs_pass_with_appended_field(tmp_path):
     shutil.copytree(ROOT / "garbagetruck", tmp_path / "garbagetruck", ignore=shutil.ignore_patterns("node_modules"))
     (tmp_path / "tests").symlink_to(ROOT / "tests")
-    model = tmp_path / "garbagetruck/cluster/machine/records/model.py"
-    model.write_text(with_appended_fields(model.read_text()))
+    for module in (tmp_path / "garbagetruck/cluster/machine/records").glob("*.py"):
+        module.write_text(with_appended_fields(module.read_text()))
     replay = ["-m", "pytest", "--noconftest", "-p", "no:cacheprovider", "tests/released/test_logs.py", "-k", "test_i3"]
     for arguments in (["-c", USE_THE_FIELD], replay):
         done = subprocess.run([sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -8,10 +8,9 @@ import msgspec
 import pytest
 
 from garbagetruck.cluster.machine import migrations, sweep
-from garbagetruck.cluster.machine.records import EventType, KeepBlock, Reading, codec, forms, sentences
+from garbagetruck.cluster.machine.records import Erasure, EventType, KeepBlock, Reading, codec, forms, sentences
 from garbagetruck.cluster.machine.snapshots import snapshot
 from garbagetruck.cluster.machine.state import compute_digest, tables
-from garbagetruck.cluster.machine.state.erasure_tables import Erasure
 from tests.released.logs import LOGS, Replay, histories, write
 from tests.support.machine_driver import MachineDriver, file
 

@@ -11,9 +11,15 @@ from garbagetruck.cluster.api.erasing import locations, plans, traces
 from garbagetruck.cluster.api.erasing.plans import Plan
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers
 from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.records import CleanupSpec, Resource, ResourceState, Tombstone
+from garbagetruck.cluster.machine.records import (
+    CleanupSpec,
+    EndedErasure,
+    ErasureEnd,
+    Resource,
+    ResourceState,
+    Tombstone,
+)
 from garbagetruck.cluster.machine.records.operations import EraseResource
-from garbagetruck.cluster.machine.state.erasure_tables import EndedErasure, ErasureEnd
 from garbagetruck.v1 import erasure_pb2, resource_pb2
 
 STATES: Mapping[ErasureEnd, erasure_pb2.ErasureState.ValueType] = MappingProxyType(

@@ -48,6 +48,7 @@ from garbagetruck.cluster.machine.records import (
     Cleaned,
     CleanupOutcome,
     EndReason,
+    ErasureEnd,
     Event,
     EventType,
     HandlerAnswer,
@@ -89,7 +90,6 @@ from garbagetruck.cluster.machine.records.validation import ERROR_BYTES_MAX
 from garbagetruck.cluster.machine.references import places
 from garbagetruck.cluster.machine.resources import protections, resources
 from garbagetruck.cluster.machine.state import State, transitions
-from garbagetruck.cluster.machine.state.erasure_tables import ErasureEnd
 
 # -- Claims and reports ------------------------------------------------------------------------------------------------
 

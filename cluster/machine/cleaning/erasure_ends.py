@@ -14,13 +14,15 @@ from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
     Cause,
     Claim,
+    EndedErasure,
     EndReason,
+    Erasure,
+    ErasureEnd,
     Resource,
     Why,
     was_target_found,
 )
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.state.erasure_tables import EndedErasure, Erasure, ErasureEnd
 
 
 def describe_cause(state: State, resource: Resource) -> Why:

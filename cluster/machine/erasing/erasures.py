@@ -27,8 +27,11 @@ from garbagetruck.cluster.machine.records import (
     DUE,
     LIVE,
     ORPHANED,
+    PLACE_ENDED_HOLD,
     AnswerKind,
     CleanupSpec,
+    Erasure,
+    ErasureEnd,
     EventType,
     LeaseEnds,
     Resource,
@@ -41,7 +44,6 @@ from garbagetruck.cluster.machine.records.operations import CancelErasure, Erase
 from garbagetruck.cluster.machine.records.outcomes import ErasureChanged, Reason, Refused
 from garbagetruck.cluster.machine.resources import protections, resources
 from garbagetruck.cluster.machine.state import State, transitions
-from garbagetruck.cluster.machine.state.erasure_tables import PLACE_ENDED_HOLD, Erasure, ErasureEnd
 from garbagetruck.cluster.machine.targets import stores
 
 _ENDED_BY_MARK = frozenset({Wait.KEPT, Wait.CONTAINS_KEPT, Wait.NO_CLEANUP, Wait.SWEEP})

@@ -7,11 +7,10 @@ from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
 from garbagetruck.cluster.machine.erasing import erasures
 from garbagetruck.cluster.machine.keeping import keeps
 from garbagetruck.cluster.machine.leasing import requests
-from garbagetruck.cluster.machine.records import CleanupSpec, Resource, Tombstone
+from garbagetruck.cluster.machine.records import CleanupSpec, EndedErasure, Erasure, Resource, Tombstone
 from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource
 from garbagetruck.cluster.machine.records.outcomes import Outcome, Refused
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.state.erasure_tables import EndedErasure, Erasure
 
 
 class ErasureQueries:

@@ -25,11 +25,18 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.records import CleanupSpec, Keeping, Marked, Reading, Resource, ResourceKey
+from garbagetruck.cluster.machine.records import (
+    CleanupSpec,
+    Keeping,
+    Marked,
+    Reading,
+    RecentKeep,
+    Resource,
+    ResourceKey,
+)
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.state.erasure_tables import RecentKeep
 from garbagetruck.cluster.machine.state.indexes import TimerKind, parent_paths
 from garbagetruck.cluster.machine.state.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, unpack_keeps
 

@@ -27,17 +27,19 @@ from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.lost_writes import quarantine
 from garbagetruck.cluster.machine.records import (
     TOKEN_COUNTER_BITS,
+    Absence,
+    Admission,
     EndedSession,
     EndReason,
     Lease,
     LeaseState,
     ResourceKey,
+    Returning,
     Session,
 )
 from garbagetruck.cluster.machine.records.operations import AcquireLease, OpenSession
 from garbagetruck.cluster.machine.records.outcomes import LeaseView, Reason, Refused, SessionView
 from garbagetruck.cluster.machine.state import State, kinds
-from garbagetruck.cluster.machine.state.comeback_tables import Absence, Admission, Returning
 
 ABSENT_MS_MAX = 7 * DAY_MS
 """The minimum time for which a lost lease is remembered, in addition to the resource's grace period.

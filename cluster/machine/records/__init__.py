@@ -1,128 +1,131 @@
-"""The records that the log carries and the state stores."""
+"""The record types of the replicated state, and the limits on its size.
 
-from garbagetruck.cluster.machine.records.model import (
+Records are immutable: a change replaces the whole record. So a reader on the same event loop, or a snapshot that holds
+a reference to a record, never sees a partial change. Times are milliseconds of cluster time (`clock_ms`, see
+docs/decisions/0004), unless a field is described as Unix time. Nothing here performs I/O, reads a clock or generates a
+random number.
+
+"Added in feature level N" means that a record or field is written only once the cluster uses that level: see
+`features`. A *step* is one of the several cleanups that a resource can have. An *incarnation* is the life of a cluster
+from its founding or a restore until the next restore.
+"""
+
+from garbagetruck.base.kinds import TICKET_HOLDER
+from garbagetruck.cluster.machine.records.absent_hosts import AbsentHost, HostKey
+from garbagetruck.cluster.machine.records.attempts import (
     AGAIN_MS_MAX,
-    ALREADY_GONE,
-    ANY_HANDLER,
-    BYTES_MAX,
-    CLAIMED,
-    DEAD_LETTER,
-    DEFAULT_NAMESPACE,
-    DUE,
     EMBARGO_MS_MAX,
-    EXPIRY,
-    HISTORY_MIB_DEFAULT,
-    INCARNATION_MAX,
-    KEEP_REFUSED_HOLD,
-    KEPT,
-    LIVE,
     LONG_CLAIM_MS_MAX,
     LONG_MS,
     NOT_OBSERVED,
-    ORPHANED,
-    RECENT_MAX,
-    RECENT_MIN,
-    REFUSAL_HOLDS,
-    REFUSED_HOLD,
     SHORT_CLAIM_MS_MAX,
-    TICKET_HOLDER,
-    TOKEN_COUNTER_BITS,
-    TOKEN_LIMIT,
-    TRASH_UNTIL_MS_MAX,
-    UNRENEWED,
-    WORKER_SCHEME,
-    AbsentHost,
     AnswerKind,
-    Arrival,
-    AwaitedHold,
-    BatchCounts,
-    BatchProgress,
-    BatchReport,
-    Bounds,
-    BrakeReview,
-    BrakeSettings,
-    Breaker,
-    Cause,
-    Chronicle,
     Claim,
-    Cleaned,
-    CleanupOutcome,
-    CleanupSettings,
-    CleanupSpec,
-    Conflict,
-    CutVerdict,
-    DigestNote,
-    Doubt,
     Embargo,
-    EndedLease,
-    EndedSession,
-    EndReason,
-    Entry,
-    Event,
-    EventType,
+    HandlerAnswer,
+    LateAttempt,
+    ReportResult,
+    was_target_found,
+)
+from garbagetruck.cluster.machine.records.bounds import HISTORY_MIB_DEFAULT, Bounds
+from garbagetruck.cluster.machine.records.brakes import (
+    Arrival,
+    BrakeReview,
+    CutVerdict,
     FleetBrake,
     FleetSettings,
-    FoundingTime,
-    HandlerAnswer,
-    HandlerStores,
-    Hold,
-    HolderKey,
-    HostKey,
     IdleLoss,
-    Interrupted,
-    KeepBlock,
-    Keeping,
-    Kept,
-    Labels,
-    Lapse,
-    LateAttempt,
-    LaterEntry,
-    Lease,
-    LeaseEnds,
-    LeaseState,
-    Lockout,
-    LockoutCause,
     Losses,
-    Marked,
-    MemberRecord,
-    MemberRole,
-    Namespace,
-    NamespaceLimits,
-    NamespaceWait,
-    Outcomes,
-    Overdue,
-    Quarantine,
-    Reading,
-    Record,
-    RecordedPlace,
-    Removed,
-    Renewal,
-    ReportResult,
-    RequestKey,
-    RequestRecord,
-    Resource,
-    ResourceKey,
-    ResourceState,
-    Restore,
-    Retiming,
-    ReusedRoot,
-    Revival,
-    RootConflict,
-    Session,
     SessionStream,
     Span,
+)
+from garbagetruck.cluster.machine.records.breakers import Breaker
+from garbagetruck.cluster.machine.records.cleaned import RECENT_MAX, RECENT_MIN, Cleaned, Removed, Tombstone
+from garbagetruck.cluster.machine.records.cleanups import (
+    ALREADY_GONE,
+    BYTES_MAX,
+    KEPT,
+    TRASH_UNTIL_MS_MAX,
+    WORKER_SCHEME,
+    Cause,
+    CleanupOutcome,
+    CleanupSpec,
+    Interrupted,
+    Outcomes,
+    Revival,
     Steps,
-    StoreRecord,
-    Succession,
-    TimeNote,
-    Tombstone,
     TrashTimes,
     Why,
-    Wire,
     overall_outcome,
-    was_target_found,
     worker_prefix,
 )
+from garbagetruck.cluster.machine.records.comebacks import Absence, Admission, Returning
+from garbagetruck.cluster.machine.records.erasures import PLACE_ENDED_HOLD, EndedErasure, Erasure, ErasureEnd
+from garbagetruck.cluster.machine.records.events import Chronicle, Event, EventType, TimeNote
+from garbagetruck.cluster.machine.records.keeps import KeepBlock, Keeping, Kept, Reading, RecentKeep
+from garbagetruck.cluster.machine.records.keys import (
+    INCARNATION_MAX,
+    TOKEN_COUNTER_BITS,
+    TOKEN_LIMIT,
+    HolderKey,
+    Labels,
+    ResourceKey,
+)
+from garbagetruck.cluster.machine.records.leases import (
+    EXPIRY,
+    UNRENEWED,
+    EndedLease,
+    EndReason,
+    Lease,
+    LeaseState,
+    Renewal,
+)
+from garbagetruck.cluster.machine.records.lockouts import (
+    KEEP_REFUSED_HOLD,
+    REFUSAL_HOLDS,
+    REFUSED_HOLD,
+    AwaitedHold,
+    Lockout,
+    LockoutCause,
+)
+from garbagetruck.cluster.machine.records.members import DigestNote, MemberRecord, MemberRole
+from garbagetruck.cluster.machine.records.namespaces import (
+    DEFAULT_NAMESPACE,
+    BrakeSettings,
+    CleanupSettings,
+    Namespace,
+    NamespaceLimits,
+    Retiming,
+)
+from garbagetruck.cluster.machine.records.places import RecordedPlace
+from garbagetruck.cluster.machine.records.record import Entry, Record, Wire
+from garbagetruck.cluster.machine.records.requests import RequestKey, RequestRecord
+from garbagetruck.cluster.machine.records.resources import (
+    CLAIMED,
+    DEAD_LETTER,
+    DUE,
+    LIVE,
+    ORPHANED,
+    Hold,
+    Lapse,
+    LeaseEnds,
+    LeaseIds,
+    Marked,
+    Resource,
+    ResourceState,
+)
+from garbagetruck.cluster.machine.records.restores import (
+    Doubt,
+    LaterEntry,
+    NamespaceWait,
+    Quarantine,
+    Restore,
+    Succession,
+)
+from garbagetruck.cluster.machine.records.roots import Conflict, FoundingTime, ReusedRoot, RootConflict
+from garbagetruck.cluster.machine.records.row_batches import BatchCounts, BatchProgress, BatchReport
+from garbagetruck.cluster.machine.records.sessions import EndedSession, Overdue, Session
+from garbagetruck.cluster.machine.records.stores import ANY_HANDLER, HandlerStores, StoreRecord
 
 __all__ = [
     "AGAIN_MS_MAX",
@@ -144,6 +147,7 @@ __all__ = [
     "LONG_MS",
     "NOT_OBSERVED",
     "ORPHANED",
+    "PLACE_ENDED_HOLD",
     "RECENT_MAX",
     "RECENT_MIN",
     "REFUSAL_HOLDS",
@@ -155,7 +159,9 @@ __all__ = [
     "TRASH_UNTIL_MS_MAX",
     "UNRENEWED",
     "WORKER_SCHEME",
+    "Absence",
     "AbsentHost",
+    "Admission",
     "AnswerKind",
     "Arrival",
     "AwaitedHold",
@@ -179,9 +185,12 @@ __all__ = [
     "Doubt",
     "Embargo",
     "EndReason",
+    "EndedErasure",
     "EndedLease",
     "EndedSession",
     "Entry",
+    "Erasure",
+    "ErasureEnd",
     "Event",
     "EventType",
     "FleetBrake",
@@ -203,6 +212,7 @@ __all__ = [
     "LaterEntry",
     "Lease",
     "LeaseEnds",
+    "LeaseIds",
     "LeaseState",
     "Lockout",
     "LockoutCause",
@@ -217,6 +227,7 @@ __all__ = [
     "Overdue",
     "Quarantine",
     "Reading",
+    "RecentKeep",
     "Record",
     "RecordedPlace",
     "Removed",
@@ -229,6 +240,7 @@ __all__ = [
     "ResourceState",
     "Restore",
     "Retiming",
+    "Returning",
     "ReusedRoot",
     "Revival",
     "RootConflict",

@@ -10,7 +10,6 @@ import msgspec
 
 from garbagetruck.cluster.machine.records import features, forms
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.records.model import Entry
 from garbagetruck.cluster.machine.records.operations import (
     Batch,
     CreateCluster,
@@ -19,6 +18,7 @@ from garbagetruck.cluster.machine.records.operations import (
     RegisterMember,
 )
 from garbagetruck.cluster.machine.records.outcomes import Outcome
+from garbagetruck.cluster.machine.records.record import Entry
 
 STAMP_MS_MAX = 1 << 53
 """The largest valid timestamp of a batch, about 285,000 years.

@@ -13,7 +13,9 @@ from enum import StrEnum
 
 import msgspec
 
-from garbagetruck.cluster.machine.records.model import Cause, CleanupOutcome, Labels, LeaseEnds, Resource, Why
+from garbagetruck.cluster.machine.records.cleanups import Cause, CleanupOutcome, Why
+from garbagetruck.cluster.machine.records.keys import Labels
+from garbagetruck.cluster.machine.records.resources import LeaseEnds, Resource
 
 
 class End(StrEnum):

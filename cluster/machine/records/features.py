@@ -20,7 +20,8 @@ from types import MappingProxyType
 from typing import Self, overload
 
 from garbagetruck.cluster.machine.records import forms
-from garbagetruck.cluster.machine.records.model import MemberRecord, MemberRole, ReportResult
+from garbagetruck.cluster.machine.records.attempts import ReportResult
+from garbagetruck.cluster.machine.records.members import MemberRecord, MemberRole
 from garbagetruck.cluster.machine.records.operations import (
     AdoptLevel,
     Operation,

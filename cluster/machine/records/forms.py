@@ -17,8 +17,8 @@ import msgspec
 from msgspec.structs import astuple
 
 from garbagetruck.cluster.machine.records import operations as op
-from garbagetruck.cluster.machine.records.model import Entry
 from garbagetruck.cluster.machine.records.operations import Operation, OperatorVerdict
+from garbagetruck.cluster.machine.records.record import Entry
 
 Values = tuple[Any, ...]
 

@@ -13,24 +13,18 @@ The module `forms` defines how each operation is encoded, and which feature leve
 from enum import StrEnum
 from typing import ClassVar, Literal
 
-from garbagetruck.cluster.machine.records.model import (
-    BatchCounts,
-    BatchReport,
-    Bounds,
-    BrakeSettings,
-    CleanupSettings,
-    CleanupSpec,
-    Entry,
-    FleetSettings,
-    HandlerStores,
-    Labels,
-    LockoutCause,
-    MemberRecord,
-    NamespaceLimits,
-    Record,
-    ReportResult,
-    RootConflict,
-)
+from garbagetruck.cluster.machine.records.attempts import ReportResult
+from garbagetruck.cluster.machine.records.bounds import Bounds
+from garbagetruck.cluster.machine.records.brakes import FleetSettings
+from garbagetruck.cluster.machine.records.cleanups import CleanupSpec
+from garbagetruck.cluster.machine.records.keys import Labels
+from garbagetruck.cluster.machine.records.lockouts import LockoutCause
+from garbagetruck.cluster.machine.records.members import MemberRecord
+from garbagetruck.cluster.machine.records.namespaces import BrakeSettings, CleanupSettings, NamespaceLimits
+from garbagetruck.cluster.machine.records.record import Entry, Record
+from garbagetruck.cluster.machine.records.roots import RootConflict
+from garbagetruck.cluster.machine.records.row_batches import BatchCounts, BatchReport
+from garbagetruck.cluster.machine.records.stores import HandlerStores
 
 Settled = Literal["voter", "gone"]
 """A member's status in Raft's configuration after a membership change has finished."""

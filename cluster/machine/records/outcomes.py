@@ -10,7 +10,11 @@ The leader sends outcomes to the node that submitted the operation, so they are 
 from enum import StrEnum
 
 from garbagetruck.base.kinds import LeaseKind
-from garbagetruck.cluster.machine.records.model import LeaseState, MemberRecord, NamespaceLimits, ResourceState, Wire
+from garbagetruck.cluster.machine.records.leases import LeaseState
+from garbagetruck.cluster.machine.records.members import MemberRecord
+from garbagetruck.cluster.machine.records.namespaces import NamespaceLimits
+from garbagetruck.cluster.machine.records.record import Wire
+from garbagetruck.cluster.machine.records.resources import ResourceState
 
 NO_RETRY = -1
 """The value of `Refused.retry_after_ms` if the refusal suggests no retry."""

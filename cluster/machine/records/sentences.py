@@ -12,15 +12,12 @@ from collections.abc import Iterable, Mapping
 from typing import NewType
 
 from garbagetruck.base.wording import reword_duration
-from garbagetruck.cluster.machine.records.model import (
-    KEEP_REFUSED_HOLD,
-    BatchProgress,
-    Claim,
-    DigestNote,
-    EndReason,
-    Event,
-    EventType,
-)
+from garbagetruck.cluster.machine.records.attempts import Claim
+from garbagetruck.cluster.machine.records.events import Event, EventType
+from garbagetruck.cluster.machine.records.leases import EndReason
+from garbagetruck.cluster.machine.records.lockouts import KEEP_REFUSED_HOLD
+from garbagetruck.cluster.machine.records.members import DigestNote
+from garbagetruck.cluster.machine.records.row_batches import BatchProgress
 
 Sentence = NewType("Sentence", str)
 """Text that may be stored in the replicated state.

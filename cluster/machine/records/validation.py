@@ -12,15 +12,11 @@ from typing import Any
 
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.records.model import (
-    DEFAULT_NAMESPACE,
-    HISTORY_MIB_DEFAULT,
-    TOKEN_LIMIT,
-    Bounds,
-    CleanupSpec,
-    Labels,
-    MemberRecord,
-)
+from garbagetruck.cluster.machine.records.bounds import HISTORY_MIB_DEFAULT, Bounds
+from garbagetruck.cluster.machine.records.cleanups import CleanupSpec
+from garbagetruck.cluster.machine.records.keys import TOKEN_LIMIT, Labels
+from garbagetruck.cluster.machine.records.members import MemberRecord
+from garbagetruck.cluster.machine.records.namespaces import DEFAULT_NAMESPACE
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
     AddMember,

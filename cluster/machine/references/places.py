@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from garbagetruck.cluster.machine.keeping import keeps
 from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
+    PLACE_ENDED_HOLD,
     Cause,
     EventType,
     Hold,
@@ -34,7 +35,6 @@ from garbagetruck.cluster.machine.references import stopgaps
 from garbagetruck.cluster.machine.references.place_relations import loses_cover, may_replace
 from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, transitions
-from garbagetruck.cluster.machine.state.erasure_tables import PLACE_ENDED_HOLD
 from garbagetruck.cluster.machine.targets import stores
 
 PLACES_MAX = 1_000

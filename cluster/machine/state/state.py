@@ -33,6 +33,7 @@ from garbagetruck.cluster.machine.records import (
     TOKEN_LIMIT,
     UNRENEWED,
     AbsentHost,
+    Admission,
     AnswerKind,
     Arrival,
     AwaitedHold,
@@ -46,6 +47,7 @@ from garbagetruck.cluster.machine.records import (
     DigestNote,
     Doubt,
     Embargo,
+    EndedErasure,
     EndedLease,
     EndedSession,
     Event,
@@ -69,6 +71,7 @@ from garbagetruck.cluster.machine.records import (
     Outcomes,
     Overdue,
     Quarantine,
+    RecentKeep,
     RecordedPlace,
     Removed,
     Resource,
@@ -88,8 +91,8 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.endings import Ending, were_all_leases_released
 from garbagetruck.cluster.machine.records.operations import PendingVerdict
 from garbagetruck.cluster.machine.records.sentences import NOTHING, Sentence
-from garbagetruck.cluster.machine.state.comeback_tables import AbsenceTable, Admission, ReturningTable
-from garbagetruck.cluster.machine.state.erasure_tables import EndedErasure, ErasureTable, RecentKeep
+from garbagetruck.cluster.machine.state.comeback_tables import AbsenceTable, ReturningTable
+from garbagetruck.cluster.machine.state.erasure_tables import ErasureTable
 from garbagetruck.cluster.machine.state.indexes import (
     Delay,
     DelayIndex,

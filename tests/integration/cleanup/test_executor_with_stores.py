@@ -2,9 +2,8 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.records import CleanupSpec, ResourceState
+from garbagetruck.cluster.machine.records import CleanupSpec, ErasureEnd, ResourceState
 from garbagetruck.cluster.machine.records.outcomes import ErasureChanged, LeaseGranted, Reason
-from garbagetruck.cluster.machine.state.erasure_tables import ErasureEnd
 from tests.integration.cleanup.databases import BARE, FENCED, OBSERVE, Database
 from tests.integration.cleanup.one_handler import cluster_with
 from tests.integration.cleanup.stores import CREDENTIALS, Bucket, account_without, bucket_of, lockable_bucket

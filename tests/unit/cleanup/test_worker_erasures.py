@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.state.erasure_tables import ErasureEnd
+from garbagetruck.cluster.machine.records import ErasureEnd
 from garbagetruck.v1 import worker_pb2
 from tests.unit.cleanup.workplace import HOST_A, workplace
 

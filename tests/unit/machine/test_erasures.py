@@ -10,6 +10,7 @@ from garbagetruck.cluster.machine.records import (
     AnswerKind,
     Cause,
     CleanupSpec,
+    ErasureEnd,
     EventType,
     LeaseState,
     ReportResult,
@@ -28,7 +29,6 @@ from garbagetruck.cluster.machine.records.outcomes import (
     TargetKept,
 )
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.state.erasure_tables import ErasureEnd
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused, unfenced

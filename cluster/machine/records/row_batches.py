@@ -1,0 +1,46 @@
+"""FORMAT: the records of the batches of rows that an `sql` cleanup has committed."""
+
+from garbagetruck.cluster.machine.records.record import Record
+
+BatchCounts = tuple[int, ...]
+"""A number of row batches for each batched step of an `sql` cleanup, in the order of the steps."""
+
+
+class BatchReport(Record, frozen=True):
+    """A report of the batches of rows that one cleanup attempt has committed.
+
+    Added in feature level 12 (a version of the cluster's data format).
+    """
+
+    used: BatchCounts = ()
+    """For each step of an `sql` cleanup, how many batches of rows have been committed or may have been."""
+    batches: int = 0
+    """How many batches are known to have committed."""
+    rows: int = 0
+    """The total number of rows in the batches that are known to have committed."""
+    is_exact: bool = True
+    """True if the outcome of every commit is known."""
+    is_at_limit: bool = False
+    """True if a step still found more rows after it had run its `batches_max` batches."""
+
+    @property
+    def is_untouched(self) -> bool:
+        """True if the attempt is known to have committed no batch."""
+        return self.is_exact and not self.batches
+
+
+class BatchProgress(Record, frozen=True):
+    """The totals of all `BatchReport`s for a resource's current cleanup: see `row_batches`.
+
+    Added in feature level 12 (a version of the cluster's data format).
+    """
+
+    namespace: str
+    name: str
+    used: BatchCounts = ()
+    """For each step, how many batches count towards its `batches_max`."""
+    batches: int = 0
+    rows: int = 0
+    is_exact: bool = True
+    reserved: BatchCounts = ()
+    """For each step, how many batches the running claim may commit. Empty if no such claim is running."""
