@@ -17,6 +17,7 @@ from garbagetruck.cluster.machine.records import (
     ResourceState,
     Revival,
 )
+from garbagetruck.cluster.machine.records.target_index import _hash
 from garbagetruck.cluster.machine.snapshots import snapshot
 from garbagetruck.cluster.machine.state import State, indexes, keep_table
 from garbagetruck.cluster.machine.state.indexes import TimerKey, TimerKind
@@ -222,17 +223,17 @@ def check_resource_indexes(state: State) -> None:
     assert {(target, key) for target, keys in state.guests.items() for key in keys} == guests
     assert all(state.guests.values())
     assert dict(state.guests_below) == Counter(each for target, _ in guests for each in indexes.parent_paths(target))
-    assert dict(state.targets._owners.items()) == {indexes._hash(target): owner for target, owner in owners.items()}
+    assert dict(state.targets._owners.items()) == {_hash(target): owner for target, owner in owners.items()}
     below: Counter[str] = Counter()
     for target in owners:
         parts = target.split("/")
         below.update("/".join(parts[:length]) for length in range(1, len(parts)))
     counted = Counter(state.targets._below)
     counted.update(dict.fromkeys(state.targets._around[1], state.targets._gained))
-    assert _counted(counted) == {indexes._hash(container): count for container, count in below.items()}
+    assert _counted(counted) == {_hash(container): count for container, count in below.items()}
     by_end = sorted(state.embargoes.values(), key=lambda each: each.until_ms)
     embargoed = {target: each.until_ms for each in by_end for target in each.targets}
-    assert dict(state.embargoes.targets._owners.items()) == {indexes._hash(each): ms for each, ms in embargoed.items()}
+    assert dict(state.embargoes.targets._owners.items()) == {_hash(each): ms for each, ms in embargoed.items()}
     outliving = Counter(namespace for namespace, name in state.embargoes if (namespace, name) not in state.resources)
     assert outliving == Counter(
         {

@@ -51,24 +51,24 @@ class Namespace(Record, frozen=True):
     brake_wait_ms_max: int = 86_400_000
     """The longest time that an engaged brake waits for missing holders.
 
-    Added in feature level 7 (a version of the cluster's data format).
+    Added in feature level 7.
     """
     silence_wait_ms: int = 3_600_000
     """How long a silent holder's session stays alive after its TTL has passed.
 
-    It has no effect before feature level 11 (a version of the cluster's data format).
+    It has no effect before feature level 11.
     """
     scratch_grace_ms: int | None = None
     """A shorter minimum grace for a temporary resource that its creator has released, and that nobody else has leased.
 
-    See `State.grace_ms`. Added in feature level 11 (a version of the cluster's data format).
+    See `State.grace_ms`. Added in feature level 11.
     """
 
 
 class Retiming(Record, frozen=True):
     """Records how far the cluster has got in applying a namespace's new minimum grace to its existing orphans.
 
-    Added in feature level 7 (a version of the cluster's data format).
+    Added in feature level 7.
     """
 
     namespace: str

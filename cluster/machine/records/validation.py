@@ -56,7 +56,7 @@ from garbagetruck.cluster.machine.records.operations import (
     TrustTables,
 )
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
-from garbagetruck.cluster.machine.state.indexes import TargetIndex
+from garbagetruck.cluster.machine.records.target_index import TargetIndex
 
 NAMESPACE_BYTES_MAX = 63
 RESOURCE_BYTES_MAX = 1_024

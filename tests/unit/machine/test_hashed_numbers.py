@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine.state.indexes import HashedNumbers
+from garbagetruck.cluster.machine.records.hashed_numbers import HashedNumbers
 
 
 def test_behaves_like_dictionary(seed: int) -> None:

@@ -10,7 +10,7 @@ from garbagetruck.cluster.machine.reads.queries import LeaseFilter, ResourceFilt
 from garbagetruck.cluster.machine.records import BrakeSettings, ResourceState
 from garbagetruck.cluster.machine.records.operations import DeleteNamespace, SetLimits
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason
-from garbagetruck.cluster.machine.state import indexes
+from garbagetruck.cluster.machine.state.indexes import sorted_sets
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 
@@ -115,8 +115,8 @@ def test_events_are_listed_newest_first_while_more_arrive(log):
 
 @pytest.mark.parametrize("kind", [int, str])
 def test_sorted_sets_agree_with_a_plain_set(kind, seed, monkeypatch):
-    monkeypatch.setattr(indexes, "SORTED_BLOCK_MAX", 2)
-    rng, index, plain = random.Random(seed), indexes.SortedSets(), set(map(kind, range(9)))
+    monkeypatch.setattr(sorted_sets, "SORTED_BLOCK_MAX", 2)
+    rng, index, plain = random.Random(seed), sorted_sets.SortedSets(), set(map(kind, range(9)))
     index.extend("k", sorted(plain))
     for _ in range(2_000):
         value, start = kind(rng.randrange(20)), kind(rng.randrange(-1, 20))

@@ -6,15 +6,15 @@ import pytest
 
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import EnterEpoch, ResumeCleanups
-from garbagetruck.cluster.machine.state import indexes
+from garbagetruck.cluster.machine.state.indexes import timers
 from tests.unit.machine.replicas import Replicas
 from tests.unit.machine.walker import LONG_TTL_MS, OPERATIONS, Walker
 
 
 @pytest.fixture(autouse=True)
 def tidy_indexes_constantly(monkeypatch):
-    monkeypatch.setattr(indexes, "COMPACTION_MIN", 0)
-    monkeypatch.setattr(indexes, "COMPACTION_STEP", 1)
+    monkeypatch.setattr(timers, "COMPACTION_MIN", 0)
+    monkeypatch.setattr(timers, "COMPACTION_STEP", 1)
 
 
 def walk(walker, steps):

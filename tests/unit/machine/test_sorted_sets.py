@@ -5,14 +5,13 @@ from collections import Counter
 
 import pytest
 
-from garbagetruck.cluster.machine.state import indexes
-from garbagetruck.cluster.machine.state.indexes import SortedSets
+from garbagetruck.cluster.machine.state.indexes import SortedSets, sorted_sets
 
 
 @pytest.mark.parametrize("reads", [0.01, 0.5])
 def test_sets_follow_random_changes(seed: int, reads: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(indexes, "UNSORTED_MAX", 7)
-    monkeypatch.setattr(indexes, "SORTED_BLOCK_MAX", 4)
+    monkeypatch.setattr(sorted_sets, "UNSORTED_MAX", 7)
+    monkeypatch.setattr(sorted_sets, "SORTED_BLOCK_MAX", 4)
     rng, sets, present = random.Random(seed), SortedSets(), set()
     for _ in range(3_000):
         pair = (rng.choice("ab"), rng.randrange(1, 30))

@@ -2,7 +2,7 @@
 
 import random
 
-from garbagetruck.cluster.machine.state.indexes import Overlap, TargetIndex, parent_paths
+from garbagetruck.cluster.machine.records.target_index import Overlap, TargetIndex, parent_paths
 
 
 def test_i1_newly_owned_folder_is_found_as_overlap() -> None:

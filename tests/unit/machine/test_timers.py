@@ -5,8 +5,8 @@ import random
 import pytest
 
 from garbagetruck.cluster.machine.records import CleanupSettings
-from garbagetruck.cluster.machine.state import indexes
-from garbagetruck.cluster.machine.state.indexes import ONE_LANE, TimerKey, TimerKind, Timers
+from garbagetruck.cluster.machine.state.indexes import ONE_LANE, Agenda, TimerKey, TimerKind, Timers
+from garbagetruck.cluster.machine.state.indexes import timers as timers_module
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file
 
@@ -53,8 +53,8 @@ def test_obsolete_entries_do_not_affect_order(
     tidy: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(indexes, "COMPACTION_MIN", 0)
-    monkeypatch.setattr(indexes, "COMPACTION_STEP", 3)
+    monkeypatch.setattr(timers_module, "COMPACTION_MIN", 0)
+    monkeypatch.setattr(timers_module, "COMPACTION_STEP", 3)
     rng = random.Random(seed)
     truth, clock_ms = Truth(), 0
     for _ in range(5_000):
@@ -82,7 +82,7 @@ def test_obsolete_entries_do_not_affect_order(
     "habit", ["leases given back at once", "TTLs up and down", "orphans adopted", "holds on and off"]
 )
 def test_obsolete_entries_do_not_accumulate(habit: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(indexes, "COMPACTION_MIN", 50)
+    monkeypatch.setattr(timers_module, "COMPACTION_MIN", 50)
     log = MachineDriver().begin(cleanup=CleanupSettings(grace_ms_min=3_600_000))
     lasting = log.lease("lasting", ttl_ms=86_400_000, cleanup=file("lasting"))
     if habit == "holds on and off":
@@ -106,8 +106,8 @@ def test_obsolete_entries_do_not_accumulate(habit: str, monkeypatch: pytest.Monk
 
 
 def test_tidying_up_is_bounded_work(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(indexes, "COMPACTION_MIN", 10)
-    monkeypatch.setattr(indexes, "COMPACTION_STEP", 5)
+    monkeypatch.setattr(timers_module, "COMPACTION_MIN", 10)
+    monkeypatch.setattr(timers_module, "COMPACTION_STEP", 5)
     asked: list[TimerKey] = []
 
     def deadline_of(_: TimerKind, key: TimerKey) -> int | None:
@@ -127,11 +127,11 @@ def test_tidying_up_is_bounded_work(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_idle_namespaces_cost_a_claim_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each claim sets a timer, and the next one asks which lanes are due."""
-    timers, looks, first = Timers(lambda *_: None, fair=True), [], indexes.Agenda.first
+    timers, looks, first = Timers(lambda *_: None, fair=True), [], Agenda.first
     for number in range(1_000):
         timers.schedule(1_000 + number, TimerKind.LEASE, "lease", f"idle-{number}")
     assert timers.due_lanes(1_000) == {("idle-0", True)}
-    monkeypatch.setattr(indexes.Agenda, "first", lambda agenda, lane: looks.append(lane) or first(agenda, lane))
+    monkeypatch.setattr(Agenda, "first", lambda agenda, lane: looks.append(lane) or first(agenda, lane))
     timers.schedule(500, TimerKind.CLAIM, ("busy", "a"), "busy")
     assert (timers.due_lanes(999), timers.earliest_ms()) == ({("busy", False)}, 500)
     assert looks == [("busy", False)]

@@ -1,0 +1,46 @@
+"""In-memory indexes of the state: target owners, ready cleanups, delayed cleanups and timers, and their containers.
+
+Every index is derived from the state's tables. Indexes are not included in snapshots or digests, and are rebuilt when a
+snapshot is loaded.
+"""
+
+from garbagetruck.cluster.machine.records.hashed_numbers import HashedNumbers
+from garbagetruck.cluster.machine.records.target_index import Overlap, TargetIndex, parent_paths
+from garbagetruck.cluster.machine.state.indexes.delayed_cleanups import Delay, DelayGroup, DelayIndex, delay_group
+from garbagetruck.cluster.machine.state.indexes.multimap import Multimap
+from garbagetruck.cluster.machine.state.indexes.ready_cleanups import Queue, ReadyIndex, queue_of
+from garbagetruck.cluster.machine.state.indexes.sorted_sets import SortedSets
+from garbagetruck.cluster.machine.state.indexes.timers import (
+    ONE_LANE,
+    Agenda,
+    Deadline,
+    Lane,
+    Timer,
+    TimerKey,
+    TimerKind,
+    Timers,
+)
+
+__all__ = [
+    "ONE_LANE",
+    "Agenda",
+    "Deadline",
+    "Delay",
+    "DelayGroup",
+    "DelayIndex",
+    "HashedNumbers",
+    "Lane",
+    "Multimap",
+    "Overlap",
+    "Queue",
+    "ReadyIndex",
+    "SortedSets",
+    "TargetIndex",
+    "Timer",
+    "TimerKey",
+    "TimerKind",
+    "Timers",
+    "delay_group",
+    "parent_paths",
+    "queue_of",
+]
