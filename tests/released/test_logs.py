@@ -10,7 +10,8 @@ import pytest
 from garbagetruck.cluster.machine import migrations, sweep
 from garbagetruck.cluster.machine.records import Erasure, EventType, KeepBlock, Reading, codec, forms, sentences
 from garbagetruck.cluster.machine.snapshots import snapshot
-from garbagetruck.cluster.machine.state import compute_digest, tables
+from garbagetruck.cluster.machine.state import compute_digest
+from garbagetruck.cluster.machine.state.tables import sizes
 from tests.released.logs import LOGS, Replay, histories, write
 from tests.support.machine_driver import MachineDriver, file
 
@@ -182,7 +183,7 @@ def test_reworded_stored_sentence_fails_pinned_log(writer, monkeypatch):
 
 @pytest.mark.parametrize("name", ["ROW_BYTES", "ITEM_BYTES"])
 def test_changing_a_weight_fails_a_pinned_log(name, monkeypatch):
-    monkeypatch.setattr(tables, name, getattr(tables, name) + 1)
+    monkeypatch.setattr(sizes, name, getattr(sizes, name) + 1)
     assert WHY["weight"] in first_failure(short_histories())
 
 

@@ -9,14 +9,11 @@ from collections.abc import Iterator
 
 from typing_extensions import override
 
-from garbagetruck.cluster.machine.records import (
-    Absence,
-    HolderKey,
-    ResourceKey,
-    Returning,
-)
+from garbagetruck.cluster.machine.records import Absence, HolderKey, ResourceKey, Returning
+from garbagetruck.cluster.machine.records import Admission as Admission  # noqa: PLC0414 - for `moved.py`
 from garbagetruck.cluster.machine.state.indexes import Multimap
-from garbagetruck.cluster.machine.state.tables import DigestSum, PlainTable, Table
+from garbagetruck.cluster.machine.state.tables.base import DigestSum
+from garbagetruck.cluster.machine.state.tables.plain_tables import PlainTable, Table
 
 
 class AbsenceTable(PlainTable[str, Absence]):

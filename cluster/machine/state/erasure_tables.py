@@ -1,14 +1,12 @@
-"""The records of erasures, and their table: see `erasures`. All were added in feature level 13."""
+"""The table of the erasures that stand: see `erasures`. It was added in feature level 13."""
 
 from collections import Counter
 
 from typing_extensions import override
 
-from garbagetruck.cluster.machine.records import (
-    Erasure,
-    ResourceKey,
-)
-from garbagetruck.cluster.machine.state.tables import DigestSum, Table
+from garbagetruck.cluster.machine.records import Erasure, ResourceKey
+from garbagetruck.cluster.machine.state.tables.base import DigestSum
+from garbagetruck.cluster.machine.state.tables.plain_tables import Table
 
 
 class ErasureTable(Table[ResourceKey, Erasure]):

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.cluster.machine.records import KeepBlock, Reading, ResourceKey
-from garbagetruck.cluster.machine.state.tables import DigestSum, Table
+from garbagetruck.cluster.machine.state.tables.base import DigestSum
+from garbagetruck.cluster.machine.state.tables.plain_tables import Table
 
 FINGERPRINT_BYTES = 8
 NOTHING = bytes(FINGERPRINT_BYTES)

@@ -5,18 +5,14 @@ timers up to date. These methods enforce no rules: the rules are in `leases`, `r
 modules of this package.
 """
 
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, insort
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from operator import attrgetter
 
-import msgspec
-import xxhash
 from msgspec.structs import replace
-from typing_extensions import override
 
-from garbagetruck.base.units import HOUR_MS
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine.records import (
     CLAIMED,
@@ -34,7 +30,6 @@ from garbagetruck.cluster.machine.records import (
     UNRENEWED,
     AbsentHost,
     Admission,
-    AnswerKind,
     Arrival,
     AwaitedHold,
     BatchProgress,
@@ -46,7 +41,6 @@ from garbagetruck.cluster.machine.records import (
     CleanupOutcome,
     DigestNote,
     Doubt,
-    Embargo,
     EndedErasure,
     EndedLease,
     EndedSession,
@@ -54,7 +48,6 @@ from garbagetruck.cluster.machine.records import (
     EventType,
     FleetBrake,
     FoundingTime,
-    HandlerAnswer,
     HandlerStores,
     HolderKey,
     IdleLoss,
@@ -69,10 +62,8 @@ from garbagetruck.cluster.machine.records import (
     Namespace,
     NamespaceWait,
     Outcomes,
-    Overdue,
     Quarantine,
     RecentKeep,
-    RecordedPlace,
     Removed,
     Resource,
     ResourceKey,
@@ -91,8 +82,6 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.endings import Ending, were_all_leases_released
 from garbagetruck.cluster.machine.records.operations import PendingVerdict
 from garbagetruck.cluster.machine.records.sentences import NOTHING, Sentence
-from garbagetruck.cluster.machine.state.comeback_tables import AbsenceTable, ReturningTable
-from garbagetruck.cluster.machine.state.erasure_tables import ErasureTable
 from garbagetruck.cluster.machine.state.indexes import (
     Delay,
     DelayIndex,
@@ -107,16 +96,26 @@ from garbagetruck.cluster.machine.state.indexes import (
     parent_paths,
     queue_of,
 )
-from garbagetruck.cluster.machine.state.keep_table import KeepTable, ReadingTable
 from garbagetruck.cluster.machine.state.tables import (
+    AbsenceTable,
+    AnswerTable,
     BaseTable,
     DeadlineTable,
     DeletionTable,
     DigestSum,
+    DrainingTable,
+    EmbargoTable,
+    ErasureTable,
     HistoryTable,
+    KeepTable,
     LargeHistoryTable,
+    MarkTable,
+    OverdueTable,
+    PlaceTable,
+    ReadingTable,
     RequestTable,
     ResourceTable,
+    ReturningTable,
     Table,
     TallyTable,
 )
@@ -132,219 +131,9 @@ _EMBARGO = TimerKind.EMBARGO
 _AWAITED = Revival.AWAITED
 _WAITS = {ORPHANED: Wait.CONTAINS_KEPT, CLAIMED: Wait.CLAIM, DEAD_LETTER: Wait.DEAD_LETTER}
 
-_at_ms: Callable[[object], int] = attrgetter("at_ms")
 _id: Callable[[object], str] = attrgetter("id")
 _namespace: Callable[[object], str] = attrgetter("namespace")
 _resource_key: Callable[[object], ResourceKey] = attrgetter("namespace", "name")
-
-
-class EmbargoTable(Table[ResourceKey, Embargo]):
-    """The table of embargoes.
-
-    It has two indexes: the targets under embargo, and the names under embargo whose resource has been removed.
-    """
-
-    def __init__(self, digest: DigestSum, number: int) -> None:
-        super().__init__(digest, number, Embargo, _resource_key)
-        self.targets = TargetIndex()
-        """An index of the targets under embargo.
-
-        `TargetIndex` stores an "owner" value for each target. Here, that value is the embargo's end time (`until_ms`).
-        """
-        self._removed_names: dict[str, set[str]] = {}
-        """For each namespace, the embargoed names whose resource has been removed."""
-        self._shared: dict[str, list[int]] = {}
-        """The ends of all embargoes of each target that has several. An erasure does not wait for an earlier one."""
-
-    @override
-    def put(self, key: ResourceKey, record: Embargo) -> None:
-        if key in self.rows:
-            self._unindex(self.rows[key])
-        for target in record.targets:
-            other_ms = self.targets.owner(target)
-            if other_ms is None:
-                self.targets.take(target, record.until_ms)
-            else:
-                self._index_shared(target, [*self._shared.get(target, [other_ms]), record.until_ms])
-        super().put(key, record)
-
-    @override
-    def pop(self, key: ResourceKey) -> Embargo:
-        record = super().pop(key)
-        self._unindex(record)
-        self.mark_resource_added(*key)
-        return record
-
-    def _unindex(self, record: Embargo) -> None:
-        for target in record.targets:
-            if ends_ms := self._shared.pop(target, None):
-                ends_ms.remove(record.until_ms)
-                self._index_shared(target, ends_ms)
-            else:
-                self.targets.free(target)
-
-    def _index_shared(self, target: str, ends_ms: list[int]) -> None:
-        self.targets.free(target)
-        self.targets.take(target, max(ends_ms))
-        if len(ends_ms) > 1:
-            self._shared[target] = ends_ms
-
-    def mark_resource_added(self, namespace: str, name: str) -> None:
-        """Stop counting the name as one that is under embargo without a resource."""
-        self._removed_names.get(namespace, set()).discard(name)
-
-    def mark_resource_removed(self, namespace: str, name: str) -> None:
-        """Record that a resource was removed while its name is under embargo. Do nothing if the name has no embargo."""
-        if (namespace, name) in self.rows:
-            self._removed_names.setdefault(namespace, set()).add(name)
-
-    def count_without_resource(self, namespace: str) -> int:
-        """Return the number of names in a namespace that are under embargo but no longer have a resource."""
-        return len(self._removed_names.get(namespace, ()))
-
-
-class AnswerTable(Table[ResourceKey, HandlerAnswer]):
-    """The handlers' latest responses about unfinished cleanups, such as "not yet" or "accepted".
-
-    The table may have a million rows, so it maintains counts by kind of response and by the hour in which the response
-    was first given.
-    """
-
-    def __init__(self, digest: DigestSum, number: int) -> None:
-        super().__init__(digest, number, HandlerAnswer, _resource_key)
-        self._counts_by_kind_and_hour: dict[tuple[AnswerKind, int], int] = {}
-        self.locked: set[ResourceKey] = set()
-        """The resources whose cleanup is postponed because a client's `with` block still holds a lock on the resource's
-        file.
-        """
-
-    def count(self, kind: AnswerKind, before_ms: int | None = None) -> int:
-        """Return the number of handler responses of one kind.
-
-        With `before_ms`, count only the responses that were first given before that time, rounded down to the hour.
-        """
-        hours = ((hour, number) for (each, hour), number in self._counts_by_kind_and_hour.items() if each is kind)
-        return sum(number for hour, number in hours if before_ms is None or hour < before_ms // HOUR_MS)
-
-    @override
-    def put(self, key: ResourceKey, record: HandlerAnswer) -> None:
-        old = self.get(key)
-        if old is not None:
-            self._update_counts(old, -1)
-        self._update_counts(record, 1)
-        super().put(key, record)
-
-    @override
-    def pop(self, key: ResourceKey) -> HandlerAnswer:
-        record = super().pop(key)
-        self._update_counts(record, -1)
-        return record
-
-    def _update_counts(self, record: HandlerAnswer, change: int) -> None:
-        """Update the counts and `locked` for a record that is added (`change` is 1) or removed (`change` is -1)."""
-        if record.is_locked:
-            self.locked ^= {_resource_key(record)}  # This adds the key of a new record, and removes that of an old one.
-        bucket = (record.kind, record.since_ms // HOUR_MS)
-        number = self._counts_by_kind_and_hour.get(bucket, 0) + change
-        if number:
-            self._counts_by_kind_and_hour[bucket] = number
-        else:
-            del self._counts_by_kind_and_hour[bucket]
-
-
-class MarkTable(Table[ResourceKey, Marked]):
-    """A set of marked resources, with a count for each namespace."""
-
-    def __init__(self, digest: DigestSum, number: int) -> None:
-        super().__init__(digest, number, Marked, _resource_key)
-        self.counts: Counter[str] = Counter()
-
-    @override
-    def put(self, key: ResourceKey, record: Marked) -> None:
-        if key not in self.rows:
-            self.counts[record.namespace] += 1
-        super().put(key, record)
-
-    @override
-    def pop(self, key: ResourceKey) -> Marked:
-        self.counts[key[0]] -= 1
-        return super().pop(key)
-
-
-class DrainingTable(Table[str, EndedSession]):
-    """The ended sessions that still have leases.
-
-    Those leases are ended gradually: a limited number of them before each batch of operations is applied.
-    """
-
-    def __init__(self, digest: DigestSum, number: int) -> None:
-        super().__init__(digest, number, EndedSession, _id)
-        self.ids: Multimap[str, str] = Multimap()
-        """The session ids of each namespace, oldest first."""
-
-    @override
-    def put(self, key: str, record: EndedSession) -> None:
-        self.ids.add(record.namespace, key)
-        super().put(key, record)
-
-    @override
-    def pop(self, key: str) -> EndedSession:
-        self.ids.discard(self.rows[key].namespace, key)
-        return super().pop(key)
-
-    def oldest(self, namespace: str) -> EndedSession | None:
-        """Return the namespace's oldest ended session that still has leases, or None. `""` means all namespaces."""
-        ids = self.ids.values(namespace) if namespace else iter(self.rows)
-        return self.rows.get(next(ids, ""))
-
-
-class OverdueTable(Table[str, Overdue]):
-    """The sessions whose heartbeats are overdue but that have not expired yet, with a count for each holder."""
-
-    def __init__(self, digest: DigestSum, number: int) -> None:
-        super().__init__(digest, number, Overdue, _id)
-        self.holders: dict[str, Counter[str]] = {}
-        """The number of sessions whose heartbeats are late, by namespace and holder.
-
-        Idle sessions are not counted. Counts of 0 are removed.
-        """
-
-    @override
-    def put(self, key: str, record: Overdue) -> None:
-        if key not in self.rows and not record.is_idle:
-            self.holders.setdefault(record.namespace, Counter())[record.holder] += 1
-        super().put(key, record)
-
-    @override
-    def pop(self, key: str) -> Overdue:
-        record = super().pop(key)
-        if record.is_idle:
-            return record
-        counts = self.holders[record.namespace]
-        counts[record.holder] -= 1
-        if not counts[record.holder]:
-            del counts[record.holder]
-        if not counts:
-            del self.holders[record.namespace]
-        return record
-
-
-class PlaceTable(Table[str, RecordedPlace]):
-    """The places whose files are held by rows, by target."""
-
-    def __init__(self, digest: DigestSum, number: int) -> None:
-        super().__init__(digest, number, RecordedPlace, lambda each: each.target)
-
-    def find_around(self, target: str) -> RecordedPlace | None:
-        """Return the nearest place that contains `target`. A place does not contain itself."""
-        if not self.rows:
-            return None
-        return next((self.rows[each] for each in parent_paths(target) if each in self.rows), None)
-
-    def find_within(self, target: str) -> RecordedPlace | None:
-        """Return a place that is `target`, or lies within it."""
-        folder = f"{target}/"
-        return next((each for each in self.rows.values() if f"{each.target}/".startswith(folder)), None)
 
 
 IDLE_RENEWERS_MAX = 10_000
@@ -1119,113 +908,3 @@ class State:
         if resource.only_protects and resource.due_ms:
             return resource.due_ms
         return None
-
-
-def compute_digest(state: State) -> int:
-    """Return a 64-bit hash of the state, except its recent events. Nodes compare it to detect divergence (I3).
-
-    The tables are cheap to include, because they maintain a running sum of their rows' hashes. A field that was added
-    in a later version of the state's format is omitted while it is unset, so that older nodes compute the same hash.
-    """
-    as_maps = state.features.holder_maps
-    rest = (
-        state.digest.value,
-        state.cluster_id,
-        state.incarnation,
-        state.epoch,
-        state.leader,
-        state.clock_ms,
-        state.token_counter,
-        state.event_index,
-        state.cleanups_paused,
-        state.cleanups_pause_reason,
-        state.bounds,
-        [(name, some if as_maps else list(some.items())) for name, some in state.expired_holders.items() if some],
-        [(name, missing if as_maps else list(missing)) for name, missing in state.brake_missing.items()],
-        *((state.level_used, state.skipped) if state.level_used > features.LEVEL_OLDEST else ()),
-        *(() if state.quarantine is None else (state.quarantine,)),
-        *((state.incarnation_id,) if state.incarnation_id else ()),
-        *((state.stories_ms_max,) if state.stories_ms_max else ()),
-        *((state.history_mib_max,) if state.history_mib_max != HISTORY_MIB_DEFAULT else ()),
-        *((state.time_notes,) if state.time_notes else ()),
-        *([(name, known if as_maps else list(known)) for name, known in state.renewers.items() if known]),
-        *(() if state.fleet is None else (state.fleet, state.fleet_missing if as_maps else list(state.fleet_missing))),
-        *(() if state.keeping is None else (state.keeping,)),
-    )
-    return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(rest))
-
-
-# -- The time of day ---------------------------------------------------------------------------------------------------
-# Users need wall-clock times, but cluster time stops while there is no leader, and runs slightly slow. The state
-# therefore stores time notes, which pair a cluster time with the wall-clock time. A batch includes the wall-clock time
-# whenever extrapolating from the last note would be too inaccurate. An idle cluster writes no notes.
-#
-# Wall-clock time never ends a lease or a session (I7). It can only delay a cleanup: see the holds of `lockouts`, and
-# the root conflicts of `cleanup/root_watch.py`.
-# A cluster time before the oldest note is converted to 0, which means unknown, rather than to an estimate.
-
-OFF_MS_MAX = 1_000
-"""How far the wall-clock time that is estimated from cluster time may differ from the leader's real wall clock."""
-TIME_NOTES_MAX = 1_000
-"""How many recent pairs of cluster time and wall-clock time are stored, to convert one into the other.
-
-A pair is added when the two clocks have drifted apart. If cluster time runs 500 ppm slow, this many pairs cover three
-weeks.
-"""
-
-
-def must_record_wall_clock_time(state: State, at_ms: int, unix_ms: int) -> bool:
-    """Return True if a log entry at cluster time `at_ms` must record the wall-clock time `unix_ms`.
-
-    That is needed when the wall-clock time that is estimated from cluster time has drifted too far from `unix_ms`.
-    """
-    if not state.features.time_of_day or unix_ms <= 0:
-        return False
-    known_ms = _extrapolate_unix_ms(state.time_notes[-1], at_ms) if state.time_notes else 0
-    return abs(unix_ms - known_ms) > OFF_MS_MAX
-
-
-def record_wall_clock_time(state: State, unix_ms: int, *, moved: bool) -> None:
-    """Record the wall-clock time of the log entry being applied, if it has drifted from the estimated time.
-
-    The estimate is extrapolated from the time that was recorded earlier. `moved` is True if the entry's timestamp
-    advanced the cluster's clock.
-    """
-    if must_record_wall_clock_time(state, state.clock_ms, unix_ms):
-        is_new_cluster = not state.time_notes and not state.restores.rows
-        if is_new_cluster and state.features.reused_roots:
-            state.founding_times.put(state.incarnation, FoundingTime(state.incarnation, unix_ms))
-        # If cluster time did not advance, the new wall-clock time applies only from the next millisecond. The current
-        # millisecond keeps the wall-clock time that it already had.
-        offset_ms = 0 if moved else 1
-        _add_wall_clock_sample(state, TimeNote(state.clock_ms + offset_ms, unix_ms + offset_ms, state.event_index))
-
-
-def mark_wall_clock_time_unknown(state: State) -> None:
-    """Mark the wall-clock time as unknown, from the current cluster time until a batch records it again."""
-    if state.time_notes:
-        _add_wall_clock_sample(state, TimeNote(state.clock_ms + 1, 0, state.event_index))
-
-
-def _add_wall_clock_sample(state: State, note: TimeNote) -> None:
-    state.time_notes = (*state.time_notes, note)[-TIME_NOTES_MAX:]
-
-
-def time_of_event(state: State, event: Event) -> int:
-    """Return the wall-clock time of an event in milliseconds since 1970, or 0 if it is unknown."""
-    position = bisect_left(state.time_notes, event.index, key=lambda each: each.event_index)
-    return _extrapolate_unix_ms(state.time_notes[position - 1], event.at_ms) if position else 0
-
-
-def to_wall_clock_ms(state: State, at_ms: int) -> int:
-    """Convert a past or future cluster time to milliseconds since 1970. Return 0 if the wall-clock time is unknown."""
-    position = bisect_right(state.time_notes, at_ms, key=_at_ms)
-    return _extrapolate_unix_ms(state.time_notes[position - 1], at_ms) if position else 0
-
-
-def _extrapolate_unix_ms(last: TimeNote, at_ms: int) -> int:
-    """Estimate the wall-clock time at cluster time `at_ms` from `last`, a recorded pair of both clocks.
-
-    Return 0 if `last` marks the wall-clock time as unknown.
-    """
-    return last.unix_ms + at_ms - last.at_ms if last.unix_ms else 0

@@ -4,13 +4,12 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine.state import tables
-from garbagetruck.cluster.machine.state.tables import CreationOrder
+from garbagetruck.cluster.machine.state.tables import CreationOrder, creation_order
 
 
 @pytest.fixture(autouse=True)
 def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tables, "BLOCK_KEYS_MAX", 8)
+    monkeypatch.setattr(creation_order, "BLOCK_KEYS_MAX", 8)
 
 
 @pytest.mark.parametrize("leaving", ["oldest", "newest", "any"])

@@ -17,7 +17,7 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.operations import NoteRefusal, OpenBreaker, OperatorVerdict
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.state import tables
+from garbagetruck.cluster.machine.state.tables import resource_table
 from tests.support import integrity
 from tests.support.machine_driver import AT_ONCE, MachineDriver, accepted, file
 
@@ -229,7 +229,9 @@ def test_the_cost_does_not_grow_with_the_backlog(log, monkeypatch):
         if int(name) % 2:
             report(log, ReportResult.FAILED, name)
     decoded = []
-    monkeypatch.setattr(tables, "_decode", lambda row, decode=tables._decode: decoded.append(row) or decode(row))
+    monkeypatch.setattr(
+        resource_table, "_decode", lambda row, decode=resource_table._decode: decoded.append(row) or decode(row)
+    )
     assert len(log.machine.due_since_ms({})) == 2
     assert 0 < len(decoded) <= 2
 

@@ -7,8 +7,7 @@ import pytest
 import xxhash
 
 from garbagetruck.cluster.machine.records import RequestKey, RequestRecord
-from garbagetruck.cluster.machine.state import tables
-from garbagetruck.cluster.machine.state.tables import NEVER_MS, DigestSum, RequestTable
+from garbagetruck.cluster.machine.state.tables import NEVER_MS, DigestSum, RequestTable, request_table
 
 RECORD_SALT = 9
 
@@ -16,10 +15,10 @@ RECORD_SALT = 9
 @pytest.fixture(params=["hashes of their own", "hashes in common"], autouse=True)
 def hashes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of a key, which is hashed without a salt; a record's counts towards the digest."""
-    monkeypatch.setattr(tables, "BLOCK_ROWS", 8)
+    monkeypatch.setattr(request_table, "BLOCK_ROWS", 8)
     if request.param == "hashes in common":
         monkeypatch.setattr(
-            tables,
+            request_table,
             "_hash_bytes",
             lambda data, salt=0: xxhash.xxh3_64_intdigest(data, salt) if salt else data[-1] % 4,
         )

@@ -16,8 +16,7 @@ from garbagetruck.cluster.machine.records import (
     ResourceState,
     Why,
 )
-from garbagetruck.cluster.machine.state import tables
-from garbagetruck.cluster.machine.state.tables import DigestSum, ResourceTable
+from garbagetruck.cluster.machine.state.tables import DigestSum, ResourceTable, resource_rows, resource_table
 
 RESOURCE = Resource(
     namespace="default",
@@ -92,10 +91,10 @@ def test_name_repeated_in_cleanup_is_stored_once() -> None:
     row = msgspec.msgpack.encode(
         replace(RESOURCE, name=name, cleanup=CleanupSpec("file", (("path", name),), f"f:/{name}"))
     )
-    packed = tables._pack_row(name, row)
+    packed = resource_rows._pack_row(name, row)
     assert packed.count(name.encode()) == 1
     assert len(packed) < len(row) - len(name)
-    assert tables._unpack_row(1, packed) == row
+    assert resource_rows._unpack_row(1, packed) == row
 
 
 READS = {
@@ -133,9 +132,9 @@ def test_a_view_does_not_see_a_later_claim() -> None:
 
 def test_decoded_resources_are_bounded(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whenever they are written or dropped, rows and digest equal those of a table that was just filled."""
-    monkeypatch.setattr(tables, "DECODED_BYTES_MAX", 1_000)
-    monkeypatch.setattr(tables, "BACKLOG_MAX", 2)
-    monkeypatch.setattr(tables, "UNWRITTEN_MAX", 3)
+    monkeypatch.setattr(resource_table, "DECODED_BYTES_MAX", 1_000)
+    monkeypatch.setattr(resource_table, "BACKLOG_MAX", 2)
+    monkeypatch.setattr(resource_table, "UNWRITTEN_MAX", 3)
     rng, digest, present = random.Random(seed), DigestSum(), {}
     table, most = ResourceTable(digest, 5), 0
     for number in range(1, 2_000):
