@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.keeping import keeps
 from garbagetruck.cluster.machine.records import CleanupSpec
-from garbagetruck.cluster.machine.state.keep_table import KEEP_WEIGHT
+from garbagetruck.cluster.machine.state.tables.keep_table import KEEP_WEIGHT
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, Framing, decode_header, read_chunks
 from garbagetruck.cluster.replication.machine_snapshots import decode_state, encode_as_pieces

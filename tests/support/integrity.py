@@ -19,9 +19,9 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.target_index import _hash
 from garbagetruck.cluster.machine.snapshots import snapshot
-from garbagetruck.cluster.machine.state import State, indexes, keep_table
+from garbagetruck.cluster.machine.state import State, indexes
 from garbagetruck.cluster.machine.state.indexes import TimerKey, TimerKind
-from garbagetruck.cluster.machine.state.tables import DigestSum
+from garbagetruck.cluster.machine.state.tables import DigestSum, keep_table
 
 
 def state_of(machine: Machine) -> State:

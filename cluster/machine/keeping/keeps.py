@@ -38,7 +38,7 @@ from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import TimerKind, parent_paths
-from garbagetruck.cluster.machine.state.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, unpack_keeps
+from garbagetruck.cluster.machine.state.tables.keep_table import FINGERPRINT_BYTES, NOTHING, Keep, unpack_keeps
 
 KEEPS_MIB_DEFAULT = 64
 UNKEPT_PER_ACQUIRE_MAX = 16

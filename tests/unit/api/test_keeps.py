@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import ClaimCleanup, KeepCleanup, ReportCleanup
-from garbagetruck.cluster.machine.state import keep_table
+from garbagetruck.cluster.machine.state.tables import keep_table
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, cluster_pb2, event_pb2, lease_pb2, resource_pb2, session_pb2
 from tests.unit.api.stand import INVALID, refusal, upgrade
 

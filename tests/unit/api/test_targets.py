@@ -12,7 +12,7 @@ from garbagetruck.cluster.api.errors import handler_disabled
 from garbagetruck.cluster.errors import NoLeader
 from garbagetruck.cluster.gateway import Consistency
 from garbagetruck.cluster.machine.records import CleanupSpec
-from garbagetruck.cluster.machine.state import keep_table
+from garbagetruck.cluster.machine.state.tables import keep_table
 from tests.unit.api.callers import Caller, file, grant, token
 from tests.unit.api.stand import closed, refusal, stand
 

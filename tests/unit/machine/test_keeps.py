@@ -18,7 +18,7 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.operations import DeleteNamespace, OperatorVerdict
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupReported, Reason, ResourceChanged
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.state import keep_table
+from garbagetruck.cluster.machine.state.tables import keep_table
 from tests.support.integrity import check, restored, state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused
 from tests.unit.machine.lives import abandon, acquire, acquiring, clean, keep, keep_many, row

@@ -9,15 +9,15 @@ needed or many changes are pending. Processing the rows in one tight loop takes 
 between other work. The deferral is invisible to readers.
 """
 
-from garbagetruck.cluster.machine.state.comeback_tables import AbsenceTable, ReturningTable
-from garbagetruck.cluster.machine.state.erasure_tables import ErasureTable
-from garbagetruck.cluster.machine.state.keep_table import KeepTable, ReadingTable
 from garbagetruck.cluster.machine.state.tables.answer_table import AnswerTable
 from garbagetruck.cluster.machine.state.tables.base import DIGEST_MASK, BaseTable, DigestSum
+from garbagetruck.cluster.machine.state.tables.comeback_tables import AbsenceTable, ReturningTable
 from garbagetruck.cluster.machine.state.tables.creation_order import CreationOrder
 from garbagetruck.cluster.machine.state.tables.deadline_table import DeadlineTable
 from garbagetruck.cluster.machine.state.tables.embargo_table import EmbargoTable
+from garbagetruck.cluster.machine.state.tables.erasure_table import ErasureTable
 from garbagetruck.cluster.machine.state.tables.history_tables import DeletionTable, HistoryTable, LargeHistoryTable
+from garbagetruck.cluster.machine.state.tables.keep_table import KeepTable, ReadingTable
 from garbagetruck.cluster.machine.state.tables.mark_table import MarkTable
 from garbagetruck.cluster.machine.state.tables.place_table import PlaceTable
 from garbagetruck.cluster.machine.state.tables.plain_tables import PlainTable, Table, TallyTable
