@@ -17,6 +17,7 @@ from typing import Annotated
 
 from typing_extensions import override
 
+from garbagetruck.base.namespace_settings import GRACE_MS_MAX
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.config.executor import BreakerSettings, ExecutorSettings
@@ -43,7 +44,6 @@ from garbagetruck.cluster.config.values import (
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX, HandlerSettings
 from garbagetruck.cluster.machine.records import INCARNATION_MAX, CleanupSettings
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, LEVEL_OLDEST
-from garbagetruck.cluster.machine.records.validation import GRACE_MS_MAX
 from garbagetruck.cluster.raft.settings import PROPOSAL_BYTES_MAX, RaftSettings
 from garbagetruck.cluster.secret import Secret
 from garbagetruck.storage.postgres.settings import CONNECTIONS_MAX, PostgresSettings

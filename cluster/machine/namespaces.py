@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from garbagetruck.base.namespace_settings import APPENDED_SETTINGS
 from garbagetruck.cluster.machine import membership, sweep
 from garbagetruck.cluster.machine.holders import overdue
 from garbagetruck.cluster.machine.holders.brakes import brake_scopes, brakes
@@ -173,13 +174,11 @@ def _apply_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
     sets that too. An operator who raises the grace wants more time before every deletion.
     """
     cleanup = _merge_settings(namespace.cleanup, operation.cleanup, "cleanup.", operation.given)
-    is_grace_raised = cleanup.grace_ms_min > namespace.cleanup.grace_ms_min
-    if operation.scratch_grace_ms is not None or is_grace_raised:
-        namespace = replace(namespace, scratch_grace_ms=operation.scratch_grace_ms)
-    if operation.brake_wait_ms_max is not None:
-        namespace = replace(namespace, brake_wait_ms_max=operation.brake_wait_ms_max)
-    if operation.silence_wait_ms is not None:
-        namespace = replace(namespace, silence_wait_ms=operation.silence_wait_ms)
+    if cleanup.grace_ms_min > namespace.cleanup.grace_ms_min:
+        namespace = replace(namespace, scratch_grace_ms=None)
+    for each in APPENDED_SETTINGS:
+        if (value := getattr(operation, each.stored_as)) is not None:
+            namespace = replace(namespace, **{each.stored_as: value})
     return replace(
         namespace,
         revision=namespace.revision + 1,

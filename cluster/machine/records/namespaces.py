@@ -1,4 +1,8 @@
-"""FORMAT: the record of a namespace, with its settings."""
+"""FORMAT: the record of a namespace, with its settings.
+
+`base/namespace_settings.py` declares the settings. Their defaults are repeated here, because they are part of the
+format.
+"""
 
 from typing import ClassVar
 

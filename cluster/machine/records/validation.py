@@ -10,6 +10,17 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
+from msgspec.structs import asdict
+
+from garbagetruck.base.namespace_settings import (
+    APPENDED_SETTINGS,
+    BRAKE_HOLDERS_MAX,
+    GRACE_MS_MAX,
+    SECTIONS,
+    SETTINGS,
+    Setting,
+    Unit,
+)
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.machine.records.bounds import HISTORY_MIB_DEFAULT, Bounds
@@ -90,14 +101,12 @@ The per-resource maximums are low because every change to a resource rewrites it
 """
 ITEMS_PER_OPERATION_MAX = 1_000
 COUNT_MAX = 100_000_000
-GRACE_MS_MAX = 365 * DAY_MS
 ERROR_BYTES_MAX = 1_024
 STORIES_MS_MIN = 60_000
 STORIES_MS_MAX = 3_650 * DAY_MS
 HOLD_MS_MAX = 3_650 * DAY_MS
 TABLES_BYTES_MAX = 65_536
 """The maximum size of the text that identifies the tables of a place."""
-BRAKE_HOLDERS_MAX = 1_000_000
 NAMESPACE_FORM = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?")
 NAMESPACE_FORM_MESSAGE = "must consist of `[a-z0-9-]`, and begin and end with a letter or a digit"
 MEMBER_ID_BYTES_MAX = 64
@@ -435,37 +444,38 @@ def _check_target(target: str) -> None:
         )
 
 
-SETTINGS_MIN_MAX = {
-    "limits.leases_max": (0, COUNT_MAX),
-    "limits.leases_per_holder_max": (0, COUNT_MAX),
-    "limits.sessions_max": (0, COUNT_MAX),
-    "limits.resources_max": (0, COUNT_MAX),
-    "cleanup.grace_ms_min": (0, GRACE_MS_MAX),
-    "cleanup.attempts_max": (1, 1_000),
-    "cleanup.retry_delay_ms_min": (10, DAY_MS),
-    "cleanup.retry_delay_ms_max": (10, 7 * DAY_MS),
-    "brake.holders_min": (1, BRAKE_HOLDERS_MAX),
-    "brake.window_ms": (1_000, DAY_MS),
-}
-"""The minimum and maximum of most integer settings of a namespace. `_check_settings` has the ranges of the rest."""
-SETTINGS = {*SETTINGS_MIN_MAX, "brake.enabled", "brake.share"}
+_SETTING_OF_NAME = {each.name: each for each in SETTINGS}
+_SETTING_OF_APPENDED_FIELD = {each.stored_as: each for each in APPENDED_SETTINGS}
 
 
 def _check_settings(operation: SetNamespace) -> None:
-    """Validate each namespace setting on its own. `set_namespace` checks that they are consistent with each other."""
-    given = SETTINGS if operation.given is None else set(operation.given)
-    if not given <= SETTINGS:
-        raise _InvalidArgument("given", f"names an unknown setting: {min(given - SETTINGS)!r}")
-    for name, (least, most) in SETTINGS_MIN_MAX.items():
-        if name in given:
-            section, setting = name.split(".")
-            _check_range(name, getattr(getattr(operation, section), setting), least, most)
-    if operation.brake_wait_ms_max is not None:
-        _check_range("brake.wait_ms_max", operation.brake_wait_ms_max, 1_000, GRACE_MS_MAX)
-    for name in ("silence_wait_ms", "scratch_grace_ms"):
-        _check_range(f"cleanup.{name}", getattr(operation, name) or 0, 0, GRACE_MS_MAX)
-    if "brake.share" in given and not 0.0 < operation.brake.share < 1.0:
-        raise _InvalidArgument("brake.share", f"is {operation.brake.share}; it must be above 0 and below 1")
+    """Validate each namespace setting on its own. `set_namespace` checks that they are consistent with each other.
+
+    If several are invalid, every version must refuse the same one. So the order is not that of `SETTINGS`, which may
+    change, but that of the operation's fields, with shares last.
+    """
+    values = _read_sections(operation)
+    for field, value in asdict(operation).items():
+        if field in _SETTING_OF_APPENDED_FIELD and value is not None:
+            values[_SETTING_OF_APPENDED_FIELD[field]] = value
+    for setting, value in values.items():
+        if setting.bounds is not None:
+            _check_range(setting.name, value, *setting.bounds)
+    for setting, value in values.items():
+        if setting.unit is Unit.SHARE:
+            _check_share(setting.name, value)
+
+
+def _read_sections(operation: SetNamespace) -> dict[Setting, Any]:
+    """Return the values in the operation's sections that its `given` selects. Refuse a name that no section has."""
+    values = {}
+    for section in SECTIONS:
+        for field, value in asdict(getattr(operation, section)).items():
+            values[f"{section}.{field}"] = value
+    given = set(values if operation.given is None else operation.given)
+    if unknown := given - values.keys():
+        raise _InvalidArgument("given", f"names an unknown setting: {min(unknown)!r}")
+    return {_SETTING_OF_NAME[name]: value for name, value in values.items() if name in given}
 
 
 def _check_fleet_brake_settings(operation: SetFleetBrake) -> None:
@@ -475,8 +485,8 @@ def _check_fleet_brake_settings(operation: SetFleetBrake) -> None:
         raise _InvalidArgument("given", f"names an unknown setting: {min(given - known)!r}")
     if "holders_min" in given:
         _check_range("holders_min", operation.settings.holders_min, 1, BRAKE_HOLDERS_MAX)
-    if "share" in given and not 0.0 < operation.settings.share < 1.0:
-        raise _InvalidArgument("share", f"is {operation.settings.share}; it must be above 0 and below 1")
+    if "share" in given:
+        _check_share("share", operation.settings.share)
 
 
 @lru_cache(maxsize=1_024)
@@ -529,6 +539,11 @@ def _check_range(field: str, value: int, least: int, most: int) -> None:
         raise _InvalidArgument(
             field, f"is {value}; it must be from {least} to {most}", value=value, minimum=least, maximum=most
         )
+
+
+def _check_share(field: str, value: float) -> None:
+    if not 0.0 < value < 1.0:
+        raise _InvalidArgument(field, f"is {value}; it must be above 0 and below 1")
 
 
 def _check_key_value_pairs(field: str, pairs: Labels, most: int, key_max: int, value_max: int) -> None:

@@ -2,15 +2,15 @@
 
 import re
 from itertools import takewhile
+from operator import attrgetter
 from pathlib import Path
 
 import pytest
 
 from garbagetruck import v1
-from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
+from garbagetruck.base.namespace_settings import SETTINGS, Setting
 from garbagetruck.cluster.machine.records import (
     Bounds,
-    BrakeSettings,
     CleanupSettings,
     Namespace,
     NamespaceLimits,
@@ -21,7 +21,6 @@ from tests.support.machine_driver import MachineDriver, accepted, refused
 
 PROTO = Path(v1.__path__[0])
 SECTIONS = {"limits": "NamespaceLimits", "cleanup": "CleanupSettings", "brake": "Brake"}
-DEFAULTS = {"limits": NamespaceLimits(), "cleanup": CleanupSettings(), "brake": BrakeSettings()}
 
 
 def comment(file: str, message: str, field: str = "") -> str:
@@ -41,20 +40,21 @@ def _one_line(lines: str) -> str:
     return " ".join(line.strip().removeprefix("//").strip() for line in lines.splitlines())
 
 
-@pytest.mark.parametrize("name", sorted(validation.SETTINGS_MIN_MAX))
-def test_a_settings_bounds_and_default_are_published(name: str) -> None:
-    section, field = name.split(".")
-    least, most = validation.SETTINGS_MIN_MAX[name]
-    told = comment("namespace.proto", SECTIONS[section], field)
-    default = getattr(DEFAULTS[section], field)
-    if name == "cleanup.attempts_max":
-        assert f"Default {DEFAULT_CLEANUP.attempts_max}; {default} in namespaces" in told
+@pytest.mark.parametrize("setting", [each for each in SETTINGS if each.bounds], ids=attrgetter("name"))
+def test_a_settings_bounds_and_default_are_published(setting: Setting) -> None:
+    least, most = setting.bounds
+    told = comment("namespace.proto", SECTIONS[setting.section], setting.field)
+    remedy = f"say so in the comment on {setting.field} in namespace.proto"
+    if setting.name == "cleanup.attempts_max":
+        assert f"Default {setting.default}; {CleanupSettings().attempts_max} in namespaces" in told
+    elif setting.default is None:
+        assert "absent by default" in told, remedy
     else:
-        assert f"Default {default:,}." in told
-    if section == "limits":
+        assert re.search(rf"Default {setting.default:,}( \([^)]+\))?\.", told), remedy
+    if setting.section == "limits":
         assert f"Each is {least} (none at all) to {most:,}." in comment("namespace.proto", "NamespaceLimits")
     else:
-        assert f"{least:,} to {most:,}" in told
+        assert f"{least:,} to {most:,}" in told, remedy
 
 
 @pytest.mark.parametrize(

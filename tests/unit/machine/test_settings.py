@@ -1,21 +1,25 @@
 """What every node applies by is replicated: bounds, namespaces, members, the cluster's own name."""
 
+from operator import attrgetter
+
 import pytest
 from msgspec.structs import replace
 
+from garbagetruck.base.namespace_settings import SETTINGS, Unit
+from garbagetruck.cluster.api.namespace import build_set_operation
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.records import (
     Bounds,
-    BrakeSettings,
     CleanupSettings,
     EventType,
     NamespaceLimits,
     ResourceState,
     validation,
 )
-from garbagetruck.cluster.machine.records.operations import CreateCluster, RegisterMember, SetBounds
+from garbagetruck.cluster.machine.records.operations import CreateCluster, RegisterMember, SetBounds, SetNamespace
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, LeaseGranted, Reason
+from garbagetruck.v1.namespace_pb2 import NamespaceServiceSetRequest
 from tests.support.machine_driver import AT_ONCE, MEMBER, NO_BRAKE, MachineDriver, accepted, file, refused
 
 
@@ -223,9 +227,49 @@ def test_unknown_setting_name_is_refused(log: MachineDriver) -> None:
 
 
 def test_every_setting_has_its_bounds() -> None:
-    sections = {"limits": NamespaceLimits, "cleanup": CleanupSettings, "brake": BrakeSettings}
-    names = {f"{section}.{field}" for section, kind in sections.items() for field in kind.__struct_fields__}
-    assert names == validation.SETTINGS
+    assert [each.name for each in SETTINGS if each.bounds] == [
+        each.name for each in SETTINGS if each.unit in (Unit.COUNT, Unit.MILLISECONDS)
+    ]
+
+
+def test_i3_invalid_settings_are_refused_in_released_order(log: MachineDriver) -> None:
+    order = [
+        "limits.leases_max",
+        "limits.leases_per_holder_max",
+        "limits.sessions_max",
+        "limits.resources_max",
+        "cleanup.grace_ms_min",
+        "cleanup.attempts_max",
+        "cleanup.retry_delay_ms_min",
+        "cleanup.retry_delay_ms_max",
+        "brake.holders_min",
+        "brake.window_ms",
+        "brake.wait_ms_max",
+        "cleanup.silence_wait_ms",
+        "cleanup.scratch_grace_ms",
+        "brake.share",
+    ]
+    for position, first in enumerate(order):
+        operation = changing(log, dict.fromkeys(reversed(order[position:]), -1))
+        assert refused(log.one(operation), Reason.INVALID_ARGUMENT).field == first
+
+
+@pytest.mark.parametrize("setting", [each for each in SETTINGS if each.bounds], ids=attrgetter("name"))
+def test_a_setting_takes_exactly_its_bounds(log: MachineDriver, setting) -> None:
+    least, most = setting.bounds
+    for value in least, most:
+        assert validation.check_operation(changing(log, {setting.name: value}), Bounds()) is None
+    for value in least - 1, most + 1:
+        assert refused(log.one(changing(log, {setting.name: value})), Reason.INVALID_ARGUMENT).field == setting.name
+
+
+def changing(log: MachineDriver, values: dict[str, int]) -> SetNamespace:
+    """The operation that the API makes of these settings."""
+    request = NamespaceServiceSetRequest()
+    for name, value in values.items():
+        section, field = name.split(".")
+        setattr(getattr(request, section), field, value)
+    return build_set_operation(request, "default", log.at_ms)
 
 
 def test_i1_raised_grace_protects_existing_resources(log: MachineDriver) -> None:
