@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -44,7 +44,8 @@ from garbagetruck.cluster.handlers.interface import (
     ObservationError,
     Verdict,
 )
-from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
+from garbagetruck.cluster.handlers.observations import ObserveCall
+from garbagetruck.cluster.handlers.witnesses import Locked, Witness
 from garbagetruck.v1.worker_pb2 import TASK_OUTCOME_ALREADY_GONE, TASK_OUTCOME_DONE, TaskAnswer
 
 ONCE_A_FOLDER = ":formerly:directory"
@@ -68,15 +69,15 @@ class FileCleaner:
 
         If the cleanup must wait or cannot succeed, record that in the task and return None.
         """
-        parameters: Mapping[str, str] = {"path": task.path}
+        parameters = {"path": task.path}
+        witness = None if task.quiet_ms is None else Witness(task.quiet_ms, task.orphaned_for_ms)
         try:
             is_final_folder = task.is_final and await _was_only_a_folder(
                 task, self._handler.find_traces(parameters, task.namespace)
             )
-            if task.quiet_ms is not None:
-                parameters = Doubted(parameters, task.quiet_ms, task.orphaned_for_ms)
-            found = await self._handler.observe(parameters)
-            return found + ONCE_A_FOLDER if is_final_folder else found
+            call = ObserveCall(parameters=parameters, witness=witness, is_final=task.is_final)
+            found = await self._handler.inspect_target(call)
+            return found.identity + ONCE_A_FOLDER if is_final_folder else found.to_text()
         except NotYet as answer:
             _postpone_task(task, answer)
         except InvalidParametersError as error:

@@ -493,7 +493,7 @@ def _build_observe_answer(task: Task, result: object) -> TaskAnswer:
     _reject_lazy_result(result)
     if task.answer is None:
         identity = _format_identity(result)
-        # A handler's `SizedIdentity` has `size_bytes`, and the `file` handler's `CachedIdentity` has `is_cached`.
+        # A function may return a handler's identity, whose class a client cannot import (handlers/observations.py).
         size = getattr(result, "size_bytes", None)
         size_bytes = size if _is_valid_size(size) else None
         is_cached = getattr(result, "is_cached", None) is True

@@ -76,12 +76,12 @@ from garbagetruck.cluster.handlers.interface import (
     Keep,
     NotYet,
     ObservationError,
-    SizedIdentity,
     WrongStore,
 )
-from garbagetruck.cluster.handlers.row_batches import BatchedCall, BatchedIdentity, Tally
+from garbagetruck.cluster.handlers.observations import Observation, ObserveCall
+from garbagetruck.cluster.handlers.row_batches import BatchedCall, Tally
 from garbagetruck.cluster.handlers.sparing import SparingCall
-from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, CachedIdentity, Doubted, Locked, TimedWait
+from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, Locked, TimedWait, Witness
 from garbagetruck.cluster.machine.cleaning.cleanups import GONE_OUTCOMES
 from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
@@ -180,17 +180,9 @@ class Attempt:
         assert resource.cleanup is not None, "a resource that is due must have a cleanup"
         self.handler = registered.handler
         self.parameters = dict(resource.cleanup.parameters)
-        self.observe_parameters = self.parameters
-        """The parameters that are passed to the handler's `observe`."""
+        self._witness: Witness | None = None
         if (quiet_ms := context.ledger.quiet_ms(resource)) is not None:
-            orphaned_for_ms = context.ledger.orphaned_for_ms(resource)
-            self.observe_parameters = Doubted(
-                self.parameters,
-                quiet_ms,
-                orphaned_for_ms,
-                is_erasure=resource.erasure_id > 0,
-                has_existed=partial(_has_existed, resource, context.ledger),
-            )
+            self._witness = Witness(quiet_ms, context.ledger.orphaned_for_ms(resource))
         self.batch_key = (resource.namespace, id(registered.settings))
         """The batching key: only attempts with equal keys share a batch.
 
@@ -212,7 +204,9 @@ class Attempt:
         """
         self._size_bytes: int | None = None
         self._is_cached = False
-        """True if other hosts may still reach the deleted target through a cache. See `CachedIdentity`."""
+        """True if other hosts may still reach the deleted target through a cache. See `Observation`."""
+        self._is_fenced = False
+        """True if the observation has shown that this deletion is fenced, even if the handler's others are not."""
         self._tally: Tally | None = None
         """Counts the batches of rows that this attempt has committed, and holds the number that its claim allows.
 
@@ -253,21 +247,28 @@ class Attempt:
             return True
         return False
 
-    def handle_observation(self, identity: object, error: BaseException | None) -> bool:
+    def build_observe_call(self) -> ObserveCall:
+        """Build the request to inspect the target."""
+        if not self._resource.erasure_id:
+            return ObserveCall(parameters=self.parameters, witness=self._witness)
+        has_existed = partial(_has_existed, self._resource, self._context.ledger)
+        return ObserveCall(parameters=self.parameters, witness=self._witness, is_final=True, has_existed=has_existed)
+
+    def handle_observation(self, found: object, error: BaseException | None) -> bool:
         """Choose the next operation to propose (`self.operation`) from the result of the handler's `observe`.
 
         Return False if there is nothing to propose.
         """
         ledger = self._context.ledger
         match error:
-            case None if type(identity) is BatchedIdentity:
-                self._prepare_batched_claim(identity)
-            case None if isinstance(identity, str) and _is_valid_identity(identity):
-                if isinstance(identity, (SizedIdentity, CachedIdentity)):
-                    self._is_cached = type(identity) is CachedIdentity
-                    self._size_bytes = valid_size_or_none(identity.size_bytes) if ledger.features().sizes else None
-                    identity = str(identity)
-                self._choose_claim_skip_or_postpone(identity)
+            case None if isinstance(found, Observation) and found.row_batches_max:
+                self._prepare_batched_claim(found)
+            case None if isinstance(found, Observation) and _is_valid_identity(found.identity):
+                self._is_cached = found.is_cached
+                self._is_fenced = found.is_fenced
+                if found.size_bytes is not None and ledger.features().sizes:
+                    self._size_bytes = valid_size_or_none(found.size_bytes)
+                self._choose_claim_skip_or_postpone(found.identity)
             case None:
                 self._choose_claim_skip_or_postpone(
                     CleanupResult.failed(
@@ -296,7 +297,7 @@ class Attempt:
                 self._choose_claim_skip_or_postpone(CleanupResult.failed(f"not observed: {error!r}"))
         return True
 
-    def _prepare_batched_claim(self, identity: BatchedIdentity) -> None:
+    def _prepare_batched_claim(self, found: Observation) -> None:
         """Prepare the claim for a cleanup that deletes database rows in batches, with the number of batches it may run.
 
         Postpone the cleanup instead if the cluster's version does not support such batches yet.
@@ -307,10 +308,10 @@ class Attempt:
             return
         has_rate = self._registered.settings.rate is not None
         reserved = count_batches_to_reserve(
-            identity.batches_max, ledger.batch_progress(self._resource), has_rate=has_rate
+            found.row_batches_max, ledger.batch_progress(self._resource), has_rate=has_rate
         )
         self._tally = Tally(reserved, self._must_stop_batches)
-        self._choose_claim_skip_or_postpone(str(identity))
+        self._choose_claim_skip_or_postpone(found.identity)
 
     def _choose_claim_skip_or_postpone(self, found: str | CleanupResult) -> None:
         """Decide whether to claim, skip or postpone the cleanup, and store the operation for that in `self.operation`.
@@ -400,7 +401,9 @@ class Attempt:
         duration_ms = self.timeout_ms + MARGIN_MS
         if not isinstance(found, str):
             return ClaimCleanup(*common, duration_ms, ABSENT)  # `clean` is not called, so no embargo is needed
-        embargo_ms = self._registered.embargo_ms(self.observe_parameters, found)
+        embargo_ms = self._registered.embargo_ms(self.parameters, found)
+        if self._is_fenced and self._registered.settings.embargo_ms is None:
+            embargo_ms = 0
         if self._is_cached and self._registered.settings.embargo_ms is None:
             embargo_ms = max(embargo_ms, CACHED_MS_MAX)
         is_embargoed = embargo_ms and self._context.ledger.readable_features().embargoes

@@ -102,7 +102,7 @@ class Pipeline:
             else:
                 self._enqueue_for_step(attempt, self._claim)
         call_handler = partial(
-            observe_all, [each.handler for each in to_call], [each.observe_parameters for each in to_call]
+            observe_all, [each.handler for each in to_call], [each.build_observe_call() for each in to_call]
         )
         await self._call_handler(to_call, call_handler, self._context.settings.observe_timeout_ms / 1_000, on_observed)
 

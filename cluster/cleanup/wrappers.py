@@ -30,6 +30,7 @@ from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.handlers.erasing import TraceFinder
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Space, Store
+from garbagetruck.cluster.handlers.observations import ObserveCall
 
 CALLS_LEFT_MAX = 16
 START_S_MAX = 30.0
@@ -166,7 +167,7 @@ class OnOwnLoop(_Wrapper):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        plain = dict(parameters)  # a plug-in may serialize the parameters, which fails for a dict subclass
+        plain = dict(parameters)  # the plug-in may change its copy, or serialize it
         return await self._call_on_plug_in_loop(lambda: self._inner.observe(plain))
 
     @override
@@ -329,9 +330,9 @@ class Retirable(_Wrapper, BatchHandler):
             return await handler.clean(call)
 
     @override
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
+    async def observe_all(self, calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
         with self._use_current_handler() as handler:
-            await observe_all([handler] * len(parameters), parameters, answer)
+            await observe_all([handler] * len(calls), calls, answer)
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:

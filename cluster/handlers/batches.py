@@ -8,12 +8,13 @@ This module does not deal with what happens to a result after the callback has r
 
 import asyncio
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
+from garbagetruck.cluster.handlers.observations import ObserveCall, observe_one
 
 NOT_USED = "the claim could not be used: it was committed too late, or this node could not confirm its leadership"
 OnAnswer = Callable[[int, object, BaseException | None], None]
@@ -33,10 +34,10 @@ class BatchHandler(Handler):
     """
 
     @abstractmethod
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
+    async def observe_all(self, calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
         """Inspect the target of each cleanup, as `Handler.observe` does.
 
-        Each target's identity, or the exception, is passed to the callback `answer`.
+        Each target's `Observation`, or the exception, is passed to the callback `answer`.
         """
 
     @abstractmethod
@@ -44,18 +45,17 @@ class BatchHandler(Handler):
         """Run each cleanup, as `Handler.clean` does, and pass its result or exception to the callback `answer`."""
 
 
-async def observe_all(handlers: Sequence[Handler], parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-    """Inspect the targets of a batch of cleanups, and pass each result or exception to the callback `answer`.
+async def observe_all(handlers: Sequence[Handler], calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
+    """Inspect the targets of a batch of cleanups, and pass each `Observation` or exception to the callback `answer`.
 
-    A result is the target's identity: a value that changes when the target is replaced. `handlers` has one entry per
-    cleanup. The entries are all the same handler, unless workers run the cleanups.
+    `handlers` has one entry per call. The entries are all the same handler, unless workers run the cleanups.
     """
     if isinstance(handlers[0], BatchHandler):
-        await handlers[0].observe_all(parameters, answer)
+        await handlers[0].observe_all(calls, answer)
         return
     async with open_call_task_group(answer) as start:
-        for position, (handler, each) in enumerate(zip(handlers, parameters, strict=True)):
-            start(position, partial(handler.observe, each))
+        for position, (handler, call) in enumerate(zip(handlers, calls, strict=True)):
+            start(position, partial(observe_one, handler, call))
 
 
 async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], answer: OnAnswer) -> None:

@@ -1,7 +1,6 @@
 """What the built-in handlers tell the API about a thing that somebody wants erased (I20).
 
-An erasure itself is an ordinary cleanup, whose calls are marked: `Doubted.is_erasure` for `observe`, and
-`CleanupCall.is_final` for `clean`.
+An erasure itself is an ordinary cleanup, whose `ObserveCall` and `CleanupCall` are marked with `is_final`.
 """
 
 from collections.abc import Mapping

@@ -1,30 +1,14 @@
 """The types that the cleanup executor exchanges with a built-in handler that deletes rows in several transactions.
 
-Each transaction is a *batch*. The handler's `observe` returns a `BatchedIdentity`. The executor then records in the
+Each transaction is a *batch*. The handler's `Observation` says how many there may be. The executor then records in the
 claim how many batches may be committed, and calls the handler's `clean` with a `BatchedCall`. The handler counts its
 commits in that call's `Tally`, so the executor knows the count even if the call times out.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Self
 
 from garbagetruck.cluster.handlers.interface import CleanupCall
-
-
-class BatchedIdentity(str):  # noqa: SLOT000 - a subclass of `str` cannot have slots
-    """The result of a handler's `observe` for database rows that are deleted in several transactions (batches).
-
-    Like any such result, it identifies the target, so that a replaced target can be detected.
-    """
-
-    batches_max: tuple[int, ...]
-    """The maximum number of batches for each batched step, in step order."""
-
-    def __new__(cls, identity: str, batches_max: tuple[int, ...]) -> Self:
-        instance = super().__new__(cls, identity)
-        instance.batches_max = batches_max
-        return instance
 
 
 @dataclass(frozen=True, slots=True)

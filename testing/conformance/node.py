@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 from garbagetruck.cluster.cleanup.attempt import IDENTITY_CHARACTERS_MAX
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import is_valid_result
-from garbagetruck.cluster.handlers.batches import BatchHandler, NotStarted, OnAnswer, observe_all, open_call_task_group
+from garbagetruck.cluster.handlers.batches import BatchHandler, NotStarted, OnAnswer, open_call_task_group
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,
@@ -26,6 +26,7 @@ from garbagetruck.cluster.handlers.interface import (
     ObservationError,
     WrongStore,
 )
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.testing.conformance.loops import BackgroundLoop
 from garbagetruck.testing.conformance.rules import Rule, fail_handler, fail_rig
@@ -89,7 +90,12 @@ class Node:
 
     def observe(self, parameters: Sequence[Mapping[str, str]]) -> list[str | CleanupResult]:
         """Return the identity of each target, or the result with which its attempt ends instead."""
-        work = partial(observe_all, [self._handler] * len(parameters), parameters)
+        handler = self._handler
+        # A plug-in's own `observe` is always called, also if the plug-in inherits from a built-in handler.
+        if isinstance(handler, BatchHandler) and type(handler).observe is InspectingHandler.observe:
+            work = partial(handler.observe_all, [ObserveCall(parameters=each, witness=None) for each in parameters])
+        else:
+            work = partial(_call_each, [partial(handler.observe, each) for each in parameters])
         return self._start("observe", work, len(parameters), self._patience_s, _interpret_observation).finish()
 
     def start_cleaning(self, calls: Sequence[CleanupCall], timeout_s: float) -> Running[CleanupResult]:
@@ -145,8 +151,9 @@ async def _collect_answers(work: Callable[[OnAnswer], Awaitable[None]], count: i
     return answers
 
 
-def _interpret_observation(identity: object, error: BaseException | None) -> str | CleanupResult:
+def _interpret_observation(found: object, error: BaseException | None) -> str | CleanupResult:
     if error is None:
+        identity = found.identity if isinstance(found, Observation) else found
         if not (isinstance(identity, str) and identity.isprintable() and len(identity) <= IDENTITY_CHARACTERS_MAX):
             fail_handler(Rule.ANSWERS, f"`observe` returned {identity!r}")
         return str(identity)

@@ -45,7 +45,8 @@ from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import ClusterSection, NodeSection, NodeSettings
 from garbagetruck.cluster.handlers.batches import BatchHandler
-from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, SizedIdentity
+from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.settings import HandlerSettings
 from garbagetruck.cluster.machine.records import Bounds
 from garbagetruck.cluster.node.compose import Tuning
@@ -130,7 +131,7 @@ class Work:
         return count
 
 
-class Bucket(BatchHandler):
+class Bucket(BatchHandler, InspectingHandler):
     """Finds every object, and deletes it at once."""
 
     scheme = SCHEME
@@ -142,16 +143,16 @@ class Bucket(BatchHandler):
     def list_temporary_roots(self):
         return ROOTS
 
-    async def observe(self, parameters):
-        return SizedIdentity("an-etag", 1_000)
+    async def inspect_target(self, call):
+        return Observation("an-etag", 1_000)
 
     async def clean(self, call):
         Bucket.deleted += 1
         return CleanupResult.done(removed_bytes=1_000)
 
-    async def observe_all(self, parameters, answer):
-        for position, each in enumerate(parameters):
-            answer(position, await self.observe(each), None)
+    async def observe_all(self, calls, answer):
+        for position, call in enumerate(calls):
+            answer(position, await self.inspect_target(call), None)
 
     async def clean_all(self, calls, answer):
         for position, call in enumerate(calls):
@@ -337,8 +338,9 @@ async def count_removals(home, files):
         each = [{"path": str(number)} for number in range(files)]
         for parameters in each:
             (root / parameters["path"]).touch()
+        asked = [ObserveCall(parameters=parameters, witness=None) for parameters in each]
         with work.of("handler"):
-            await handler.observe_all(each, lambda position, identity, _: found.update({position: identity}))
+            await handler.observe_all(asked, lambda position, observation, _: found.update({position: observation}))
         calls = [
             CleanupCall(
                 cluster_id=CLUSTER_ID,
@@ -349,7 +351,7 @@ async def count_removals(home, files):
                 target=handler.canonical_target(parameters),
                 fencing_token=2,
                 idempotency_key=f"{position:032}",
-                identity=found[position],
+                identity=found[position].identity,
                 attempt=1,
                 remaining_s=lambda: 30.0,
                 still_leading=lambda: True,

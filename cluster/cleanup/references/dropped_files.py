@@ -18,6 +18,7 @@ from garbagetruck.cluster.cleanup.registry import HandlerDisabledError, HandlerF
 from garbagetruck.cluster.handlers.batches import observe_all
 from garbagetruck.cluster.handlers.file.walk import ForbiddenFolderError, is_folder_identity
 from garbagetruck.cluster.handlers.interface import ABSENT, InvalidParametersError, NotYet, ObservationError
+from garbagetruck.cluster.handlers.observations import Observation, ObserveCall
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.sql.references.spellings import list_spellings
 from garbagetruck.cluster.machine.records import CleanupSpec
@@ -84,14 +85,17 @@ class DroppedFiles:
         if registered is None or self._site.handler in self._registry.disabled:
             return found
 
-        def note(start: int, position: int, identity: object, error: BaseException | None) -> None:
-            found[start + position] = _read_answer(identity, error)
+        def note(start: int, position: int, observation: object, error: BaseException | None) -> None:
+            found[start + position] = _read_answer(observation, error)
 
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(within_s):
                 for start in range(0, len(cleanups), AT_ONCE_MAX):
-                    parameters = [dict(each.parameters) for each in cleanups[start : start + AT_ONCE_MAX]]
-                    await observe_all([registered.handler] * len(parameters), parameters, partial(note, start))
+                    calls = [
+                        ObserveCall(parameters=dict(each.parameters), witness=None)
+                        for each in cleanups[start : start + AT_ONCE_MAX]
+                    ]
+                    await observe_all([registered.handler] * len(calls), calls, partial(note, start))
         return found
 
 
@@ -100,15 +104,15 @@ def has_other_spellings(value: str) -> bool:
     return len(list_spellings(value)) > 1
 
 
-def _read_answer(identity: object, error: BaseException | None) -> Found:
+def _read_answer(observation: object, error: BaseException | None) -> Found:
     if isinstance(error, ForbiddenFolderError):
         return Found.FOLDER
     if isinstance(error, ObservationError) and error.of_target:
         return Found.FILE
     if isinstance(error, NotYet):
         return Found.NOT_YET
-    if not isinstance(identity, str):
+    if not isinstance(observation, Observation):
         return Found.UNKNOWN
-    if identity == ABSENT:
+    if observation.identity == ABSENT:
         return Found.NOTHING
-    return Found.FOLDER if is_folder_identity(identity) else Found.FILE
+    return Found.FOLDER if is_folder_identity(observation.identity) else Found.FILE

@@ -33,10 +33,10 @@ from garbagetruck.cluster.handlers.interface import (
     Keep,
     NotYet,
     ObservationError,
-    SizedIdentity,
     Verdict,
 )
-from garbagetruck.cluster.handlers.witnesses import CachedIdentity, Doubted, Locked
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
+from garbagetruck.cluster.handlers.witnesses import Locked
 from garbagetruck.cluster.machine.records import WORKER_SCHEME, Resource
 from garbagetruck.v1 import worker_pb2
 
@@ -99,11 +99,11 @@ class NoWorker(StandIn):
         raise AssertionError("nothing was observed")
 
 
-class Assignment(StandIn):
+class Assignment(StandIn, InspectingHandler):
     """A handler that runs one attempt by sending tasks to one worker.
 
-    `observe` and `clean` raise `NotStarted` if the worker did not start the task. `clean` raises `Unanswered` if the
-    worker began but returned no result in time.
+    `inspect_target` and `clean` raise `NotStarted` if the worker did not start the task. `clean` raises `Unanswered` if
+    the worker began but returned no result in time.
     """
 
     def __init__(
@@ -121,17 +121,17 @@ class Assignment(StandIn):
         return self._worker.offer.fences
 
     @override
-    async def observe(self, parameters: Mapping[str, str]) -> str:
+    async def inspect_target(self, call: ObserveCall) -> Observation:
         worker = self._worker
         if self._resource.erasure_id and _may_leave_copies(worker.offer):
             raise NotYet(self._format_reason(worker_pb2.TaskAnswer(reason=TOO_OLD_TO_ERASE)))
         if worker.offer.observes_nothing and worker.free_capacity < 0 and worker.queue_limit:
-            return NOT_OBSERVED
-        task = self._build_task(worker_pb2.TASK_KIND_OBSERVE, parameters)
+            return Observation(NOT_OBSERVED)
+        task = self._build_task(worker_pb2.TASK_KIND_OBSERVE, call.parameters)
         task.message.timeout_ms = int(self._observe_timeout_s * WORKER_SHARE * 1_000)
-        if isinstance(parameters, Doubted):
-            task.message.quiet_ms = parameters.quiet_ms
-            task.message.orphaned_for_ms = parameters.orphaned_for_ms
+        if call.witness is not None:
+            task.message.quiet_ms = call.witness.quiet_ms
+            task.message.orphaned_for_ms = call.witness.orphaned_for_ms
         time_s = self._observe_timeout_s * LEADER_SHARE
         answer = await self._send_task(task, time_s, time_s)
         assert answer is not None, "a task that only observes must end with an answer or an error"
@@ -139,11 +139,7 @@ class Assignment(StandIn):
             case worker_pb2.TASK_OUTCOME_OBSERVED:
                 is_sized = answer.HasField("size_bytes") and 0 <= answer.size_bytes <= BYTES_MAX
                 size_bytes = answer.size_bytes if is_sized else None
-                if answer.is_cached:
-                    return CachedIdentity(answer.identity, size_bytes)
-                if size_bytes is not None:
-                    return SizedIdentity(answer.identity, size_bytes)
-                return answer.identity
+                return Observation(answer.identity, size_bytes, answer.is_cached)
             case worker_pb2.TASK_OUTCOME_NOT_YET if answer.is_locked:
                 raise Locked
             case worker_pb2.TASK_OUTCOME_NOT_YET:

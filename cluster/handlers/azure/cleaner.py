@@ -26,6 +26,7 @@ from garbagetruck.cluster.handlers.azure.looks import BLOBS, ENTRIES_MAX, EVERYT
 from garbagetruck.cluster.handlers.azure.removal import RESERVE_SHARE, Removal
 from garbagetruck.cluster.handlers.buckets import OBJECTS_ARE_BELOW, OBJECTS_REMAIN, Location
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, ObservationError, Verdict
+from garbagetruck.cluster.handlers.observations import Observation
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.azure.connection import Connection
@@ -46,12 +47,12 @@ class Cleaner:
         self._looks = Looks(connection)
         self._deletions = Deletions(connection)
 
-    async def observe(self, location: Location) -> str:
-        """Return the identity of a target's blobs. Raise `NotYet` while they must stay, and `AzureError`."""
-        return (await self._looks.find_blobs(location)).identify()
+    async def observe(self, location: Location) -> Observation:
+        """Observe a target's blobs. Raise `NotYet` while they must stay, and `AzureError`."""
+        return (await self._looks.find_blobs(location)).observe()
 
-    async def observe_erasure(self, location: Location, has_existed: Callable[[], Awaitable[bool]]) -> str:
-        """Return the identity of what an erasure deletes next. Refuse a key that was only ever used as a prefix."""
+    async def observe_erasure(self, location: Location, has_existed: Callable[[], Awaitable[bool]]) -> Observation:
+        """Observe what an erasure deletes next. Refuse a key that was only ever used as a prefix."""
         await self._looks.require_flat_namespace(location.bucket)
         contents = await self._looks.find_copies(location)
         if contents.is_empty and not location.is_prefix:
@@ -59,7 +60,7 @@ class Cleaner:
             if not (await self._looks.list(below, EVERYTHING, FEW_ENTRIES)).is_empty and not await has_existed():
                 url = f"{AZURE.url_start}{below.bucket}/{below.key}"
                 raise ObservationError(f"{OBJECTS_ARE_BELOW} {url}", retryable=False, of_target=True)
-        return contents.identify()
+        return contents.observe()
 
     async def find_traces(self, location: Location) -> Traces:
         """Return what Azure has of a target. Blobs below a key are no trace of that key."""

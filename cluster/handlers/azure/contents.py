@@ -15,7 +15,8 @@ from typing import Self
 from garbagetruck.base.printing import format_moment
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cluster.handlers.buckets import Location
-from garbagetruck.cluster.handlers.interface import ABSENT, NotYet, SizedIdentity
+from garbagetruck.cluster.handlers.interface import ABSENT, NotYet
+from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.cluster.handlers.settings import UNFENCED
 from garbagetruck.cluster.handlers.witnesses import Retained, RetainedUntilDate
 
@@ -131,14 +132,16 @@ class Contents:
 
     @property
     def identity(self) -> str:
-        """The text that the claim commits, with the size if deleting frees it. It changes whenever an entry does."""
-        if not self.entries:
-            return ABSENT
+        """The text that the claim commits. It changes whenever an entry does."""
+        return self._summarize() if self.entries else ABSENT
+
+    @property
+    def size_bytes(self) -> int | None:
+        """The size of all entries, or None unless deleting them is known to free it."""
         is_size_known = self.is_complete and not any(
             each.is_versioned or each.wait or each.kind is not Kind.BLOB for each in self.entries
         )
-        text = self._summarize()
-        return SizedIdentity(text, sum(each.size for each in self.entries)) if is_size_known else text
+        return sum(each.size for each in self.entries) if self.entries and is_size_known else None
 
     def _summarize(self) -> str:
         first = self.entries[0]
@@ -150,11 +153,11 @@ class Contents:
         unfenced = UNFENCED if any(each.kind is Kind.BLOCKS for each in self.entries) else ""
         return f"{unfenced}{len(self.entries)} entries {digest}"
 
-    def identify(self) -> str:
-        """Return the identity for a claim. Raise `NotYet` if nothing may be deleted now."""
+    def observe(self) -> Observation:
+        """Return the observation for a claim. Raise `NotYet` if nothing may be deleted now."""
         if (not_yet := self.find_reason_to_wait()) is not None:
             raise not_yet
-        return self.identity
+        return Observation(self.identity, self.size_bytes)
 
     def find_reason_to_wait(self) -> NotYet | None:
         """Return why nothing may be deleted now, or None.

@@ -41,7 +41,7 @@ from garbagetruck.cluster.handlers.interface import (
     ObservationError,
     Store,
 )
-from garbagetruck.cluster.handlers.witnesses import Doubted
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 
 if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.azure.connection import Connection
@@ -56,7 +56,7 @@ CLEANED_TOGETHER_S = 0.1
 ResultT = TypeVar("ResultT")
 
 
-class AzureHandler(BatchHandler, ExaminingHandler):
+class AzureHandler(BatchHandler, InspectingHandler, ExaminingHandler):
     """A cleanup handler that deletes blobs from the configured containers of one storage account."""
 
     scheme: ClassVar[str] = AZURE.scheme
@@ -135,11 +135,11 @@ class AzureHandler(BatchHandler, ExaminingHandler):
                 await thread.stop()
 
     @override
-    async def observe(self, parameters: Mapping[str, str]) -> str:
-        location = parse_location(parameters, self._containers)
+    async def inspect_target(self, call: ObserveCall) -> Observation:
+        location = parse_location(call.parameters, self._containers)
         try:
-            if isinstance(parameters, Doubted) and parameters.is_erasure:
-                has_existed = partial(_ask_on_loop, asyncio.get_running_loop(), parameters.has_existed)
+            if call.is_final:
+                has_existed = partial(_ask_on_loop, asyncio.get_running_loop(), call.has_existed)
                 return await self._run(partial(self._cleaner.observe_erasure, location, has_existed))
             return await self._run(partial(self._cleaner.observe, location))
         except AzureError as error:
@@ -150,16 +150,16 @@ class AzureHandler(BatchHandler, ExaminingHandler):
         return await self._run(partial(self._cleaner.clean, parse_location(call.parameters, self._containers), call))
 
     @override
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-        locations = [self._locate_if_ordinary(each) for each in parameters]
+    async def observe_all(self, calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
+        locations = [self._locate_if_ordinary(call) for call in calls]
         found = await self._run(partial(self._neighbours.find, filter(None, locations)))
 
-        async def identify(each: Mapping[str, str], location: Location | None) -> str:
+        async def observe(call: ObserveCall, location: Location | None) -> Observation:
             if location is not None and location in found:
-                return Contents(location, (found[location],)).identify()
-            return await self.observe(each)
+                return Contents(location, (found[location],)).observe()
+            return await self.inspect_target(call)
 
-        await _answer_together(map(identify, parameters, locations), OBSERVED_TOGETHER_S, answer)
+        await _answer_together(map(observe, calls, locations), OBSERVED_TOGETHER_S, answer)
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
@@ -176,12 +176,12 @@ class AzureHandler(BatchHandler, ExaminingHandler):
         except AzureError as error:
             raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
 
-    def _locate_if_ordinary(self, parameters: Mapping[str, str]) -> Location | None:
+    def _locate_if_ordinary(self, call: ObserveCall) -> Location | None:
         """Return a cleanup's location, or None if it is an erasure or is invalid. Then it is observed alone."""
-        if isinstance(parameters, Doubted) and parameters.is_erasure:
+        if call.is_final:
             return None
         try:
-            return parse_location(parameters, self._containers)
+            return parse_location(call.parameters, self._containers)
         except InvalidParametersError:
             return None
 

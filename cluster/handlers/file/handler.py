@@ -69,14 +69,14 @@ from garbagetruck.cluster.handlers.interface import (
     InvalidParametersError,
     NotYet,
     ObservationError,
-    SizedIdentity,
     Space,
     Store,
     Verdict,
     WrongStore,
 )
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_duration_ms, read_options
-from garbagetruck.cluster.handlers.witnesses import CachedIdentity, Doubted
+from garbagetruck.cluster.handlers.witnesses import Witness
 
 ROOTS_MAX = 64
 TRASH_MS_MIN = 1_000
@@ -179,7 +179,7 @@ class RootTable:
         self._identities = entered
 
 
-class FileHandler(BatchHandler):
+class FileHandler(BatchHandler, InspectingHandler):
     """A handler that deletes files, and directories if allowed, below the configured roots."""
 
     scheme: ClassVar[str] = SCHEME
@@ -307,8 +307,8 @@ class FileHandler(BatchHandler):
         await self._close_fences([*self._fences.values()])
 
     @override
-    async def observe(self, parameters: Mapping[str, str]) -> str:
-        return await self._run_with_root_refresh(parameters, partial(self._observe, parameters))
+    async def inspect_target(self, call: ObserveCall) -> Observation:
+        return await self._run_with_root_refresh(call.parameters, partial(self._observe, call))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
@@ -335,27 +335,27 @@ class FileHandler(BatchHandler):
             raise ObservationError(str(error)) from error
 
     @override
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
+    async def observe_all(self, calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
         """Inspect a batch of targets before their claims, with several targets sharing each thread.
 
-        A target that needs more than a quick check is passed to the method `observe` instead.
+        A target that needs more than a quick check is passed to the method `inspect_target` instead.
         """
         async with open_call_task_group(answer) as start:
             with Inbox() as inbox:
-                for position, each in enumerate(parameters):
+                for position, call in enumerate(calls):
                     try:
-                        place = locate(each, self._roots)
-                        self._choose_observation_queue(place.root, each).add(
-                            self._make_observation_call(each, place), inbox, position
+                        place = locate(call.parameters, self._roots)
+                        self._choose_observation_queue(place.root, call.witness).add(
+                            self._make_observation_call(call.witness, place), inbox, position
                         )
                     except (InvalidParametersError, RootChangedError):
-                        start(position, partial(self.observe, each))
+                        start(position, partial(self.inspect_target, call))
                 while inbox.expected:
-                    for position, identity, error in await inbox.take():
+                    for position, observation, error in await inbox.take():
                         if isinstance(error, (RootChangedError, LongWalkError)):
-                            start(position, partial(self.observe, parameters[position]))
+                            start(position, partial(self.inspect_target, calls[position]))
                         else:
-                            answer(position, identity, error)
+                            answer(position, observation, error)
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
@@ -424,18 +424,18 @@ class FileHandler(BatchHandler):
                 raise
             raise WrongStore(str(error)) from error
 
-    async def _observe(self, parameters: Mapping[str, str], place: Place) -> str:
+    async def _observe(self, call: ObserveCall, place: Place) -> Observation:
         try:
-            queue = self._choose_observation_queue(place.root, parameters)
-            return await queue(self._make_observation_call(parameters, place))
+            queue = self._choose_observation_queue(place.root, call.witness)
+            return await queue(self._make_observation_call(call.witness, place))
         except LongWalkError:
             slow_queue = self._get_or_create_queue(self._walks, place.root, 1)
-            return await slow_queue(self._make_observation_call(parameters, place, is_brief=False))
+            return await slow_queue(self._make_observation_call(call.witness, place, is_brief=False))
 
     def _make_observation_call(
-        self, parameters: Mapping[str, str], place: Place, *, is_brief: bool = True
-    ) -> Callable[[Batch], str]:
-        """Return a blocking function that inspects the target and returns its identity.
+        self, witness: Witness | None, place: Place, *, is_brief: bool = True
+    ) -> Callable[[Batch], Observation]:
+        """Return a blocking function that inspects the target.
 
         The inspection may have to check whether a folder was written to after its last lease ended. If `is_brief` is
         set and the folder is large or remote, the function raises `LongWalkError` instead of scanning the folder.
@@ -443,28 +443,27 @@ class FileHandler(BatchHandler):
         device, _ = self._get_root_identity(place.root.name)
         queued_s = 0.0 if is_brief else time.monotonic()
 
-        def observe_in_thread(batch: Batch) -> str:
+        def observe_in_thread(batch: Batch) -> Observation:
             waited_s = 0.0 if is_brief else time.monotonic() - queued_s
             if waited_s > WALK_WAIT_S_MAX:
                 raise NotYet(WALKS_BUSY, again_in_s=WALK_WAIT_S_MAX)
             try:
                 found = observe(place, batch.folders, device, directories=self._options.directories)
-                if isinstance(parameters, Doubted):
-                    require_unused(batch, place, device, self._markers.ID_NAME, parameters.quiet_ms)
-                    if parameters.orphaned_for_ms and found != ABSENT and not is_file_identity(found):
-                        orphaned_for_s = parameters.orphaned_for_ms / 1_000 + waited_s
+                if witness is not None:
+                    require_unused(batch, place, device, self._markers.ID_NAME, witness.quiet_ms)
+                    if witness.orphaned_for_ms and found.identity != ABSENT and not is_file_identity(found.identity):
+                        orphaned_for_s = witness.orphaned_for_ms / 1_000 + waited_s
                         require_no_write_after_release(batch, place, device, orphaned_for_s, is_brief=is_brief)
             except OSError as error:
                 problem = f"{place.target}: {error}"
                 if isinstance(error, PermissionError):
                     problem = add_permission_advice(problem, place.root.real, place.path)
                 raise ObservationError(problem, of_target=is_target_specific(error, place)) from error
-            size_bytes = found.size_bytes if type(found) is SizedIdentity else None
             # A file's size is reported only if the file has no other hard links.
-            has_other_links = size_bytes is None and is_file_identity(found)
-            inode_survives = found != ABSENT and (self._trash_ms > 0 or has_other_links)
+            has_other_links = found.size_bytes is None and is_file_identity(found.identity)
+            inode_survives = found.identity != ABSENT and (self._trash_ms > 0 or has_other_links)
             if inode_survives and may_be_reused_from_nfs_cache(batch, place, device):
-                return CachedIdentity(found, size_bytes)
+                return Observation(found.identity, found.size_bytes, is_cached=True)
             return found
 
         return observe_in_thread
@@ -535,8 +534,8 @@ class FileHandler(BatchHandler):
         if self._states[state.root.name] is not state:
             raise RootChangedError(f"the root {state.root.configured} changed during the attempt")
 
-    def _choose_observation_queue(self, root: Root, parameters: Mapping[str, str]) -> GatheredCalls[Batch]:
-        if isinstance(parameters, Doubted) and parameters.quiet_ms:  # This may scan a large folder, which is slow.
+    def _choose_observation_queue(self, root: Root, witness: Witness | None) -> GatheredCalls[Batch]:
+        if witness is not None and witness.quiet_ms:  # This may scan a large folder, which is slow.
             return self._get_or_create_queue(self._walks, root, 1)
         return self._get_or_create_queue(self._observations, root, CALLS_PER_HOP_MAX)
 

@@ -103,7 +103,8 @@ from garbagetruck.cluster.handlers.file.walk import (
     read_descriptor_path,
     rename_no_replace,
 )
-from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep, SizedIdentity
+from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult, Keep
+from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.cluster.handlers.sparing import SparingCall
 
 STAMP = "user.garbagetruck.fencing_token"
@@ -156,21 +157,21 @@ The higher bits count the cluster's restores (I5).
 """
 
 
-def observe(place: Place, folders: Folders, device: int, *, directories: bool) -> str:
-    """Return the identity of the file or directory at `place`, or `ABSENT` if there is none.
+def observe(place: Place, folders: Folders, device: int, *, directories: bool) -> Observation:
+    """Observe the file or directory at `place`. Its identity is `ABSENT` if there is none.
 
     `device` is the root's device number. Raises `ForbiddenError`, `RootChangedError` or `OSError`.
     """
     parent = folders.open_folder(place.parents)
     if parent is None or (status := lstat_at(parent, place.name)) is None:
         if folders.fresh:
-            return ABSENT
+            return Observation(ABSENT)
         folders.clear_cache()
         return observe(place, folders, device, directories=directories)
     check_removable(status, parent, place.name, device, directories=directories)
     if stat.S_ISREG(status.st_mode) and status.st_nlink == 1:  # Only removing the last hard link frees the space.
-        return SizedIdentity(identity(status), status.st_size)
-    return identity(status)
+        return Observation(identity(status), status.st_size)
+    return Observation(identity(status))
 
 
 def is_target_specific(error: OSError, place: Place) -> bool:

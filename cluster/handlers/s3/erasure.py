@@ -28,9 +28,9 @@ from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,
     ObservationError,
-    SizedIdentity,
     Verdict,
 )
+from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.cluster.handlers.s3.batches import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
@@ -93,8 +93,8 @@ class Eraser:
         self._by_generation = Deleter.build(connection, GenerationStore(connection), options)
         self._find_fence_problem = find_fence_problem
 
-    async def observe(self, place: Place, has_existed: Callable[[], bool]) -> str:
-        """Return the identity of all that is left of a target. Raise `NotYet` while locks keep it.
+    async def observe(self, place: Place, has_existed: Callable[[], bool]) -> Observation:
+        """Observe all that is left of a target. Raise `NotYet` while locks keep it.
 
         Raise `ObservationError` for a key that was only ever used as a prefix.
         """
@@ -106,9 +106,10 @@ class Eraser:
         await deleter.locks.raise_if_locked(place, listing.identity)
         identity = _identify(listing)
         is_size_known = listing.found and listing.is_complete and not listing.uploads
+        size_bytes = None
         if is_size_known and deleter.store.deletion_frees_space(place.bucket):
-            return SizedIdentity(identity, sum(each.size for each in listing.found))
-        return identity
+            size_bytes = sum(each.size for each in listing.found)
+        return Observation(identity, size_bytes, is_fenced=not identity.startswith(UNFENCED))
 
     async def clean(self, place: Place, call: CleanupCall) -> CleanupResult:
         """Delete what was observed before the claim, and check that nothing is left."""

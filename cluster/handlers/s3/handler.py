@@ -47,6 +47,7 @@ from garbagetruck.cluster.handlers.buckets import list_roots, to_key_prefix
 from garbagetruck.cluster.handlers.erasing import Traces
 from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, NotYet, ObservationError, Verdict
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.environment import Bundle, find_ignored_variables
 from garbagetruck.cluster.handlers.s3.erasure import Deleter, Eraser
@@ -63,7 +64,6 @@ from garbagetruck.cluster.handlers.s3.remains import Remains
 from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE, Contents, Removal, fail_if_still_listed
 from garbagetruck.cluster.handlers.s3.rights_check import RightsCheck
 from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, ObjectVersion, Store, Upload
-from garbagetruck.cluster.handlers.witnesses import Doubted
 
 _log = structlog.get_logger(__name__)
 
@@ -87,7 +87,7 @@ _MAY_IGNORE_CONDITIONS = (
 )
 
 
-class S3Handler(BatchHandler, ExaminingHandler):
+class S3Handler(BatchHandler, InspectingHandler, ExaminingHandler):
     """A cleanup handler that deletes objects and unfinished uploads from the configured buckets of one S3 store."""
 
     scheme: ClassVar[str] = SCHEME
@@ -133,9 +133,9 @@ class S3Handler(BatchHandler, ExaminingHandler):
         """Return True if a delayed deletion cannot remove an object that was re-created in the meantime.
 
         An ETag does not guarantee this, because an object that is rewritten with the same bytes has the same ETag.
-        An erasure deletes by id, and its identity tells if that is not so.
+        An erasure may be fenced all the same, which its `Observation` tells.
         """
-        deletes_by_id = self._options.fence in ("version", "gcs") or _is_erasure(parameters)
+        deletes_by_id = self._options.fence in ("version", "gcs")
         return deletes_by_id or bool(parameters.get("upload_id"))
 
     @override
@@ -186,10 +186,10 @@ class S3Handler(BatchHandler, ExaminingHandler):
         await self._connection.close()
 
     @override
-    async def observe(self, parameters: Mapping[str, str]) -> str:
-        if _is_erasure(parameters):
-            return await self._observe_erasure(parameters)
-        return await self._observe(parameters, self._looks.list_before_claim(parameters, Prefetched()))
+    async def inspect_target(self, call: ObserveCall) -> Observation:
+        if call.is_final:
+            return await self._observe_erasure(call)
+        return await self._observe(call.parameters, self._looks.list_before_claim(call.parameters, Prefetched()))
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:
@@ -198,16 +198,16 @@ class S3Handler(BatchHandler, ExaminingHandler):
         return await self._clean(call, self._looks.list_before_deletion(call.parameters, Prefetched(), call.identity))
 
     @override
-    async def observe_all(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
+    async def observe_all(self, calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
         ordinary = []
         async with open_call_task_group(answer) as start:
-            for position, each in enumerate(parameters):
-                if _is_erasure(each):
-                    start(position, partial(self._observe_erasure, each))
+            for position, call in enumerate(calls):
+                if call.is_final:
+                    start(position, partial(self._observe_erasure, call))
                 else:
                     ordinary.append(position)
             if ordinary:
-                await self._observe_together([parameters[at] for at in ordinary], _renumber(answer, ordinary))
+                await self._observe_together([calls[at].parameters for at in ordinary], _renumber(answer, ordinary))
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
@@ -229,12 +229,11 @@ class S3Handler(BatchHandler, ExaminingHandler):
         except StoreError as error:
             raise ObservationError(str(error), retryable=error.retryable, of_target=error.of_target) from error
 
-    async def _observe_erasure(self, parameters: Mapping[str, str]) -> str:
-        assert isinstance(parameters, Doubted), "only such parameters can belong to an erasure"
+    async def _observe_erasure(self, call: ObserveCall) -> Observation:
         try:
-            return await self._eraser.observe(parse_location(parameters, self._options.buckets), parameters.has_existed)
+            return await self._eraser.observe(parse_location(call.parameters, self._options.buckets), call.has_existed)
         except StoreError as error:
-            raise await self._explain_failed_observation(parameters, error) from error
+            raise await self._explain_failed_observation(call.parameters, error) from error
 
     async def _erase_if_permitted(self, call: CleanupCall) -> CleanupResult:
         if not call.may_proceed():
@@ -273,7 +272,7 @@ class S3Handler(BatchHandler, ExaminingHandler):
             map(list_before_deleting, calls), lambda at, seen: self._clean(calls[at], seen), DELETION_WAIT_S, answer
         )
 
-    async def _observe(self, parameters: Mapping[str, str], pending_listing: Awaitable[Contents]) -> str:
+    async def _observe(self, parameters: Mapping[str, str], pending_listing: Awaitable[Contents]) -> Observation:
         """Wait for the listing of a target, and return the target's identity, with its size if that is known.
 
         Raise `NotYet` if the store is throttling or the objects are locked, and `ObservationError` if the listing
@@ -286,8 +285,8 @@ class S3Handler(BatchHandler, ExaminingHandler):
         await self._locks.raise_if_locked(listing.place, listing.identity)
         is_size_known = listing.found and listing.is_complete and not listing.uploads
         if is_size_known and self._store.deletion_frees_space(listing.place.bucket):
-            return interface.SizedIdentity(listing.identity, sum(each.size for each in listing.found))
-        return listing.identity
+            return Observation(listing.identity, sum(each.size for each in listing.found))
+        return Observation(listing.identity)
 
     async def _explain_failed_observation(
         self, parameters: Mapping[str, str], error: StoreError
@@ -439,10 +438,6 @@ class S3Handler(BatchHandler, ExaminingHandler):
         except StoreError as error:
             return error
         return None if unfenced is None else UnfencedError(unfenced)
-
-
-def _is_erasure(parameters: Mapping[str, str]) -> bool:
-    return isinstance(parameters, Doubted) and parameters.is_erasure
 
 
 def _renumber(answer: OnAnswer, positions: Sequence[int]) -> OnAnswer:

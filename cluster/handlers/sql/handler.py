@@ -41,8 +41,8 @@ from garbagetruck.cluster.handlers.interface import (
     Store,
     WrongStore,
 )
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.references import RowDatabase, RowsUnknownError
-from garbagetruck.cluster.handlers.row_batches import BatchedIdentity
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, queries
 from garbagetruck.cluster.handlers.sql.batching import BatchedAttempt
@@ -66,7 +66,7 @@ if TYPE_CHECKING:
 CHECK_TIMEOUT_S = 20.0
 
 
-class SqlHandler(ExaminingHandler):
+class SqlHandler(InspectingHandler, ExaminingHandler):
     """A cleanup handler that runs the operator's configured statements in one PostgreSQL database."""
 
     scheme: ClassVar[str] = SCHEME
@@ -157,14 +157,14 @@ class SqlHandler(ExaminingHandler):
             await connections.close()
 
     @override
-    async def observe(self, parameters: Mapping[str, str]) -> str:
-        statement = self._catalogue.find_statement(parameters)
+    async def inspect_target(self, call: ObserveCall) -> Observation:
+        statement = self._catalogue.find_statement(call.parameters)
         identity = NOT_OBSERVED
         if statement.queries:
             assert self._connections is not None, "the handler must be started first"
-            work = partial(queries.observe_target, statement, statement.normalize_values(parameters))
+            work = partial(queries.observe_target, statement, statement.normalize_values(call.parameters))
             identity = await run_transaction_with_retries(self._connections, statement, work)
-        return BatchedIdentity(identity, statement.batches_max) if statement.batches_max else identity
+        return Observation(identity, row_batches_max=statement.batches_max)
 
     @override
     async def clean(self, call: CleanupCall) -> CleanupResult:

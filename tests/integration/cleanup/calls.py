@@ -10,6 +10,7 @@ from garbagetruck.cluster.cleanup.attempt import idempotency_key
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler
+from garbagetruck.cluster.handlers.observations import ObserveCall
 
 CLUSTER_ID = "cluster-1"
 DELETED = CleanupResult.done(removed_bytes=ANY)
@@ -66,6 +67,11 @@ async def file_handler(root: Path, **options: object) -> AsyncIterator[FileHandl
         yield handler
     finally:
         await handler.stop()
+
+
+def observe_calls(parameters):
+    """What the executor asks about cleanups that an operator has ordered."""
+    return [ObserveCall(parameters=each, witness=None) for each in parameters]
 
 
 def names_in(root: Path) -> set[str]:

@@ -3,15 +3,20 @@
 from dataclasses import replace
 
 from garbagetruck.cluster.handlers.interface import Verdict
-from garbagetruck.cluster.handlers.witnesses import Doubted
+from garbagetruck.cluster.handlers.observations import ObserveCall
+from garbagetruck.cluster.handlers.witnesses import Witness
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.stores import HERE
 
 ATTEMPTS_MAX = 30
 
 
-def marked(parameters):
-    return Doubted(parameters, 0, is_erasure=True)
+def marked(parameters, **more):
+    return ObserveCall(parameters=parameters, witness=Witness(0), is_final=True, **more)
+
+
+async def identify_for_erasure(handler, parameters=HERE, **more):
+    return (await handler.inspect_target(marked(parameters, **more))).identity
 
 
 def final_call(handler, parameters, identity, **more):
@@ -19,7 +24,7 @@ def final_call(handler, parameters, identity, **more):
 
 
 async def try_erasing(handler, parameters=HERE):
-    return await handler.clean(final_call(handler, parameters, await handler.observe(marked(parameters))))
+    return await handler.clean(final_call(handler, parameters, await identify_for_erasure(handler, parameters)))
 
 
 async def erase(handler, parameters=HERE):

@@ -12,7 +12,15 @@ import pytest
 
 from garbagetruck.cluster.handlers.file import batch, removal, walk
 from garbagetruck.cluster.handlers.interface import CleanupResult, InvalidParametersError
-from tests.integration.cleanup.calls import DELETED, call_of, clean, descriptors_in, file_handler, names_in
+from tests.integration.cleanup.calls import (
+    DELETED,
+    call_of,
+    clean,
+    descriptors_in,
+    file_handler,
+    names_in,
+    observe_calls,
+)
 
 
 @pytest.fixture
@@ -151,7 +159,9 @@ async def test_i13_batch_items_get_independent_results(root):
     async with file_handler(root, directories=True) as handler:
         await calls_for(handler, root, ["first", "replaced", "last"])
         paths = ["first", "missing", "replaced", "folder", "last", "link/below", "../outside"]
-        *seen, through_link, outside = await answers_of(handler.observe_all, [{"path": each} for each in paths])
+        asked = observe_calls({"path": each} for each in paths)
+        *found, through_link, outside = await answers_of(handler.observe_all, asked)
+        seen = [each.identity for each in found]
         assert seen == [await handler.observe({"path": each}) for each in paths[:5]]
         assert isinstance(through_link, walk.ForbiddenError)
         assert isinstance(outside, InvalidParametersError)

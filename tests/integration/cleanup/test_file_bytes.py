@@ -8,7 +8,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.file import removal, sizes, walk
 from garbagetruck.cluster.handlers.interface import SizedIdentity, Verdict
-from tests.integration.cleanup.calls import call_of, clean, file_handler
+from tests.integration.cleanup.calls import call_of, clean, file_handler, observe_calls
 from tests.support.trash import write
 
 
@@ -43,10 +43,11 @@ async def test_a_file_is_observed_and_reported_with_its_size(tmp_path, handler, 
 async def test_a_batch_reports_each_size(tmp_path, handler):
     plant_tree(tmp_path)
     paths, seen, results = [write(tmp_path, str(size), "x" * size).name for size in (0, 1, 2)] + ["tree"], {}, {}
-    await handler.observe_all([{"path": each} for each in paths], lambda at, found, _: seen.update({at: found}))
+    asked = observe_calls({"path": each} for each in paths)
+    await handler.observe_all(asked, lambda at, found, _: seen.update({at: found}))
     calls = [await call_for(handler, each) for each in paths]
     await handler.clean_all(calls, lambda at, result, _: results.update({at: result.removed_bytes}))
-    assert {at: getattr(each, "size_bytes", None) for at, each in seen.items()} == {0: 0, 1: 1, 2: 2, 3: None}
+    assert {at: each.size_bytes for at, each in seen.items()} == {0: 0, 1: 1, 2: 2, 3: None}
     assert results == {0: 0, 1: 1, 2: 2, 3: 1_110}
 
 

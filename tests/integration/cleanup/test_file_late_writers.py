@@ -9,7 +9,8 @@ from garbagetruck.base import nfs
 from garbagetruck.cluster.handlers.file import handler as handler_module
 from garbagetruck.cluster.handlers.file import uses
 from garbagetruck.cluster.handlers.interface import NotYet
-from garbagetruck.cluster.handlers.witnesses import Doubted
+from garbagetruck.cluster.handlers.observations import ObserveCall
+from garbagetruck.cluster.handlers.witnesses import Witness
 from tests.integration.cleanup.calls import file_handler, wait_for_a_new_timestamp
 
 LOG = "work/deep/log"
@@ -31,7 +32,7 @@ def answer_to(root, monkeypatch):
         monkeypatch.setattr(uses, "time", SimpleNamespace(time=lambda: now_s, monotonic=lambda: 0.0))
         errors = []
         async with file_handler(root, directories=True) as handler:
-            asked = Doubted({"path": path}, 0, round(released_s * 1_000))
+            asked = ObserveCall(parameters={"path": path}, witness=Witness(0, round(released_s * 1_000)))
             await handler.observe_all([asked], lambda _position, _identity, error: errors.append(error))
         (error,) = errors
         assert isinstance(error, NotYet | None)

@@ -20,10 +20,18 @@ from garbagetruck.cluster.handlers.file import handler as handler_module
 from garbagetruck.cluster.handlers.file import removal, trash, walk
 from garbagetruck.cluster.handlers.file.fence import Fence, LockHeldError
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError, WrongStore
-from garbagetruck.cluster.handlers.witnesses import CachedIdentity, Doubted
+from garbagetruck.cluster.handlers.observations import ObserveCall
+from garbagetruck.cluster.handlers.witnesses import Witness
 from garbagetruck.cluster.node.preflight import check_configuration
 from garbagetruck.cluster.status import NodeRole, NodeStatus
-from tests.integration.cleanup.calls import CLUSTER_ID, DELETED, call_of, clean, descriptors_in, file_handler
+from tests.integration.cleanup.calls import (
+    CLUSTER_ID,
+    DELETED,
+    call_of,
+    clean,
+    descriptors_in,
+    file_handler,
+)
 from tests.support.file_roots import node, settings_of
 from tests.support.waiting import eventually
 
@@ -83,8 +91,12 @@ async def test_i18_buffered_writes_are_waited_for(root, request, monkeypatch, si
         monkeypatch.setattr(nfs, "EXPORTS", root.parent / "etab")
     async with file_handler(root) as handler:
         with pytest.raises(NotYet) as waiting:
-            await handler.observe(Doubted({"path": "staging/cover"}, quiet_ms))
+            await handler.inspect_target(ObserveCall(parameters={"path": "staging/cover"}, witness=Witness(quiet_ms)))
     assert waiting.value.again_in_s > 30
+
+
+async def inspect(handler, path):
+    return await handler.inspect_target(ObserveCall(parameters={"path": path}, witness=None))
 
 
 @pytest.mark.parametrize("side", ["client", "server", "local"])
@@ -98,8 +110,8 @@ async def test_i14_reusable_name_that_goes_to_the_trash_counts_as_cached(root, r
     (root / "gt0abcdefghijklm").mkdir()
     paths = ("staging", "staging/cover", "missing", "gt0abcdefghijklm")
     async with file_handler(root, trash=period, directories=True) as handler:
-        found = {path: await handler.observe({"path": path}) for path in paths}
-    cached = [path for path in paths if isinstance(found[path], CachedIdentity)]
+        found = {path: await inspect(handler, path) for path in paths}
+    cached = [path for path in paths if found[path].is_cached]
     assert cached == (["staging", "staging/cover"] if period and side != "local" else [])
     assert found["staging/cover"].size_bytes == len("a picture")
 
@@ -107,7 +119,7 @@ async def test_i14_reusable_name_that_goes_to_the_trash_counts_as_cached(root, r
 async def test_i14_name_of_a_file_with_another_link_counts_as_cached(root, like_nfs):
     os.link(root / "staging/cover", root / "other")
     async with file_handler(root) as handler:
-        assert isinstance(await handler.observe({"path": "staging/cover"}), CachedIdentity)
+        assert (await inspect(handler, "staging/cover")).is_cached
 
 
 def test_a_file_that_a_client_has_borrowed_is_opened_once_it_is_back(root, monkeypatch):

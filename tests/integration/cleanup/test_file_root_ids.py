@@ -16,7 +16,7 @@ from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.file.roots import ID_FILE, RootState, examine_root
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import ObservationError, Store, Verdict, WrongStore
-from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler
+from tests.integration.cleanup.calls import DELETED, call_of, clean, file_handler, observe_calls
 from tests.support.file_roots import point
 from tests.support.trash import write
 
@@ -125,7 +125,7 @@ async def test_i16_attempts_need_identified_root(tmp_path, root, fault):
                 (root / "lost+found").mkdir(parents=True)
         errors = []
         await handler.clean_all([call], lambda _, __, error: errors.append(error))
-        await handler.observe_all([HERE], lambda _, __, error: errors.append(error))
+        await handler.observe_all(observe_calls([HERE]), lambda _, __, error: errors.append(error))
         assert [type(each) for each in errors] == [WrongStore] * 2
         with pytest.raises(WrongStore):
             await handler.clean(call)

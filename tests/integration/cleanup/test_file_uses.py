@@ -12,7 +12,8 @@ from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cluster.handlers.file import uses
 from garbagetruck.cluster.handlers.file.sizes import walk_statuses
 from garbagetruck.cluster.handlers.interface import NotYet
-from garbagetruck.cluster.handlers.witnesses import Doubted, Locked
+from garbagetruck.cluster.handlers.observations import ObserveCall
+from garbagetruck.cluster.handlers.witnesses import Locked, Witness
 from tests.integration.cleanup.calls import file_handler
 from tests.support.waiting import eventually
 
@@ -32,9 +33,9 @@ async def use_of(root):
     async with file_handler(root, directories=True) as handler:
 
         async def ask(quiet_ms=0):
-            parameters = {"path": "work"}
+            witness = None if quiet_ms is None else Witness(quiet_ms)
             try:
-                await handler.observe(parameters if quiet_ms is None else Doubted(parameters, quiet_ms))
+                await handler.inspect_target(ObserveCall(parameters={"path": "work"}, witness=witness))
             except NotYet as answer:
                 return answer
             return None

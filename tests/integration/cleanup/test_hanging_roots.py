@@ -17,6 +17,7 @@ from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.removal import observe
 from garbagetruck.cluster.handlers.file.walk import Folders, empty_tree
 from garbagetruck.cluster.handlers.interface import ABSENT
+from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.cluster.node.lifecycle import BLOCKING_THREADS
 from tests.integration.cleanup.calls import DELETED, clean
 
@@ -46,7 +47,7 @@ async def threads_of_a_node() -> AsyncIterator[Callable[[Callable[[], ResultT]],
 async def test_i4_hanging_root_delays_no_other_root(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, answers: threading.Event, *, directories: bool
 ) -> None:
-    def look(place: Place, folders: Folders, device: int, *, directories: bool) -> str:
+    def look(place: Place, folders: Folders, device: int, *, directories: bool) -> Observation:
         if place.root.name == "share":
             answers.wait(3 * PATIENCE_S)
         return observe(place, folders, device, directories=directories)

@@ -5,6 +5,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from types import MappingProxyType
 
 import pytest
 from typing_extensions import override
@@ -15,8 +16,9 @@ from garbagetruck.cluster.cleanup.wrappers import CALLS_LEFT_MAX, OnOwnLoop
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, ObservationError, Verdict
+from garbagetruck.cluster.handlers.observations import Observation, ObserveCall, observe_one
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.handlers.witnesses import Doubted
+from garbagetruck.cluster.handlers.witnesses import Witness
 from garbagetruck.cluster.machine.records import ReportResult
 from tests.integration.cleanup.calls import call_of
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
@@ -75,7 +77,8 @@ async def test_plug_in_observes_a_plain_dict() -> None:
     probe = ProbeHandler()
     probe.on_observe = name_type
     async with started(probe) as handler:
-        assert await handler.observe(Doubted(NAMED, quiet_ms=0)) == "dict"
+        call = ObserveCall(parameters=MappingProxyType(NAMED), witness=Witness(0))
+        assert await observe_one(handler, call) == Observation("dict")
 
 
 @pytest.mark.parametrize("error", [RuntimeError("boom"), SystemExit(3), KeyboardInterrupt()])

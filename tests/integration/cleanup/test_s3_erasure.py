@@ -7,10 +7,10 @@ from aiohttp import web
 
 from garbagetruck.cluster.handlers.erasing import TraceFinder, Traces
 from garbagetruck.cluster.handlers.interface import ABSENT, NotYet, ObservationError, Verdict
+from garbagetruck.cluster.handlers.observations import ObserveCall
 from garbagetruck.cluster.handlers.s3.store import Deletion, Store
 from garbagetruck.cluster.handlers.settings import UNFENCED
-from garbagetruck.cluster.handlers.witnesses import Doubted
-from tests.integration.cleanup.s3_erasing import erase, final_call, marked, try_erasing
+from tests.integration.cleanup.s3_erasing import erase, final_call, identify_for_erasure, marked, try_erasing
 from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import (
     BELOW,
@@ -51,7 +51,9 @@ async def minio(unversioned):
 
 
 async def is_embargoed(handler, parameters=HERE):
-    return not handler.fences(marked(parameters)) or (await handler.observe(marked(parameters))).startswith(UNFENCED)
+    found = await handler.inspect_target(marked(parameters))
+    assert found.is_fenced != found.identity.startswith(UNFENCED)
+    return not found.is_fenced
 
 
 async def hide(bucket, key):
@@ -181,7 +183,7 @@ async def test_i1_objects_below_a_key_stay_and_are_named(minio):
     await minio.write(KEY)
     async with minio.handler("none") as handler:
         assert await erase(handler) == [Verdict.DONE]
-        identity = await handler.observe(Doubted(HERE, 0, is_erasure=True, has_existed=lambda: True))
+        identity = await identify_for_erasure(handler, has_existed=lambda: True)
         again = await handler.clean(final_call(handler, HERE, identity))
         assert (again.verdict, "objects remain below the key" in again.error) == (Verdict.ALREADY_GONE, True)
     assert [key for key, _ in await minio.versions()] == [f"{KEY}/part"]
@@ -243,7 +245,7 @@ async def test_i20_versions_that_minio_may_hide_need_the_right_to_read(minio):
 async def test_i5_version_written_after_the_claim_stops_the_attempt(minio):
     await minio.write(KEY)
     async with minio.handler("none") as handler:
-        call = final_call(handler, HERE, await handler.observe(marked(HERE)))
+        call = final_call(handler, HERE, await identify_for_erasure(handler))
         await minio.write(KEY)
         result = await handler.clean(call)
     assert (result.verdict, result.untouched, len(await minio.versions())) == (Verdict.FAILED, True, 2)
@@ -266,7 +268,7 @@ async def test_i5_late_deletion_spares_a_new_version_and_is_no_success(minio, mo
 async def test_i8_deposed_leader_erases_nothing(minio):
     await write_history(minio, KEY)
     async with minio.handler("none") as handler:
-        identity = await handler.observe(marked(HERE))
+        identity = await identify_for_erasure(handler)
         result = await handler.clean(final_call(handler, HERE, identity, still_leading=lambda: False))
     assert (result.verdict, result.untouched, len(await minio.versions())) == (Verdict.FAILED, True, 3)
 
@@ -304,7 +306,7 @@ async def test_i20_missing_right_to_list_is_named(minio, actions):
     await minio.write(KEY)
     async with minio.handler("none", uploads=False, credentials=account_without(minio, *actions)) as handler:
         with pytest.raises(ObservationError, match=actions[0]) as caught:
-            await handler.observe(marked(HERE))
+            await identify_for_erasure(handler)
         with pytest.raises(ObservationError, match=actions[0]):
             await handler.find_traces(HERE, "default")
         result = await handler.clean(final_call(handler, HERE, ABSENT))
@@ -341,7 +343,7 @@ async def test_i20_locked_version_is_waited_for(unversioned, fence, lock, name):
         result = await try_erasing(handler)
         assert (result.verdict, result.put_off, result.untouched) == (Verdict.ACCEPTED, True, True)
         with pytest.raises(NotYet, match=name):
-            await handler.observe(marked(HERE))
+            await identify_for_erasure(handler)
         assert (await bucket.keys(), len(await bucket.versions())) == (set(), 2)
         if lock is HELD:
             await bucket.client.put_object_legal_hold(**version, LegalHold={"Status": "OFF"})
@@ -374,8 +376,10 @@ async def test_i20_batch_erases_only_for_its_final_calls(minio):
         answers[position] = failure or result
 
     async with minio.handler("none") as handler:
-        await handler.observe_all([marked(each) if at % 2 else each for at, each in enumerate(batch)], note)
-        calls = [final_call(handler, each, answers[at]) for at, each in enumerate(batch)]
+        await handler.observe_all(
+            [ObserveCall(parameters=each, witness=None, is_final=bool(at % 2)) for at, each in enumerate(batch)], note
+        )
+        calls = [final_call(handler, each, answers[at].identity) for at, each in enumerate(batch)]
         await handler.clean_all([replace(each, is_final=bool(at % 2)) for at, each in enumerate(calls)], note)
     assert [answers[at].verdict for at in range(6)] == [Verdict.DONE] * 6
     assert sorted(key for key, _ in await minio.versions()) == sorted(["tmp/0", "tmp/2", "tmp/4"] * 3)

@@ -9,7 +9,7 @@ import pytest
 from aiohttp import web
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet, Verdict
-from tests.integration.cleanup.calls import call_of
+from tests.integration.cleanup.calls import call_of, observe_calls
 from tests.integration.cleanup.s3_erasing import erase, marked
 from tests.integration.cleanup.stores import (
     BELOW,
@@ -147,10 +147,12 @@ async def test_shared_batch_delays_only_the_locked_key(minio):
         answers[position] = raised or result
 
     async with minio.handler("version") as handler:
-        await handler.observe_all(batch, note)
-        await handler.clean_all([call_of(handler, each, identity=answers[at]) for at, each in enumerate(batch)], note)
+        await handler.observe_all(observe_calls(batch), note)
+        await handler.clean_all(
+            [call_of(handler, each, identity=answers[at].identity) for at, each in enumerate(batch)], note
+        )
         assert (answers[0].verdict, answers[0].untouched, answers[1].verdict) == (Verdict.ACCEPTED, True, Verdict.DONE)
-        await handler.observe_all(batch, note)
+        await handler.observe_all(observe_calls(batch), note)
     assert isinstance(answers[0], NotYet)
 
 
@@ -352,7 +354,8 @@ async def test_i20_erasure_waits_for_a_bucket_lock():
     store = LockedBucket([KEY])
     async with store.served() as bucket, bucket.handler("none") as handler:
         assert await erase(handler) == [Verdict.ACCEPTED]
-        assert "a bucket lock" in str(await not_yet(handler, marked(HERE)))
+        with pytest.raises(NotYet, match="a bucket lock"):
+            await handler.inspect_target(marked(HERE))
         store.refusals.clear()
         assert await erase(handler) == [Verdict.DONE]
 

@@ -10,10 +10,11 @@ from aiohttp import web
 
 from garbagetruck.cluster.handlers.batches import NotStarted
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, NotYet, Verdict
+from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.cluster.handlers.s3 import handler as handler_module
 from garbagetruck.cluster.handlers.s3 import store
 from garbagetruck.cluster.handlers.s3.store import Store
-from tests.integration.cleanup.calls import call_of
+from tests.integration.cleanup.calls import call_of, observe_calls
 from tests.integration.cleanup.s3_server import MinioServer
 from tests.integration.cleanup.stores import bucket_of, count_requests
 from tests.integration.cleanup.vendor_stores import Amazon, Batching, Google, error
@@ -66,8 +67,14 @@ async def answers(method, items):
     return [told[position] for position in range(len(items))]
 
 
+async def identify_all(handler, keys):
+    """Return the identity of each target, or the exception."""
+    found = await answers(handler.observe_all, observe_calls(named(keys)))
+    return [each.identity if isinstance(each, Observation) else each for each in found]
+
+
 async def observed(handler, keys):
-    identities = await answers(handler.observe_all, named(keys))
+    identities = await identify_all(handler, keys)
     return [call_of(handler, each, identity=str(found)) for each, found in zip(named(keys), identities, strict=True)]
 
 
@@ -181,7 +188,7 @@ async def test_i13_batch_observes_what_single_looks_do(request, server, fence, s
         page = Store.list_page
         for size in (chance.randrange(2, 8), 1_000):
             monkeypatch.setattr(Store, "list_page", lambda *arguments, size=size: page(*arguments[:-1], size))
-            assert list(map(str, await answers(handler.observe_all, named(places)))) == list(map(str, alone))
+            assert list(map(str, await identify_all(handler, places))) == list(map(str, alone))
 
 
 @pytest.mark.long
@@ -289,7 +296,7 @@ async def test_slow_down_puts_the_batch_off():
     async with vendor.served() as bucket, bucket.handler("version", uploads=False) as handler:
         calls = await observed(handler, KEYS)
         vendor.intercept, sent = lambda _request: error(503, "SlowDown"), count_requests(handler)
-        assert {type(each) for each in await answers(handler.observe_all, named(KEYS))} == {NotYet}
+        assert {type(each) for each in await identify_all(handler, KEYS)} == {NotYet}
         assert {(each.put_off, each.untouched) for each in await answers(handler.clean_all, calls)} == {(True, True)}
     assert sent.total() == 2
 
@@ -297,7 +304,7 @@ async def test_slow_down_puts_the_batch_off():
 async def test_i8_calls_of_a_batch_fail_alone():
     vendor = Batching(*KEYS)
     async with vendor.served() as bucket, bucket.handler("version") as handler:
-        refused, *_ = await answers(handler.observe_all, named(["tmp//a", *KEYS]))
+        refused, *_ = await identify_all(handler, ["tmp//a", *KEYS])
         calls = await observed(handler, KEYS)
         calls[0] = call_of(handler, calls[0].parameters, identity=calls[0].identity, still_leading=lambda: False)
         deposed, *_ = await answers(handler.clean_all, calls)
@@ -316,7 +323,7 @@ async def test_hanging_requests_hold_back_only_their_key(step, monkeypatch):
             yield page
 
     async with vendor.served() as bucket, bucket.handler("none") as handler:
-        items = named(KEYS) if step == "observe" else await observed(handler, KEYS)
+        items = observe_calls(named(KEYS)) if step == "observe" else await observed(handler, KEYS)
         monkeypatch.setattr(Store, "_iter_pages", hang)
         monkeypatch.setattr(handler_module, "SHARED_WAIT_S", 0.05)
         monkeypatch.setattr(handler_module, "DELETION_WAIT_S", 0.05)

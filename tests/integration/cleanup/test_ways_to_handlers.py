@@ -26,12 +26,15 @@ from garbagetruck.cluster.handlers.file.uses import STILL_WRITTEN, WRITTEN_AFTER
 from garbagetruck.cluster.handlers.file.walk import RootChangedError
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
 from garbagetruck.cluster.handlers.interface import CleanupResult, Handler, SizedIdentity
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation
+from garbagetruck.cluster.handlers.settings import EMBARGO_MS
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX
 from tests.integration.cleanup.calls import file_handler
 from tests.integration.cleanup.one_leader import leader_with
 from tests.support.trash import in_trash, write
 from tests.support.waiting import eventually
+from tests.unit.cleanup.fakes import ProbeHandler
 from tests.unit.cleanup.workplace import workplace
 from tests.unit.client import fake_cluster
 
@@ -253,6 +256,27 @@ async def test_i20_erasure_purges_the_trash(root, open_way):
         await way.leader.until_over()
     assert not in_trash(root)
     assert not (root / "a").exists()
+
+
+@pytest.mark.parametrize("is_erased", [False, True])
+@pytest.mark.parametrize("wrap", [lambda handler: handler, Retirable], ids=["bare", "replaceable"])
+async def test_i5_i20_only_an_erasure_is_observed_as_final_and_may_be_fenced(wrap, is_erased):
+    class Bucket(ProbeHandler, InspectingHandler):
+        async def inspect_target(self, call):
+            asked.append((call.is_final, call.has_existed()))
+            return Observation("v1", is_fenced=call.is_final)
+
+    asked, bucket = [], Bucket()
+    bucket.can_fence = False
+    async with leader_with(probe=wrap(bucket)) as leader:
+        proposed = record_proposals(leader)
+        leader.ledger.has_deleted = lambda _namespace, _cleanup: True
+        leader.use(("probe", {"name": "a"}))
+        if is_erased:
+            leader.driver.erase()
+        await leader.until_over()
+    assert asked == [(is_erased, is_erased)]
+    assert proposed[0].embargo_ms == (None if is_erased else EMBARGO_MS)
 
 
 # -- From the handler to the leader ------------------------------------------------------------------------------------

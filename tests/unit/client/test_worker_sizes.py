@@ -8,7 +8,7 @@ from garbagetruck.cli.processes.worker_files import FileCleaner
 from garbagetruck.client.worker.tasks import Task, Threads, call_clean_function, call_observe_function
 from garbagetruck.cluster.cleanup.workers.assignment import convert_worker_answer
 from garbagetruck.cluster.handlers.interface import CleanupResult, SizedIdentity, Verdict
-from garbagetruck.cluster.handlers.witnesses import CachedIdentity
+from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.v1.worker_pb2 import TaskAnswer
 
 
@@ -56,7 +56,7 @@ def test_leader_drops_bad_size(size):
         ("v1", {}),
         (SizedIdentity("v1", 0), {"size_bytes": 0}),
         (SizedIdentity("v1", -1), {}),
-        (CachedIdentity("v1", 7), {"size_bytes": 7, "is_cached": True}),
+        (Observation("v1", 7, is_cached=True).to_text(), {"size_bytes": 7, "is_cached": True}),
     ],
 )
 async def test_observed_size_is_answered(identity, fields):

@@ -5,7 +5,8 @@ from dataclasses import replace
 
 from garbagetruck.cluster.handlers.azure import create_handler
 from garbagetruck.cluster.handlers.interface import Verdict
-from garbagetruck.cluster.handlers.witnesses import Doubted
+from garbagetruck.cluster.handlers.observations import ObserveCall
+from garbagetruck.cluster.handlers.witnesses import Witness
 from tests.integration.cleanup.calls import call_of
 
 ATTEMPTS_MAX = 20
@@ -26,8 +27,8 @@ async def started(handler):
 
 async def claim(handler, *, erasing=False, **parameters):
     """Observe a target, and return the call that its claim would give."""
-    identity = await handler.observe(Doubted(parameters, 0, is_erasure=erasing))
-    return replace(call_of(handler, parameters, identity=str(identity)), is_final=erasing)
+    found = await handler.inspect_target(ObserveCall(parameters=parameters, witness=Witness(0), is_final=erasing))
+    return replace(call_of(handler, parameters, identity=found.identity), is_final=erasing)
 
 
 async def attempt(handler, **arguments):

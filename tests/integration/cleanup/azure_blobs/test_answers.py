@@ -15,6 +15,7 @@ from garbagetruck.cluster.handlers.interface import ABSENT, NotYet, ObservationE
 from tests.integration.cleanup.azure_blobs.attempts import attempt, claim, finish, handler_of, started
 from tests.integration.cleanup.azure_blobs.stand_in import CONTAINER
 from tests.integration.cleanup.azure_server import ACCOUNT, connection_string
+from tests.integration.cleanup.calls import observe_calls
 from tests.integration.ports import reserved_port
 
 alone_and_in_a_batch = pytest.mark.parametrize("count", [1, 4], ids=["alone", "in a batch"])
@@ -248,7 +249,9 @@ async def test_neighbours_share_a_listing_and_get_the_same_identities(azure, blo
     for number in range(strangers):
         azure.put(f"tmp/d/000-{number}")
     identities = {}
-    await blobs.observe_all(parameters, lambda at, identity, _error: identities.update({at: identity}))
+    await blobs.observe_all(
+        observe_calls(parameters), lambda at, found, _error: identities.update({at: found.identity})
+    )
     assert azure.count("HEAD") == (neighbours.KEYS_MIN if strangers else 1)
     assert azure.count("GET") == (neighbours.PAGES_MAX if strangers else 1)
     assert identities == {at: await blobs.observe(each) for at, each in enumerate(parameters)}
