@@ -9,7 +9,7 @@ HostKey = tuple[str, str]
 class AbsentHost(Record, frozen=True):
     """A host that has resources but no connected worker: see `absent_hosts`.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
     handler: str

@@ -54,7 +54,7 @@ class ReportResult(IntEnum):
     KEEP = 8
     """The handler deleted nothing, and reports that the resource is permanent.
 
-    Added in feature level 8 (a version of the cluster's data format).
+    Added in feature level 8.
     """
 
 
@@ -96,12 +96,12 @@ class HandlerAnswer(Record, frozen=True):
     is_locked: bool = False
     """True if the cleanup waits because a program's `with` block still locks the target.
 
-    Added in feature level 11 (a version of the cluster's data format).
+    Added in feature level 11.
     """
     is_timed: bool = False
     """True if the wait will end by itself, as a retention period with an end date does.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
     is_undo_window: bool = False
     """True if the wait is an undo window: see `PostponeCleanup.is_undo_window`. Added in feature level 13."""
@@ -124,7 +124,7 @@ class Embargo(Record, frozen=True):
     token: int = 0
     """The token of the claim that set `until_ms`, or 0 if no claim did.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
     before_ms: int = 0
     """The value of `until_ms` before the claim in `token` extended the embargo, saved so that this can be undone."""

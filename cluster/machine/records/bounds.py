@@ -10,9 +10,7 @@ This is also the lowest allowed value, because `lockouts` and `quarantine` depen
 
 
 class Bounds(Record, frozen=True):
-    """Cluster-wide limits. They are replicated so that all nodes apply the same ones, and only an operation changes
-    them.
-    """
+    """Cluster-wide limits. All nodes apply the same ones, and only an operation changes them."""
 
     ttl_ms_min: int = 100
     ttl_ms_max: int = 30 * 24 * 3_600_000
@@ -32,7 +30,7 @@ class Bounds(Record, frozen=True):
     namespaces_max: int = 1_000
     members_max: int = 15
     claim_ms_max: int = 15 * 60_000
-    """The longest duration of a claim before feature level 9 (a version of the cluster's data format).
+    """The longest duration of a claim before feature level 9.
 
     From that level on, `LONG_CLAIM_MS_MAX` applies instead.
     """

@@ -13,8 +13,7 @@ class CutVerdict(Record, frozen=True):
     """The decision on whether a network failure is the reason why a holder went silent.
 
     The question is decided separately for the holder's namespace and for the whole cluster. The `cuts` module decides
-    it when the session's TTL has passed and the cluster starts to wait for the holder. Added in feature level 11 (a
-    version of the cluster's data format).
+    it when the session's TTL has passed and the cluster starts to wait for the holder. Added in feature level 11.
     """
 
     in_namespace: int | None = None
@@ -38,7 +37,7 @@ class CutVerdict(Record, frozen=True):
 class SessionStream(Record, frozen=True):
     """The state of the gRPC stream that a session opened most recently.
 
-    Added in feature level 10 (a version of the cluster's data format).
+    Added in feature level 10.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
@@ -52,27 +51,27 @@ class SessionStream(Record, frozen=True):
     on_time_ms: int = 0
     """A heartbeat counts as late if it arrives this long after the previous one. 0 means that none counts as late.
 
-    Added in feature level 11 (a version of the cluster's data format).
+    Added in feature level 11.
     """
     steady_ms: int = 0
     """After a late heartbeat, the time from which a further heartbeat shows that the connection is stable again.
 
     Until that further heartbeat arrives, a close of the session's stream is not taken to mean that the program has
-    exited. Added in feature level 11 (a version of the cluster's data format).
+    exited. Added in feature level 11.
     """
     verdict: CutVerdict | None = None
     """The decision on whether a network failure was the cause when the session last stopped renewing."""
     closed_ms: int = 0
     """When the close of the stream was recorded.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
 
 class Arrival(Record, frozen=True):
     """The time at which a holder first renewed a lease, or announced that it would.
 
-    Added in feature level 10 (a version of the cluster's data format).
+    Added in feature level 10.
     """
 
     namespace: str
@@ -83,7 +82,7 @@ class Arrival(Record, frozen=True):
 class Span(Record, frozen=True):
     """The time range in which a holder went silent, and the time at which it lost a lease.
 
-    Added in feature level 11 (a version of the cluster's data format).
+    Added in feature level 11.
     """
 
     from_ms: int
@@ -95,7 +94,7 @@ class Span(Record, frozen=True):
 class Losses(Record, frozen=True):
     """What the brakes record about the missing holders of one namespace, or of the whole cluster if `scope` is empty.
 
-    Added in feature level 10 (a version of the cluster's data format).
+    Added in feature level 10.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 7
@@ -108,8 +107,8 @@ class Losses(Record, frozen=True):
     is_held: bool = False
     """True if the cluster-wide brake also applies to this namespace's tickets and timers.
 
-    It stays True for a short time after the release. Before feature level 13 (a version of the cluster's data format),
-    that brake delays nothing in the other namespaces.
+    It stays True for a short time after the release. Before feature level 13, that brake delays nothing in the other
+    namespaces.
     """
     checked_ms: int = 0
     """When the engaged brake last checked whether its missing holders have been replaced."""
@@ -125,14 +124,14 @@ class Losses(Record, frozen=True):
     gone_ms: int = 0
     """The latest time at which a missing holder exited, or sent its last renewal.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
 
 class IdleLoss(Record, frozen=True):
     """A holder whose session expired while the holder had no leases: see `idle_holders`.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
     namespace: str
@@ -150,7 +149,7 @@ class BrakeReview(Record, frozen=True):
 
     See `scale_ins`.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
     scope: str
@@ -195,7 +194,7 @@ class FleetSettings(Record, frozen=True):
 class FleetBrake(Record, frozen=True):
     """The settings and state of the cluster-wide brake.
 
-    Added in feature level 4 (a version of the cluster's data format).
+    Added in feature level 4.
     """
 
     settings: FleetSettings = FleetSettings()

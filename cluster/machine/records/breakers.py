@@ -6,7 +6,7 @@ from garbagetruck.cluster.machine.records.record import Record
 class Breaker(Record, frozen=True):
     """A handler's open circuit breaker, which pauses the handler's cleanups.
 
-    Added in feature level 4 (a version of the cluster's data format).
+    Added in feature level 4.
     """
 
     handler: str

@@ -27,7 +27,7 @@ class Tombstone(Record, frozen=True):
     number: int = 0
     """This record's key in `State.deletions`, which is the index of the event for the cleanup.
 
-    0 before feature level 7 (a version of the cluster's data format).
+    0 before feature level 7.
     """
     steps: Steps | None = None
     """The resource's cleanups, if it had several. `cleanup` and `outcome` then describe the last one that finished."""
@@ -47,7 +47,7 @@ RECENT_MIN = 3
 class Cleaned(Record, frozen=True):
     """Counters of how one namespace's cleanups have ended.
 
-    Counting begins at feature level 7 (a version of the cluster's data format).
+    Counting begins at feature level 7.
 
     The counters help to detect a misconfigured path, which makes most cleanups find nothing to delete. With
     `Features.step_outcomes`, a resource counts once, however many cleanups it has.
@@ -86,7 +86,7 @@ class Cleaned(Record, frozen=True):
 class Removed(Record, frozen=True):
     """The total bytes that one handler has removed in one namespace.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
 
     namespace: str

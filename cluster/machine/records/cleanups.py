@@ -37,7 +37,7 @@ def worker_prefix(handler: str, host: str = "") -> str:
 class Steps(Record, frozen=True):
     """The cleanups of a resource that has more than one, in the order in which they run.
 
-    Added in feature level 7 (a version of the cluster's data format).
+    Added in feature level 7.
     """
 
     cleanups: tuple[CleanupSpec, ...]
@@ -78,7 +78,7 @@ class Cause(StrEnum):
 class Why(Record, frozen=True):
     """The cause of a cleanup, with the operator's name and stated reason if there are any.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
 
     cause: Cause
@@ -92,7 +92,7 @@ class CleanupOutcome(StrEnum):
     UNREPORTED = ""
     """The target is gone, but it is unknown whether the cleanup deleted it: see `Resource.if_gone`.
 
-    Before feature level 7 (a version of the cluster's data format), every successful cleanup has this outcome.
+    Before feature level 7, every successful cleanup has this outcome.
     """
     DELETED = "deleted"
     ALREADY_GONE = "already_gone"
@@ -112,13 +112,13 @@ ALREADY_GONE = CleanupOutcome.ALREADY_GONE
 Outcomes = tuple[CleanupOutcome, ...]
 """The outcome of each of a resource's cleanups, in the order of the cleanups.
 
-Added in feature level 8 (a version of the cluster's data format).
+Added in feature level 8.
 """
 
 TrashTimes = tuple[int, ...]
 """For each finished cleanup, the Unix time in ms until which its target stays in the handler's trash, or 0.
 
-The tuple is empty if no target is in a trash. Added in feature level 8 (a version of the cluster's data format).
+The tuple is empty if no target is in a trash. Added in feature level 8.
 """
 BYTES_MAX = (1 << 63) - 1
 """The cap on sums of sizes in bytes, so that they fit the API's 64-bit integers."""
@@ -143,7 +143,7 @@ _PRECEDENCE = (
 class Revival(IntEnum):
     """The status of the single automatic retry that a dead letter gets when its handler starts working again.
 
-    Added in feature level 7 (a version of the cluster's data format).
+    Added in feature level 7.
     """
 
     NONE = 0
@@ -156,7 +156,7 @@ class Interrupted(Record, frozen=True):
     """The saved progress of a resource with several cleanups, while its first cleanup is repeated after a restore.
 
     The first cleanup is repeated before the later ones continue, because its handler may decide to keep the resource.
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
 
     step: int

@@ -58,7 +58,7 @@ class Unreadable(Exception):
 
 
 class FormatTooNew(Exception):
-    """Raised when data was written in a newer format (a higher feature level) than this node can read."""
+    """Raised when data was written at a higher feature level than this node can read."""
 
     def __init__(self, what: str, found: int, level: int) -> None:
         super().__init__(f"{what} has format {found}, but this node reads formats up to {level}")
@@ -90,9 +90,8 @@ def encode_batch(batch: Batch, *, lowest_format: bool = False) -> bytes:
 def _operation_to_array(operation: Any) -> forms.Values:
     """Convert an operation to the array that is written to the log.
 
-    `RegisterMember` and `CreateCluster` must stay readable for nodes that know only the first version of the log's
-    format (feature level 1). So their member records omit newer fields that are unset. `AddMember` always writes all
-    fields.
+    `RegisterMember` and `CreateCluster` must stay readable for nodes that know only feature level 1. So their member
+    records omit newer fields that are unset. `AddMember` always writes all fields.
     """
     written = forms.operation_to_tagged_array(operation)
     if type(operation) is RegisterMember:
@@ -128,7 +127,7 @@ def decode_batch(payload: bytes, level: int = LEVEL_NEWEST) -> Batch:
 
 
 def _lowest_batch_format(used_forms: Sequence[forms.Form], operations: Sequence[Operation], unix_ms: int) -> int:
-    """Return the lowest version of the log's format that can hold these operations.
+    """Return the lowest batch format that can hold these operations.
 
     This returns the same as `features.required_batch_format`, but is faster. For most operations, the form in which
     they are encoded already determines the version, so their fields do not have to be inspected.

@@ -35,7 +35,7 @@ class Returning(Record, frozen=True):
 class Admission(Record, frozen=True):
     """The lease, sessions and resources that a ticket's receiver was allowed to create despite quotas and other limits.
 
-    This record was added in feature level 10 (a version of what all nodes can read).
+    This record was added in feature level 10.
 
     Some of the listed leases and sessions may have ended since they were recorded.
     """

@@ -164,9 +164,7 @@ class Features:
     To allow this, resources do not store a copy of that minimum.
     """
     cleanup_outcomes = Since(7)
-    """Cleanup reports distinguish more results, such as "already gone", and the state records each cleanup's
-    outcome.
-    """
+    """Cleanup reports distinguish more results, such as "already gone", and the state records each outcome."""
     deletion_record = Since(7)
     """Records of cleaned resources are also kept in a numbered list, where they remain even if the name is reused."""
     all_verdicts = Since(7)
@@ -192,16 +190,14 @@ class Features:
     """The state's records of past activity, such as ended leases, are limited by their total size in bytes."""
 
     remembered_keeps = Since(8)
-    """The cluster remembers permanent (kept) targets after their resources are removed: see `keeps`.
+    """The cluster remembers kept targets after their resources are removed: see `keeps`.
 
     It does so only once a memory budget is set for them. This feature also lets handlers make a resource permanent.
     """
     generations = Since(8)
     """An acquire may require a specific generation of the resource, and its response includes the generation."""
     step_outcomes = Since(8)
-    """The state records the outcome of each of a resource's cleanups, and derives the overall outcome from all of
-    them.
-    """
+    """The state records the outcome of each of a resource's cleanups, and derives the overall outcome."""
     untouched_claims = Since(8)
     """A resource can be leased again after cleanup attempts, if none has deleted anything and none can still do so."""
     first_identities = Since(8)
@@ -305,13 +301,9 @@ class Features:
     Resources whose names were generated after the restore do not have to wait.
     """
     trash_bypasses = Since(10)
-    """A cleanup report can state why the target was deleted without using the trash. `explain` and the history show
-    this.
-    """
+    """A cleanup report can state why the target was deleted without using the trash, for `explain` and the history."""
     moved_things = Since(10)
-    """A release can state that the target was renamed or removed, so that no alarm is raised if the cleanup finds
-    nothing.
-    """
+    """A release can state that the target was renamed or removed, so that finding nothing raises no alarm."""
     first_due_times = Since(10)
     """A resource whose cleanup is retried records when the cleanup first became due: see `lateness`."""
 
@@ -329,7 +321,7 @@ class Features:
     doubts = Since(11)
     """Resources that were restored from a backup are cleaned only after an operator approves: see `doubts`."""
     root_conflicts = Since(11)
-    """The state records the roots whose progress file (written there by the leader) contradicts the cluster's log.
+    """The state records the roots whose progress file contradicts the cluster's log.
 
     This happens, for example, when the log has lost writes.
     """
@@ -349,13 +341,9 @@ class Features:
     reused_roots = Since(12)
     """The state records when the cluster was created, and which roots an earlier cluster used: see `reused_roots`."""
     silent_closes = Since(12)
-    """A request to close a session can require that its holder has stopped renewing: see
-    `overdue.refuse_unless_silent`.
-    """
+    """Closing a session can require that its holder has stopped renewing: see `overdue.refuse_unless_silent`."""
     absent_hosts = Since(12)
-    """The state records since when a host has had no worker, so the leader can discard its resources: see
-    `absent_hosts`.
-    """
+    """The state records since when a host has had no worker, so its resources can be discarded: see `absent_hosts`."""
     row_batches = Since(12)
     """A cleanup attempt may delete database rows in several transactions, and a hold can stop it: see `row_batches`."""
     timed_waits = Since(12)

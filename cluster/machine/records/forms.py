@@ -5,7 +5,7 @@ contains a tag, followed by some of the operation's fields. An operation is writ
 all of its values, so an operation that uses no new field stays readable for older nodes.
 
 A released form must never change, and a tag must never be reused. To add a field, append it to the operation with a
-default. Then add a form with a new tag and the newest feature level (the version that a node needs to read the form).
+default. Then add a form with a new tag and the newest feature level.
 """
 
 from collections.abc import Callable, Sequence
@@ -33,7 +33,7 @@ class Form:
     def __init__(self, tag: int, level: int, kind: type[Entry], last: str | None, **implied: object) -> None:
         self.tag = tag
         self.level = level
-        """The lowest feature level (version of the log's format) that a node must support to read this format."""
+        """The lowest feature level that a node must support to read this format."""
         self.kind = kind
         fields = msgspec.structs.fields(kind)
         names = [each.name for each in fields]

@@ -21,7 +21,7 @@ class Kept(Record, frozen=True):
 class Keeping(Record, frozen=True):
     """The memory budget for remembering keeps, and how many keeps were forgotten to stay within it.
 
-    Added in feature level 8 (a version of the cluster's data format).
+    Added in feature level 8.
     """
 
     mib_max: int
@@ -33,7 +33,7 @@ class Keeping(Record, frozen=True):
 class KeepBlock(Record, frozen=True):
     """A block of one namespace's keeps, packed into bytes: see `keep_table`.
 
-    Added in feature level 8 (a version of the cluster's data format).
+    Added in feature level 8.
     """
 
     number: int
@@ -45,7 +45,7 @@ class KeepBlock(Record, frozen=True):
 class Reading(Record, frozen=True):
     """Marks a resource whose name had already been made permanent when a holder leased it.
 
-    Added in feature level 8 (a version of the cluster's data format).
+    Added in feature level 8.
 
     The resource owns no target, but its holders are using the kept targets.
     """

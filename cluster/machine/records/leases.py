@@ -22,7 +22,7 @@ class EndReason(StrEnum):
     KEPT = "kept"
     """The lease was released with `keep_resource`.
 
-    Before feature level 5 (a version of the cluster's data format), this is recorded as RELEASED.
+    Before feature level 5, this is recorded as RELEASED.
     """
     SESSION_EXPIRED = "session_expired"
     SESSION_CLOSED = "session_closed"
@@ -37,7 +37,7 @@ EXPIRY = (EndReason.EXPIRED, EndReason.SESSION_EXPIRED)
 class Renewal(IntEnum):
     """Whether a lease has been renewed, or is expected to be.
 
-    Added in feature level 10 (a version of the cluster's data format).
+    Added in feature level 10.
     """
 
     UNRECORDED = 0
@@ -69,8 +69,7 @@ class Lease(Record, frozen=True):
     kind: LeaseKind | None = None
     """Whether the lease is a heartbeat, a timer or a ticket.
 
-    `kind` and `renewal` are set only from feature level 10 (a version of the cluster's data format) on. Read both
-    through `kinds`, which handles older leases.
+    `kind` and `renewal` are set only from feature level 10 on. Read both through `kinds`, which handles older leases.
     """
     renewal: Renewal = Renewal.UNRECORDED
 
@@ -94,10 +93,10 @@ class EndedLease(Record, frozen=True):
     created_ms: int = 0
     """When the lease was acquired.
 
-    It is 0 in records from before feature level 5 (a version of the cluster's data format).
+    It is 0 in records from before feature level 5.
     """
     kind: LeaseKind | None = None
     """Whether the lease was a heartbeat, a timer or a ticket.
 
-    None in records from before feature level 10 (a version of the cluster's data format).
+    None in records from before feature level 10.
     """

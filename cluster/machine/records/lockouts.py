@@ -22,7 +22,7 @@ class LockoutCause(StrEnum):
 class Lockout(Record, frozen=True):
     """Evidence that access control prevents a holder from renewing, or will prevent it: see `lockouts`.
 
-    Added in feature level 7 (a version of the cluster's data format).
+    Added in feature level 7.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
@@ -40,7 +40,7 @@ class Lockout(Record, frozen=True):
 class AwaitedHold(Record, frozen=True):
     """A hold that will be placed as soon as the resource with this name has a cleanup: see `lockouts`.
 
-    Added in feature level 10 (a version of the cluster's data format).
+    Added in feature level 10.
     """
 
     namespace: str

@@ -34,13 +34,13 @@ class MemberRecord(Record, frozen=True):
     peer: str = ""
     """The address to which other nodes forward operations.
 
-    Empty in records of feature level 1 (a version of the cluster's data format).
+    Empty in records of feature level 1.
     """
     role: MemberRole = MemberRole.VOTER
 
 
 class DigestNote(Record, frozen=True):
-    """The leader's hash (digest) of the state right after one log entry, with the hashes that other nodes reported."""
+    """The leader's digest of the state right after one log entry, with the hashes that other nodes reported."""
 
     index: int
     digest: int

@@ -6,8 +6,8 @@ may set the flag `only_comeback` of an acquire. Only `Machine.apply` decides an 
 The field `entered_ms` is the cluster time at which the request was received. `apply` refuses an operation that is older
 than `Bounds.request_age_ms_max`.
 
-The module `forms` defines how each operation is encoded, and which feature level (format version) it needs. The module
-`validation` checks the arguments.
+The module `forms` defines how each operation is encoded, and which feature level it needs. The module `validation`
+checks the arguments.
 """
 
 from enum import StrEnum
@@ -114,7 +114,7 @@ class SettleMember(Entry, frozen=True):
 
 
 class NoteDigest(Entry, frozen=True):
-    """Publish a hash (digest) of the leader's state right after the log entry at `index`.
+    """Publish the digest of the leader's state right after the log entry at `index`.
 
     The other nodes compare it with the hash of their own state.
     """
@@ -124,7 +124,7 @@ class NoteDigest(Entry, frozen=True):
 
 
 class ReportDigest(Entry, frozen=True):
-    """Report a node's own digest (hash of its state) at a log entry for which the leader has published one.
+    """Report a node's own digest at a log entry for which the leader has published one.
 
     The leader publishes its digest with `NoteDigest`. Nodes send this report only if some node's digest differs.
     """
@@ -135,7 +135,7 @@ class ReportDigest(Entry, frozen=True):
 
 
 class NameIncarnation(Entry, frozen=True):
-    """Set the random id of the cluster's current incarnation (its life since the founding or the last restore).
+    """Set the random id of the cluster's current incarnation.
 
     The id can be set only once. Incarnations are also numbered, and the backup storage uses the id to distinguish two
     that have the same number.
@@ -199,9 +199,7 @@ class AcquireLease(Entry, frozen=True):
     unkeep_all: bool = False
     """If True, `unkeep` also cancels the keeps that were made under other resource names."""
     lost_generation: int = 0
-    """If this acquire replaces a lease that a restore has lost, the resource's generation under that lease. Otherwise
-    0.
-    """
+    """If this acquire replaces a lease that a restore has lost, the generation under that lease. Otherwise 0."""
     only_comeback: bool = False
     """If True, grant the lease only if it replaces a lost lease, or if the holder presents a ticket: see `comebacks`.
 
@@ -253,7 +251,7 @@ class ReleaseLeases(Entry, frozen=True):
     moved_away: bool = False
     """True if the holder has seen that the target of each lease's resource has been renamed or removed."""
     kept_as: bool = False
-    """True if the holder has renamed each lease's target to a permanent (kept) name. Set only with `moved_away`."""
+    """True if the holder has renamed each lease's target to a kept name. Set only with `moved_away`."""
 
 
 class KeepTarget(Entry, frozen=True):
@@ -380,9 +378,7 @@ class NoteRefusal(Entry, frozen=True):
     holder: str = ""
     """The holder's name, if the refused call concerned all leases of one holder."""
     keep: bool = False
-    """True if the refused call tried to make resources permanent, for example by releasing leases with
-    `keep_resource`.
-    """
+    """True if the refused call tried to make resources permanent, for example with `keep_resource`."""
     resources: tuple[tuple[str, str], ...] = ()
     """(resource name, suffix of the holder's name) for each resource that the refused call tried to acquire again."""
     prefixes: tuple[str, ...] = ()
@@ -563,9 +559,7 @@ class SettleCleanup(OnResource, frozen=True):
     revision: int = 0
     """The revision that the resource must be at. 0 accepts any revision."""
     target: str | None = None
-    """The new target for a RETRY, if the cleanup's parameters now resolve to a different target than they originally
-    did.
-    """
+    """The new target for a RETRY, if the cleanup's parameters now resolve to a different target."""
     short: bool = False
     """True if this is a plain retry or discard that is written in the log's oldest, shorter format (feature level 1).
 
@@ -927,7 +921,7 @@ class Batch(Entry, frozen=True):
     """The operations of one log entry. The proposing node recognises its own batches by `(proposer, sequence)`."""
 
     format: int
-    """The feature level (format version) that a node needs to read this batch. It is at least that of each operation.
+    """The feature level that a node needs to read this batch. It is at least that of each operation.
 
     A node with a lower level uses this field to report why it cannot apply the entry.
     """

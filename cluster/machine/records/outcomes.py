@@ -125,7 +125,7 @@ class LeaseView(Wire, frozen=True):
     """Whether the lease is a heartbeat, a timer or a ticket.
 
     None if the leader that responded runs an older version. Also None for some leases that ended while the cluster used
-    an older data format (feature level).
+    an older feature level.
     """
 
 

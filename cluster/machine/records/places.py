@@ -6,7 +6,7 @@ from garbagetruck.cluster.machine.records.record import Record
 class RecordedPlace(Record, frozen=True):
     """A folder, or a prefix in a bucket, whose files are held by the rows of a database: see `places`.
 
-    Added in feature level 13 (a version of the cluster's data format).
+    Added in feature level 13.
     """
 
     target: str

@@ -50,6 +50,4 @@ class Wire(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Entry(Wire, frozen=True, forbid_unknown_fields=True):
-    """The base class of batches and operations. An unknown field is an error, because a node that ignored it would
-    diverge.
-    """
+    """The base class of batches and operations. An unknown field is an error: a node that ignored it would diverge."""

@@ -72,7 +72,7 @@ class LeaseEnds(Record, frozen=True):
 class Lapse(IntEnum):
     """What kind of lease has expired on a resource. The higher the value, the likelier that the resource is in use.
 
-    Added in feature level 13 (a version of the cluster's data format).
+    Added in feature level 13.
     """
 
     UNRECORDED = 0
@@ -100,8 +100,7 @@ class Resource(Record, frozen=True):
     grace_ms: int
     """The grace that clients requested. `State.grace_ms` returns the effective grace.
 
-    Before feature level 7 (a version of the cluster's data format), this value already includes the namespace's
-    minimum.
+    Before feature level 7, this value already includes the namespace's minimum.
     """
     labels: Labels
     leases: LeaseIds
@@ -124,7 +123,7 @@ class Resource(Record, frozen=True):
     ends: LeaseEnds | None = None
     """How the resource's earlier leases ended.
 
-    None until a lease ends at feature level 7 (a version of the cluster's data format) or higher.
+    None until a lease ends at feature level 7 or higher.
     """
     revival: Revival = Revival.NONE
     grace_ended: bool = False
@@ -135,13 +134,12 @@ class Resource(Record, frozen=True):
     untouched_claims: int = 0
     """How many of the `claims` are known to have deleted nothing, and cannot delete anything later.
 
-    Added in feature level 8 (a version of the cluster's data format).
+    Added in feature level 8.
     """
     first_identity: str = ""
     """The version of the target (`Claim.identity`) that the current cleanup first observed after the last lease.
 
-    A handler uses it to spare a target that has been recreated since. Added in feature level 8 (a version of the
-    cluster's data format).
+    A handler uses it to spare a target that has been recreated since. Added in feature level 8.
     """
     trash: TrashTimes = ()
     """For each finished cleanup, the time until which its target stays in a trash: see `TrashTimes`.
@@ -152,7 +150,7 @@ class Resource(Record, frozen=True):
     if_gone: CleanupOutcome = ALREADY_GONE
     """The outcome to record if the current cleanup finds its target gone.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
 
     This is `ALREADY_GONE`, unless an earlier attempt may have deleted the target without reporting it.
     """
@@ -160,61 +158,61 @@ class Resource(Record, frozen=True):
     """True if the resource's cleanups had begun before the cluster was restored from a backup.
 
     Its targets may then belong to a later generation of the resource, which the backup did not contain. Added in
-    feature level 9 (a version of the cluster's data format).
+    feature level 9.
     """
     interrupted: Interrupted | None = None
     why: Why | None = None
     """Why the resource is being cleaned, or None if the way its leases ended (`ends`) already shows the reason.
 
-    See `endings.cause_of_cleanup`. Added in feature level 9 (a version of the cluster's data format).
+    See `endings.cause_of_cleanup`. Added in feature level 9.
     """
     removed_bytes: int | None = None
     """How many bytes the attempts at the current cleanup have removed, or None if unknown.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
     seen_bytes: int | None = None
     """The size of the current cleanup's target before any attempt, if a claim reported it.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
     renewed_token: int = 0
     """The token of the latest lease without a session that its holder promised to renew.
 
-    Set only at feature level 9 (a version of the cluster's data format).
+    Set only at feature level 9.
     """
     hold_ends: tuple[tuple[str, int], ...] = ()
     """(hold id, the cluster time at which the hold is over) for each timed hold.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
     held_until_ms: int = 0
     """When a timed hold on the resource last ended.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
 
     The grace starts at this time if the last lease ended earlier.
     """
     moved_away: bool = False
     """True if a holder has reported, since the latest acquire, that the target was renamed or removed.
 
-    Added in feature level 10 (a version of the cluster's data format).
+    Added in feature level 10.
     """
     first_due_ms: int = 0
     """The value that `due_ms` had before a retry changed it. Read it through `State.first_due_ms`.
 
-    Added in feature level 10 (a version of the cluster's data format).
+    Added in feature level 10.
     """
     drawn_in: int = 0
-    """The cluster's incarnation number (raised by each restore) when the resource's random name was generated.
+    """The cluster's incarnation number when the resource's random name was generated.
 
-    It is 0 if the number was not recorded. Added in feature level 10 (a version of the cluster's data format). A
-    cluster at exactly that level records the number only if it was recently restored.
+    It is 0 if the number was not recorded. Added in feature level 10. A cluster at exactly that level records the
+    number only if it was recently restored.
     """
     quiet_ms: int = 0
     """How long the target must stay unmodified before it is deleted: see `witnesses`.
 
-    Added in feature level 11 (a version of the cluster's data format).
+    Added in feature level 11.
 
     The field is set when a holder dies, because the holder's child process may still be writing to the target.
     """
@@ -222,44 +220,44 @@ class Resource(Record, frozen=True):
     """Identifies the restore that lost this resource, if a holder has re-created the resource since.
 
     The value is the namespace's `Doubt.token` at the time of the re-creation. It determines whether the cleanup needs
-    an operator's approval: see `doubts`. Added in feature level 11 (a version of the cluster's data format).
+    an operator's approval: see `doubts`. Added in feature level 11.
     """
     erased_in: int = 0
-    """The cluster's incarnation number (raised by each restore) when an operator ran `cleanup now` on this resource.
+    """The cluster's incarnation number when an operator ran `cleanup now` on this resource.
 
     After a restore, a cleanup needs an operator's approval, and that command counts as the approval: see `doubts`.
-    Added in feature level 11 (a version of the cluster's data format).
+    Added in feature level 11.
     """
     is_scratch: bool = False
     """True for a temporary resource that only the program which created it has leased.
 
-    Added in feature level 11 (a version of the cluster's data format).
+    Added in feature level 11.
     """
     kept_as: bool = False
     """True if the target has moved away (`moved_away`) because `keep_as` renamed it in order to keep it.
 
-    Added in feature level 11 (a version of the cluster's data format).
+    Added in feature level 11.
     """
     lost_by: tuple[str, ...] | None = None
     """The holders that were expected to renew their leases on this resource, but whose leases expired.
 
-    None if they are not recorded. Added in feature level 12 (a version of the cluster's data format).
+    None if they are not recorded. Added in feature level 12.
     """
     is_unrelated: bool = False
     """True if, when the grace ended, nothing suggested that a missing holder uses the resource.
 
     A brake that engaged because holders were shut down on purpose then does not delay the cleanup. Read the field
-    through `scale_ins`. Added in feature level 12 (a version of the cluster's data format).
+    through `scale_ins`. Added in feature level 12.
     """
     lapse: Lapse = Lapse.UNRECORDED
     """The highest `Lapse` of the leases that have expired on this resource.
 
-    Added in feature level 13 (a version of the cluster's data format).
+    Added in feature level 13.
     """
     only_protects: bool = False
     """True if the resource owns its target only to protect it, so that its cleanup never runs: see `protections`.
 
-    Added in feature level 13 (a version of the cluster's data format).
+    Added in feature level 13.
     """
     is_guest: bool = False
     """True if the resource protects its target without owning it, because another resource had it: see `protections`.
@@ -379,7 +377,7 @@ _FIELDS_THROUGH_WHY = Resource.__struct_fields__.index("why") + 1
 class Marked(Record, frozen=True):
     """A table row that only records that a resource or holder belongs to a set.
 
-    Added in feature level 8 (a version of the cluster's data format).
+    Added in feature level 8.
     """
 
     namespace: str

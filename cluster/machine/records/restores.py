@@ -42,7 +42,7 @@ class Succession(Record, frozen=True):
     left_out_ttls: tuple[tuple[str, int], ...] = ()
     """For each namespace, the longest TTL of a timer or ticket in the log entries that the restore leaves out.
 
-    Each item is (namespace, TTL). Added in feature level 10 (a version of the cluster's data format).
+    Each item is (namespace, TTL). Added in feature level 10.
     """
 
 
@@ -57,9 +57,7 @@ class LaterEntry(Record, frozen=True):
 
 
 class Quarantine(Record, frozen=True):
-    """The cluster's wait after a restore, in which holders can re-register the leases that the restore may have
-    lost.
-    """
+    """The cluster's wait after a restore, in which holders can re-register the leases that it may have lost."""
 
     wait_ms: int
     """How long cleanups still wait after a restore from a backup, counted from when an operator resumes them."""
@@ -70,7 +68,7 @@ class Quarantine(Record, frozen=True):
 class NamespaceWait(Record, frozen=True):
     """How long one namespace's cleanups wait after a restore. It overrides the cluster-wide wait (`Quarantine`).
 
-    Added in feature level 10 (a version of the cluster's data format).
+    Added in feature level 10.
     """
 
     namespace: str
@@ -81,8 +79,7 @@ class NamespaceWait(Record, frozen=True):
 class Doubt(Record, frozen=True):
     """Records which of a namespace's resources are *in doubt*: a restore may have lost a request to keep them.
 
-    Such resources are cleaned only once an operator allows it: see `doubts`. Added in feature level 11 (a version of
-    the cluster's data format).
+    Such resources are cleaned only once an operator allows it: see `doubts`. Added in feature level 11.
     """
 
     namespace: str
@@ -94,7 +91,7 @@ class Doubt(Record, frozen=True):
     generation_max: int
     """The highest resource generation whose cleanup can need an operator's approval because of this record."""
     before_incarnation: int = 0
-    """The cluster's incarnation number (which each restore from a backup raises) after the restore.
+    """The cluster's incarnation number after the restore.
 
     Resources from before that restore are cleaned only with an operator's approval. If this field is 0, only the
     resources that holders re-created after the restore need that approval.

@@ -22,21 +22,20 @@ class Conflict(StrEnum):
 class RootConflict(Record, frozen=True):
     """A record that a root's progress file contradicts the cluster's log, which stops all cleanups in that root.
 
-    The leader writes its position in the log to that file: see `cleanup/root_watch.py`. Added in feature level 11 (a
-    version of the cluster's data format).
+    The leader writes its position in the log to that file: see `cleanup/root_watch.py`. Added in feature level 11.
     """
 
     id: str
     """The root's id, or its path if the root has no id."""
     kind: Conflict
     incarnation: int
-    """The cluster's incarnation number (raised by each restore) that is recorded in the root's progress file."""
+    """The cluster's incarnation number that is recorded in the root's progress file."""
 
 
 class ReusedRoot(Record, frozen=True):
     """A root in which an earlier cluster with the same id has run cleanups: see `reused_roots`.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
     progress_file: str
@@ -51,7 +50,7 @@ class FoundingTime(Record, frozen=True):
 
     Every temporary name of this cluster was generated after this time.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
     incarnation: int

@@ -9,7 +9,7 @@ BatchCounts = tuple[int, ...]
 class BatchReport(Record, frozen=True):
     """A report of the batches of rows that one cleanup attempt has committed.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
     used: BatchCounts = ()
@@ -32,7 +32,7 @@ class BatchReport(Record, frozen=True):
 class BatchProgress(Record, frozen=True):
     """The totals of all `BatchReport`s for a resource's current cleanup: see `row_batches`.
 
-    Added in feature level 12 (a version of the cluster's data format).
+    Added in feature level 12.
     """
 
     namespace: str

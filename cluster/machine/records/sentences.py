@@ -5,7 +5,7 @@ towards the size of the history. A node with different wording would diverge fro
 cleanups. That node could also no longer replay its own log. The logs saved in `tests/released` contain every sentence.
 
 Avoid adding sentences: new state should store codes and values, which the API turns into text. Refusals and obstacles
-(the reasons why a cleanup is waiting) are not stored, so their text is written where they arise, and may change.
+are not stored, so their text is written where they arise, and may change.
 """
 
 from collections.abc import Iterable, Mapping
@@ -109,9 +109,7 @@ def describe_forgotten(actor: str, reason: str) -> Sentence:
 
 
 def describe_replaced_generation(generation: int) -> Sentence:
-    """Describe why a restored resource is forgotten: after the backup, its name was leased again as a new
-    generation.
-    """
+    """Describe why a restored resource is forgotten: after the backup, its name was leased as a new generation."""
     return Sentence(f"it had ended before generation {generation}, which the restore lost")
 
 
@@ -198,9 +196,7 @@ def describe_report_with_retry(claim: Claim, text: str, delay_ms: int) -> Senten
 
 
 def describe_report_without_retry(claim: Claim, text: str) -> Sentence:
-    """Describe an attempt's report when no retry follows, because an operator has already decided to end the
-    cleanup.
-    """
+    """Describe an attempt's report when no retry follows, because an operator has decided to end the cleanup."""
     return Sentence(f"{describe_report(claim, text)}; no other follows")
 
 
@@ -419,9 +415,7 @@ def describe_paused_by_restore(incarnation: int, source: str, wait_ms: int, befo
 # Some facts are stored only as text. Only the functions below and `base/wording.py` may parse a stored sentence.
 
 TARGET_MOVED = "the root is another folder now"
-"""The prefix of an attempt's error when the cleanup's parameters resolve to a different target than the recorded
-one.
-"""
+"""The prefix of an attempt's error when the cleanup's parameters no longer resolve to the recorded target."""
 MADE_AGAIN = "it may have been made again since the backup that was restored"
 """The prefix of an attempt's error when a restored resource's target may have been recreated since the backup."""
 FOLDER_IN_PLACE = "no folder or prefix in or around"
@@ -472,7 +466,5 @@ def format_pause_reason(reason: str) -> str:
 
 
 def format_brake_reason(reason: str) -> str:
-    """Return the reason of a namespace's brake for display, with its duration in milliseconds formatted like
-    `20m27s`.
-    """
+    """Return the reason of a namespace's brake for display, with its duration formatted like `20m27s`."""
     return reword_duration(reason)

@@ -21,7 +21,7 @@ class Overdue(Record, frozen=True):
 
     Either its stream is still open, or the cluster is waiting an extra period for its silent holder.
 
-    See `overdue`. Added in feature level 10 (a version of the cluster's data format).
+    See `overdue`. Added in feature level 10.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
@@ -32,15 +32,14 @@ class Overdue(Record, frozen=True):
     heard_ms: int
     """When the holder last renewed the session."""
     promised_ms: int = 0
-    """The session's deadline at the upgrade to feature level 11 (a version of the cluster's data format).
+    """The session's deadline at the upgrade to feature level 11.
 
     It is 0 unless the session was being kept alive despite missed heartbeats at that moment.
     """
     is_idle: bool = False
     """True if the session had no leases when its heartbeats became overdue.
 
-    The brakes then do not count its holder as missing. Added in feature level 12 (a version of the cluster's data
-    format).
+    The brakes then do not count its holder as missing. Added in feature level 12.
     """
 
 
@@ -58,11 +57,11 @@ class EndedSession(Record, frozen=True):
     actor: str = ""
     """Who closed the session, if its holder did not.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
     was_silent: bool = False
     """True if the session was closed by a request that applies only if the holder has stopped renewing.
 
     After such a close, handlers still check for locks and recent writes before they delete: see `witnesses`. Added in
-    feature level 12 (a version of the cluster's data format).
+    feature level 12.
     """

@@ -6,7 +6,7 @@ from garbagetruck.cluster.machine.records.record import Record
 class StoreRecord(Record, frozen=True):
     """A store in which a handler deletes things, such as a folder or a bucket: see `Store` in `handlers/interface.py`.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
 
     name: str
@@ -33,7 +33,7 @@ The row covers the time before the cluster recorded each handler's stores. It is
 class HandlerStores(Record, frozen=True):
     """A handler that has been used, and the stores (such as buckets) in which it deletes, once those are known.
 
-    Added in feature level 9 (a version of the cluster's data format).
+    Added in feature level 9.
     """
 
     handler: str

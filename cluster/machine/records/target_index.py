@@ -52,17 +52,14 @@ class TargetIndex:
         self._below: dict[int, int] = {}
         """Maps the hash of each parent path to the number of owned targets under it."""
         self._latest = ("", _hash(""))
-        """A cache of the last target and its hash, because one acquire calls `owner`, `overlap` and `take` for one
-        target.
-        """
+        """The last target and its hash, because one acquire calls `owner`, `overlap` and `take` for one target."""
         self._around: tuple[str, list[int]] = ("", [])
         """A cache of the last target's folder, with the hashes of that folder and its parents.
 
         Consecutive acquires often use the same folder.
         """
         self._gained = 0
-        """The net number of targets that were added in the most recently used folder, and are not counted in `_below`
-        yet.
+        """The net number of targets added in the most recently used folder that `_below` does not count yet.
 
         `_below`, which counts the targets under each folder, is updated only when a different folder is used. The delay
         is harmless: only the counts of this folder and its parents are out of date, and a lookup of a target inside

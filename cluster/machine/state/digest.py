@@ -11,7 +11,7 @@ def compute_digest(state: State) -> int:
     """Return a 64-bit hash of the state, except its recent events. Nodes compare it to detect divergence (I3).
 
     The tables are cheap to include, because they maintain a running sum of their rows' hashes. A field that was added
-    in a later version of the state's format is omitted while it is unset, so that older nodes compute the same hash.
+    in a later feature level is omitted while it is unset, so that older nodes compute the same hash.
     """
     as_maps = state.features.holder_maps
     rest = (

@@ -121,7 +121,7 @@ from garbagetruck.cluster.machine.state.tables import (
 )
 
 EVENTS_PER_CHRONICLE_MAX = 24
-"""The maximum number of events in a resource's stored history (its chronicle). The oldest events are dropped first."""
+"""The maximum number of events in a resource's chronicle. The oldest events are dropped first."""
 
 # These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
 _LEASE = TimerKind.LEASE
@@ -176,8 +176,8 @@ class State:
     history_mib_max: int = HISTORY_MIB_DEFAULT
     """The memory budget of the tables that record the past, in MiB.
 
-    It is kept apart from the other limits in `Bounds`, because the fields of `Bounds` must be the same in every version
-    of the state's format (every feature level).
+    It is kept apart from the other limits in `Bounds`, because the fields of `Bounds` must be the same at every feature
+    level.
     """
     skipped: tuple[tuple[int, int], ...] = ()
     """The (index, checksum) pairs of the latest log entries that were skipped on an operator's order."""
@@ -189,7 +189,7 @@ class State:
     def __init__(self) -> None:
         self.bounds = Bounds()
         self.features = features.for_level(features.LEVEL_OLDEST)
-        """The features that are enabled by the highest feature level (version of the log's format) applied so far.
+        """The features that are enabled by the highest feature level applied so far.
 
         A node must support that level to read this state.
         """
@@ -206,9 +206,7 @@ class State:
         self.fleet_missing: dict[HolderKey, None] = {}
         """While the cluster-wide brake is engaged, the holders that have stopped renewing and that it waits for."""
         self.renewers: dict[str, dict[str, None]] = {}
-        """For each namespace, the holders that have had a session, have renewed a lease, or have promised to renew
-        one.
-        """
+        """For each namespace, the holders that have had a session, renewed a lease, or promised to renew one."""
         self.events: deque[Event] = deque()
         self.endings: list[Ending] = []
         """The records of the cleanups that ended in the current log entry.
@@ -218,8 +216,7 @@ class State:
         self._create_empty_indexes()
 
     def _declare_tables(self, digest: DigestSum) -> None:
-        """FORMAT: declare each table with its number, row type and key. These determine the digest and the snapshot
-        format.
+        """FORMAT: declare each table with its number, row type and key. The digest and snapshots follow from these.
 
         Snapshots contain the tables in this order, and `snapshot.Loader` relies on that.
         """
@@ -275,7 +272,7 @@ class State:
         self.removed = TallyTable(digest, 92, Removed, lambda each: (each.namespace, each.handler))
 
     def _declare_later_tables(self, digest: DigestSum) -> None:
-        """FORMAT: declare the tables that were added in version 10 of the state's format (its feature level) or later.
+        """FORMAT: declare the tables that were added in feature level 10 or later.
 
         The rules of `_declare_tables` apply here too. Add new tables at the end.
         """
@@ -300,8 +297,7 @@ class State:
         self.founding_times = Table(digest, 120, FoundingTime, lambda each: each.incarnation)
         """The wall-clock time at which the cluster was founded, as a single row.
 
-        The table is empty if the cluster was founded with an older version of the state's format (a feature level below
-        12).
+        The table is empty if the cluster was founded at a feature level below 12.
         """
         self.reused_roots = Table(digest, 121, ReusedRoot, lambda each: each.progress_file)
         self.batch_progress = Table(digest, 122, BatchProgress, _resource_key)
@@ -323,7 +319,7 @@ class State:
         return self.features.level
 
     def raise_feature_level(self, level: int) -> None:
-        """Raise the state's feature level (the version of its format) to `level`. A lower level is ignored."""
+        """Raise the state's feature level to `level`. A lower level is ignored."""
         before = self.features
         self.features = features.for_level(max(level, self.level_used))
         if self.features.fair_sweep and not before.fair_sweep:
@@ -363,9 +359,7 @@ class State:
         """The generations of the resources, sorted, for each pair of namespace and resource state."""
         self.held_orphans = 0
         self.refused_keeps: Counter[str] = Counter()
-        """For each namespace, the number of orphans that are on hold because access control refused a request to keep
-        them.
-        """
+        """For each namespace, the number of orphans on hold because access control refused a request to keep them."""
         self.refused_leases: Counter[str] = Counter()
         """For each namespace, the number of orphans that are on hold because access control refused their holder."""
         self.refused_holds: Counter[str] = Counter()
@@ -375,15 +369,12 @@ class State:
         """The cleanups that are ready to be claimed: they are due, have no hold, and are not waiting for a retry."""
         self.delays = DelayIndex()
         self.in_doubt: dict[str, set[int]] = {}
-        """For each namespace, the generations of the resources for which a restore may have lost a request to keep
-        them.
+        """For each namespace, the generations of the resources for which a restore may have lost a keep.
 
         See `doubts.is_in_doubt`.
         """
         self.awaiting_revival: dict[str, list[int]] = {}
-        """For each handler, the sorted generations of the dead letters that are retried when the handler works
-        again.
-        """
+        """For each handler, the sorted generations of the dead letters that are retried when it works again."""
 
     # -- counters ---------------------------------------------------------------------------------------------
 
@@ -417,9 +408,7 @@ class State:
         outcome: CleanupOutcome = CleanupOutcome.UNREPORTED,
         outcomes: Outcomes = (),
     ) -> Event:
-        """Append an event to the cluster's recent events, and return it. The oldest events beyond `events_max` are
-        dropped.
-        """
+        """Append an event to the recent events, and return it. The oldest beyond `events_max` are dropped."""
         index = self.event_index = self.event_index + 1
         events = self.events
         event = Event(
@@ -454,7 +443,7 @@ class State:
         outcomes: Outcomes = (),
         trash_until_ms: int = 0,
     ) -> Event:
-        """Emit an event, and also store it in the resource's own history (its chronicle), which `explain` shows.
+        """Emit an event, and also store it in the resource's chronicle, which `explain` shows.
 
         Until the cluster supports chronicles, the event is emitted but not stored there.
         """
@@ -717,8 +706,7 @@ class State:
             self.targets.free(each.target)
 
     def grace_ms(self, resource: Resource) -> int:
-        """Return the resource's effective grace: the grace that clients requested, but at least the namespace's
-        minimum.
+        """Return the resource's effective grace: what clients requested, but at least the namespace's minimum.
 
         A lower minimum can apply to a temporary file or object that only its creator has leased, once the creator has
         released it. A resource that is marked for erasure has no grace.

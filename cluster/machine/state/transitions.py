@@ -91,7 +91,7 @@ Cause = Literal[
 GONE = None
 """The "next state" of a transition that removes the resource.
 
-If the resource was cleaned, a record of its cleanup (a tombstone) replaces it.
+If the resource was cleaned, a tombstone replaces it.
 """
 
 TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
@@ -397,8 +397,7 @@ def require_unchanged_period(state: State, resource: Resource, quiet_ms: int) ->
 
 
 def mark_moved(state: State, resource: Resource, *, kept_as: bool) -> None:
-    """Record that a holder found the resource's target already renamed or removed. The resource's revision is
-    unchanged.
+    """Record that a holder found the resource's target already renamed or removed. The revision is unchanged.
 
     `kept_as` is True if the holder itself renamed the target with `keep_as`.
     """

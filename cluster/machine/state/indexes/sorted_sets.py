@@ -137,9 +137,7 @@ class SortedSets(Generic[K, S]):
         return self._sets[key][1][0][0]
 
     def after(self, key: K, value: S) -> Iterator[S]:
-        """Yield a key's values that are greater than `value`, in ascending order. Do not change the set while
-        iterating.
-        """
+        """Yield a key's values above `value`, in ascending order. Do not change the set while iterating."""
         self._merge_unsorted(key)
         bounds, blocks = self._sets.get(key, ([], []))
         for block in islice(blocks, bisect_right(bounds, value), None):

@@ -171,7 +171,7 @@ class Timers:
     """The timers for all deadlines in the state, such as the expiry of leases and sessions.
 
     A queued entry may be outdated, so the callback `deadline_of` is asked for the real deadline before a timer fires.
-    If `fair` is set, each namespace has separate queues (lanes).
+    If `fair` is set, each namespace has separate lanes.
     """
 
     __slots__ = (
@@ -210,22 +210,18 @@ class Timers:
         self._new_ms = math.inf
         """The earliest deadline in `_new`, or infinity if `_new` is empty."""
         self._front: dict[Lane, int] = {}
-        """The earliest deadline in each timer queue (lane)."""
+        """The earliest deadline in each lane."""
         self._fronts: list[tuple[int, Lane]] = []
-        """The (earliest deadline, queue key) pairs in ascending order, so that queues with nothing due are never
-        scanned.
-        """
+        """The (earliest deadline, lane) pairs in ascending order, so that lanes with nothing due are never scanned."""
         self._changed: set[Lane] = set()
-        """The timer queues (lanes) whose entries in `_front` and `_fronts` may be out of date."""
+        """The lanes whose entries in `_front` and `_fronts` may be out of date."""
 
     def __len__(self) -> int:
         self._flush_new_entries()
         return len(self._agenda) + len(self._old)
 
     def schedule(self, deadline_ms: int, kind: TimerKind, key: TimerKey, namespace: str) -> None:
-        """Add a timer. Call this for a new deadline, or one that moved earlier. A deadline that moved later needs no
-        call.
-        """
+        """Add a timer for a new deadline, or one that moved earlier. A deadline that moved later needs no call."""
         self._new[deadline_ms, kind, namespace].append(key)
         if deadline_ms < self._new_ms:  # noqa: PLR1730 - calling `min` is slower
             self._new_ms = deadline_ms
@@ -244,7 +240,7 @@ class Timers:
         self._new_ms = math.inf
 
     def lane_for_timer(self, namespace: str, key: TimerKey) -> Lane:
-        """Return the lane (queue) in which the timer for this namespace and key belongs."""
+        """Return the lane in which the timer for this namespace and key belongs."""
         return (namespace, isinstance(key, str)) if self._fair else ONE_LANE
 
     def due_lanes(self, clock_ms: int) -> set[Lane]:

@@ -21,9 +21,7 @@ class AnswerTable(Table[ResourceKey, HandlerAnswer]):
         super().__init__(digest, number, HandlerAnswer, attrgetter("namespace", "name"))
         self._counts_by_kind_and_hour: dict[tuple[AnswerKind, int], int] = {}
         self.locked: set[ResourceKey] = set()
-        """The resources whose cleanup is postponed because a client's `with` block still holds a lock on the resource's
-        file.
-        """
+        """The resources whose cleanup is postponed because a client's `with` block still locks the file."""
 
     def count(self, kind: AnswerKind, before_ms: int | None = None) -> int:
         """Return the number of handler responses of one kind.

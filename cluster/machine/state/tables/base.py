@@ -40,7 +40,7 @@ class DigestSum:
     def __init__(self) -> None:
         self.total = 0
         self.lagging: set[BaseTable] = set()
-        """The tables whose latest changes may not yet be included in `total`, the hash of the state."""
+        """The tables whose latest changes may not yet be included in `total`."""
 
     @property
     def value(self) -> int:
@@ -61,8 +61,8 @@ class DigestSum:
 class BaseTable(ABC):
     """The base class of the tables that hold the cluster's replicated state.
 
-    A table has a number and a row type. It contributes to the digest (the hash of the state that nodes compare), and
-    supports views, which preserve its rows as they were at one moment.
+    A table has a number and a row type. It contributes to the digest, and supports views, which preserve its rows as
+    they were at one moment.
     """
 
     ROWS_PER_PART_MAX: ClassVar[int | None] = None
@@ -84,7 +84,7 @@ class BaseTable(ABC):
 
     @abstractmethod
     def flush_pending(self) -> None:
-        """Process all pending changes, so that the digest (the hash of the whole state) includes them."""
+        """Process all pending changes, so that the digest includes them."""
 
     @abstractmethod
     def flush_if_needed(self) -> None:

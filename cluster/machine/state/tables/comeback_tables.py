@@ -1,7 +1,6 @@
 """FORMAT: the tables that record which holders may reacquire a resource after losing a lease.
 
-This module only stores the records. The rules are in `comebacks`. The tables were added in feature level 9 (a version
-of what all nodes can read).
+This module only stores the records. The rules are in `comebacks`. The tables were added in feature level 9.
 """
 
 from collections import Counter

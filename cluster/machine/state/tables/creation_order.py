@@ -60,9 +60,7 @@ class CreationOrder(Generic[K]):
         return self._keys[block][position]
 
     def iter_by_numbers(self, wanted: Iterable[int]) -> Iterator[tuple[int, K]]:
-        """Yield (number, key) for each of the wanted numbers, which must exist. Adjacent entries are found without a
-        search.
-        """
+        """Yield (number, key) for each of the wanted numbers, which must exist. Adjacent entries need no search."""
         numbers: Sequence[int] = ()
         keys: list[K] = []
         position = 0

@@ -141,7 +141,7 @@ class LargeHistoryTable(HistoryTable[K, R]):
 
 
 class DeletionTable(LargeHistoryTable[int, Tombstone]):
-    """The records of cleaned resources (tombstones), keyed by their `number` field.
+    """The tombstones, keyed by their `number` field.
 
     The key doubles as the row number. It is the same on every node, so a paginated list can resume on any node.
     """

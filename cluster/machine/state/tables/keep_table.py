@@ -64,7 +64,7 @@ class Keep(NamedTuple):
 
 
 class BlockIndex:
-    """A compact index from an 8-byte hash (fingerprint) to the numbers of the blocks that may contain that hash.
+    """A compact index from a fingerprint to the numbers of the blocks that may contain it.
 
     Each entry takes six bytes. The first two bytes of a fingerprint select a bucket. An entry in the bucket contains
     the next two bytes and the block number. The index is never rehashed, so its growth never stalls the node. With ten
@@ -118,7 +118,7 @@ def _find_field_offset(rows: bytes, field: bytes, size: int, start: int = 0) -> 
 
 
 def _block_contains_fingerprint(block: KeepBlock, fingerprint: bytes) -> bool:
-    """Return True if the block contains this hash (fingerprint) as the hash of a folder, a name or a target."""
+    """Return True if the block contains this fingerprint as that of a folder, a name or a target."""
     return (
         _find_field_offset(block.folders, fingerprint, FOLDER.size) >= 0
         or _find_field_offset(block.keeps, fingerprint, KEEP.size) >= 0
@@ -135,7 +135,7 @@ def _is_folder_unused(keeps: bytes, folders: bytes, folder: bytes) -> bool:
 
 
 def _fingerprints(block: KeepBlock) -> set[bytes]:
-    """Return the hashes (fingerprints) of all names, targets and folders in the block."""
+    """Return the fingerprints of all names, targets and folders in the block."""
     found = {each for keep in KEEP.iter_unpack(block.keeps) for each in keep[:2]}
     found.update(folder for folder, _ in FOLDER.iter_unpack(block.folders))
     return found - {NOTHING}
@@ -147,7 +147,7 @@ def unpack_keeps(block: KeepBlock) -> list[Keep]:
 
 
 class KeepTable(Table[int, KeepBlock]):
-    """The table of all namespaces' permanent (kept) targets, stored as packed blocks and keyed by block number."""
+    """The table of all namespaces' kept targets, stored as packed blocks and keyed by block number."""
 
     ROWS_PER_PART_MAX = 32
 
@@ -367,7 +367,7 @@ def _find_keep_positions_within(block: KeepBlock, target: bytes, folder: bytes) 
 
 
 class ReadingTable(Table[ResourceKey, Reading]):
-    """The resources whose holders are reading permanent (kept) targets.
+    """The resources whose holders are reading kept targets.
 
     `readers` counts these resources for each hash of such a target, or of a folder that contains one.
     """

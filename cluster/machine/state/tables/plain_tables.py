@@ -31,7 +31,7 @@ class PlainTable(BaseTable, Generic[K, R]):
         self._added: list[R] = []
         """The records whose hashes have yet to be added to the digest."""
         self._removed: list[R] = []
-        """The old records whose hashes have yet to be subtracted from the digest (the hash of the whole state)."""
+        """The old records whose hashes have yet to be subtracted from the digest."""
 
     def __len__(self) -> int:
         return len(self.rows)
@@ -137,9 +137,7 @@ class Table(PlainTable[K, R]):
         return self._get_creation_order().after(number)
 
     def iter_by_numbers(self, numbers: Iterable[int]) -> Iterator[tuple[int, R]]:
-        """Iterate over (number, record) for the given row numbers, which must exist. Do not modify the table while
-        iterating.
-        """
+        """Iterate over (number, record) for these row numbers, which must exist. Do not modify the table meanwhile."""
         rows = self.rows
         return ((number, rows[key]) for number, key in self._get_creation_order().iter_by_numbers(numbers))
 
@@ -183,9 +181,7 @@ class TallyTable(PlainTable[K, R]):
     def __init__(self, digest: DigestSum, number: int, row_type: type[R], key_of: Callable[[R], K]) -> None:
         super().__init__(digest, number, row_type, key_of)
         self._counted: dict[K, R] = {}
-        """For each row that has changed since the last flush, the first new version, which is already queued for
-        hashing.
-        """
+        """For each row changed since the last flush, the first new version, which is already queued for hashing."""
 
     @override
     def put(self, key: K, record: R) -> None:

@@ -60,9 +60,7 @@ class _RequestBlock:
             self._compress_full_block()
 
     def extend(self, parts: Sequence[bytes]) -> int:
-        """Append encoded keys and records, which alternate in `parts`, until the block is full. Return how many parts
-        fit.
-        """
+        """Append encoded keys and records, which alternate, until the block is full. Return how many parts fit."""
         taken = parts[: 2 * BLOCK_ROWS + 1 - len(self._ends)]
         self._rows += b"".join(taken)
         self._ends.extend(accumulate(map(len, taken), initial=self._ends.pop()))
@@ -170,9 +168,7 @@ class RequestTable(BaseTable):
             self._collisions[encoded_key] = other
 
     def evict(self, before_ms: int, most: int) -> None:
-        """Remove up to `most` of the oldest rows, stopping at the first row that was recorded at or after
-        `before_ms`.
-        """
+        """Remove up to `most` of the oldest rows, stopping at the first that was recorded at or after `before_ms`."""
         if self.oldest_ms >= before_ms:
             return
         self._oldest_ms = None

@@ -92,9 +92,7 @@ class ResourceRows:
         return self._order.last()
 
     def after(self, number: int) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the (number, encoded row) pairs after `number`, in order. Do not modify the rows while
-        iterating.
-        """
+        """Iterate over (number, encoded row) after `number`, in order. Do not modify the rows while iterating."""
         return ((each, _unpack_row(each, stored)) for each, stored in self._order.after(number))
 
     def _release_block_row(self, block: _RowBlock) -> None:

@@ -144,8 +144,7 @@ class ResourceTable(BaseTable):
         return [_decode(row) for _, row in self._rows.after(0) if part in row]
 
     def find_generations_by_prefix(self, namespace: str, prefix: str, most: int) -> list[int] | None:
-        """Return the generations of the resources whose names begin with `prefix`, or None if there are more than
-        `most`.
+        """Return the generations of the resources whose names begin with `prefix`, or None if more than `most` do.
 
         The order of the result is unspecified.
         """
@@ -299,9 +298,7 @@ class ResourceTable(BaseTable):
         return self._rows.last()
 
     def after(self, generation: int) -> Iterator[tuple[int, Resource]]:
-        """Iterate over the (generation, resource) pairs after `generation`, in order. Do not modify the table
-        meanwhile.
-        """
+        """Iterate over (generation, resource) after `generation`, in order. Do not modify the table meanwhile."""
         self.flush_pending()
         return ((number, _decode(row)) for number, row in self._rows.after(generation))
 
