@@ -1,13 +1,37 @@
-"""The record types of the replicated state, and the limits on its size.
+"""FORMAT: the machine's vocabulary: what the log carries, what the state stores, and how both are written.
 
-Records are immutable: a change replaces the whole record. So a reader on the same event loop, or a snapshot that holds
-a reference to a record, never sees a partial change. Times are milliseconds of cluster time (`clock_ms`, see
-docs/decisions/0004), unless a field is described as Unix time. Nothing here performs I/O, reads a clock or generates a
-random number.
+This folder applies no operation, and imports nothing else of the machine. Import a stored record from this page, and
+anything else from its module. A pointer such as "see `lockouts`" means the module with the rules, in another folder.
 
-"Added in feature level N" means that a record or field is written only once the cluster uses that level: see
-`features`. A *step* is one of the several cleanups that a resource can have. An *incarnation* is the life of a cluster
-from its founding or a restore until the next restore.
+Invariants:
+- Records are immutable: a change replaces the whole record. So a reader on the same event loop, or a snapshot that
+  holds a reference to a record, never sees a partial change.
+- Nodes of two versions share one log. So a released field keeps its position and its default, a tag is never reused,
+  and a sentence is never reworded. CONTRIBUTING.md says how to add each, and `tests/released` checks it.
+- Times are milliseconds of cluster time (docs/decisions/0004), unless a field is described as Unix time.
+
+Terms:
+- "Added in feature level N" means that a record or field is written only once the cluster uses that level.
+- A *form* is one way to write an operation in the log, under its own tag.
+- A *sentence* is text that the machine stores in its state.
+- A *step* is one of the several cleanups that a resource can have.
+
+What the state stores, by subject. `record` has the base classes, and `keys` what all subjects share.
+- Leasing: `leases`, `sessions`, `resources`, `requests`.
+- Holders that stop renewing: `brakes`, `lockouts`, `comebacks`.
+- Cleaning: `cleanups`, `attempts`, `row_batches`, `absent_hosts`, `breakers`, `stores`, and what remains in `cleaned`.
+- What prevents or forces a cleanup: `keeps`, `places`, `erasures`.
+- Lost writes: `restores`, `roots`.
+- The cluster: `namespaces`, `bounds`, `members`, `events`.
+- The text in any of them: `sentences`.
+
+What the log carries, and what applying it returns:
+- `operations` has one type for each operation, and `outcomes` has their results.
+- `validation` checks an operation's arguments. It finds overlapping targets with `target_index`, which is built on
+  `hashed_numbers`. The state uses the same index for the owners of all targets.
+- `forms` says how each operation is written, and `codec` encodes and decodes whole batches.
+- `features` says which feature level brought which behaviour.
+- `endings` builds the history's records of how cleanups ended, which are not part of the state.
 """
 
 from garbagetruck.base.kinds import TICKET_HOLDER

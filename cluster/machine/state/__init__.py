@@ -1,4 +1,31 @@
-"""The replicated state."""
+"""The replicated state: its tables and counters, the indexes that are derived from them, and its digest.
+
+This folder stores what the rules have decided, and refuses no operation. Of the machine, it imports only `records`.
+Import `State` from this page. The modules below may be imported directly.
+
+Invariants:
+- The same log entries give every node the same state, and so the same digest (I3).
+- Each table is declared once, in `State`. Its part of the digest and of snapshots follows from that line. A stored
+  value outside the tables must be named in both `digest` and `snapshots`. Only the recent events are in no digest.
+- Indexes are derived. They are in no digest or snapshot, and are rebuilt when a snapshot is loaded.
+- Leases, sessions and resources are added and removed through the methods of `State`, which keep the indexes and
+  timers up to date. A resource changes only through `transitions`.
+
+Terms:
+- A *row* is a record in a table, and its *number* is its position in the order of creation.
+- A *view* keeps a table's rows as they were at one moment, while the table goes on changing.
+- A record's *weight* is its estimated memory. It is the same on every node, and decides what is evicted.
+- A *timer* in this folder's indexes is the entry for any deadline. In `kinds`, it is a lease that is meant to expire.
+
+Files:
+- `state` declares the tables, counters and indexes, and keeps them consistent. It also records events and chronicles.
+- `transitions` has the valid changes of a resource, and a function for each.
+- `kinds` tells whether a lease is a heartbeat, a timer or a ticket.
+- `time_of_day` converts cluster time to Unix time.
+- `digest` hashes the whole state.
+- `lease_ids` keeps the ids of a resource's leases, however many they are.
+- `tables` has the classes of the tables, and `indexes` those of the indexes.
+"""
 
 from garbagetruck.cluster.machine.state.digest import compute_digest
 from garbagetruck.cluster.machine.state.state import ARRIVALS_MAX, EVENTS_PER_CHRONICLE_MAX, IDLE_RENEWERS_MAX, State

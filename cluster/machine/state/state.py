@@ -1,9 +1,4 @@
-"""The replicated state: its tables and counters, the indexes that are derived from them, and its digest.
-
-Leases, sessions and resources must be added and removed through the methods of `State`, which keep the indexes and
-timers up to date. These methods enforce no rules: the rules are in `leases`, `resources`, `cleanups` and the other
-modules of this package.
-"""
+"""The class `State`, which declares every table, counter and index, and keeps the indexes and timers up to date."""
 
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict, deque

@@ -1,7 +1,8 @@
-"""In-memory indexes of the state: target owners, ready cleanups, delayed cleanups and timers, and their containers.
+"""The classes of the state's indexes, which are derived from its tables.
 
-Every index is derived from the state's tables. Indexes are not included in snapshots or digests, and are rebuilt when a
-snapshot is loaded.
+- `timers` finds the next deadline, `ready_cleanups` the next cleanup, and `delayed_cleanups` the longest delay.
+- `TargetIndex` finds the owner of a target. It lies in `records`, because validation needs it too.
+- `multimap` and `sorted_sets` are the compact containers of which the simpler indexes consist.
 """
 
 from garbagetruck.cluster.machine.records.hashed_numbers import HashedNumbers

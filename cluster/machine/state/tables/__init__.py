@@ -7,6 +7,13 @@ insertion. That order is the same on every node, and snapshots preserve it.
 A change is visible immediately, but encoding, hashing and measuring the changed rows is deferred until the result is
 needed or many changes are pending. Processing the rows in one tight loop takes half the time of processing each row
 between other work. The deferral is invisible to readers.
+
+Files:
+- `base` has what all tables have in common, `views` their views, and `creation_order` the numbers of their rows.
+- `plain_tables` has `Table`, which most records need. `history_tables` evict by the weights that `sizes` estimates.
+- `deadline_table`, `resource_table` with `resource_rows`, `request_table` and `keep_table` are built for millions of
+  rows.
+- Each other file adds an index, a count or a search to the table of one subject, and is named for it.
 """
 
 from garbagetruck.cluster.machine.state.tables.answer_table import AnswerTable
