@@ -12,7 +12,7 @@ Invariants:
   timers up to date. A resource changes only through `transitions`.
 
 Terms:
-- A *row* is a record in a table, and its *number* is its position in the order of creation.
+- A *row* is a record in a table. A row that was created later has a higher *number*.
 - A *view* keeps a table's rows as they were at one moment, while the table goes on changing.
 - A record's *weight* is its estimated memory. It is the same on every node, and decides what is evicted.
 - A *timer* in this folder's indexes is the entry for any deadline. In `kinds`, it is a lease that is meant to expire.
