@@ -29,8 +29,10 @@ def send(upload: str) -> str:
 def receive(ticket: str) -> Image.Image:
     """Returns the content, not the path: Gradio would read that after the block, when the file may be gone."""
     try:
-        with garbagetruck.take_over(ticket) as file, Image.open(file) as picture:
-            return picture.copy()
+        with garbagetruck.use(ticket) as file, Image.open(file) as picture:
+            content = picture.copy()
+            file.end_ticket()
+            return content
     except (garbagetruck.Gone, garbagetruck.InvalidArgument) as error:
         raise gr.Error("This ticket is used up, has expired, or is incomplete.") from error
 
