@@ -49,7 +49,7 @@ def test_owner_is_warned_until_a_hold_puts_the_end_off(desk, capsys):
     desk.run(lease.replace("3", "4").replace("ada", "bob").replace("12h", "2d"))
     assert re.search(r"reports/3 +live +file +7d1[12]h .* timer\n", desk.run(by_owner))
     desk.run("garbagetruck cleanup pause -n datasets")
-    assert warnings() == "To ada@example.com: reports/3 goes in 7 days\n"
+    assert warnings() == "To user-17: reports/3 goes in 7 days\n"
     desk.run("garbagetruck cleanup resume -n datasets")
 
     assert re.search(
