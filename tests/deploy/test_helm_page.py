@@ -32,6 +32,13 @@ for host in ("truck.apps.svc", "other"):
     connection.request("GET", "/", headers={"Host": f"{host}:7201"})
     print(f"{host}:{connection.getresponse().status != 421}")
 """
+KEEPS_AN_AVATAR = """
+with garbagetruck.temp_file() as upload:
+    ticket = upload.hand_over("7d")
+with garbagetruck.use(ticket) as upload:
+    upload.keep_as(upload.path.parent / "avatar.jpg")
+    upload.end_ticket()
+"""
 
 
 def pod_ids(desk):
@@ -61,7 +68,7 @@ def test_readme_example_runs_as_the_chosen_user(kubernetes, sandbox):
         assert grace_ms(desk) == 900_000
         desk.type("garbagetruck namespace set default --grace-min 2s")
         example = re.search(r"(?s)```python\n(import .*?)```", (ROOT / "README.md").read_text())[1]
-        (desk.folder / "readme.py").write_text(f"{example}\nprint(work.path.name)")
+        (desk.folder / "readme.py").write_text(f"{example}{KEEPS_AN_AVATAR}\nprint(work.path.name)")
         folder = desk.type("kubectl exec --stdin deployment/truck-example -- python3 < readme.py").strip()
         assert sandbox.owner(desk.uploads / "avatar.jpg") == (1000, 1000)
         until(lambda: not (desk.uploads / folder).exists())

@@ -54,6 +54,16 @@ def installed(request, tmp_path_factory):
     shutil.rmtree(folder)
 
 
+def test_readme_installs_from_a_clone(tmp_path):
+    run("git", "clone", "--quiet", ROOT, tmp_path / "clone")
+    *installing, _ = blocks("README.md")[0].commands
+    virtual_environment(tmp_path / "new")
+    script = "\n".join(["cd clone", *installing, "python -c 'import asyncpg'", "command -v garbagetruck"])
+    output = shell(script.replace("~/", f"{tmp_path}/"), tmp_path)
+    assert output.splitlines()[-1] == str(tmp_path / "truck-venv/bin/garbagetruck")
+    shutil.rmtree(tmp_path / "truck-venv")
+
+
 def test_install_includes_manual(installed):
     shell("python -c 'import garbagetruck.cluster.node.lifecycle'", installed)  # a node needs no extra
     output = shell(commands("What comes with it"), installed)

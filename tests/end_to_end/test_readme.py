@@ -6,15 +6,14 @@ from tests.integration.cleanup.manual import blocks
 from tests.support.waiting import until
 
 
-def test_only_the_kept_copy_stays(shared, tmp_path):
-    _, program = blocks(ROOT / "README.md", "python")
+def test_folder_goes_after_its_block(shared, tmp_path):
+    program, _ = blocks(ROOT / "README.md", "python")
     (tmp_path / "readme.py").write_text(program)
     folder = shared.files / "readme"
     reader = pages.Reader.of(shared, tmp_path, GARBAGETRUCK_NAMESPACE="readme", GARBAGETRUCK_DIR=str(folder))
 
     reader.run("garbagetruck namespace set", "garbagetruck cleanup pause", "python readme.py")
-    assert len(list(folder.iterdir())) == 3
+    assert [each.read_text() for each in folder.glob("*/notes.txt")] == ["half done"]
     reader.run("garbagetruck cleanup resume --yes")
 
-    until(lambda: [each.name for each in folder.iterdir()] == ["avatar.jpg"])
-    assert (folder / "avatar.jpg").read_bytes() == b"a picture"
+    until(lambda: not list(folder.glob("*")))

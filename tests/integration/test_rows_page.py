@@ -481,7 +481,7 @@ def test_i19_readmes_object_goes_a_week_after_its_row(site, tmp_path):
         db.execute((tmp_path / "hold_files.sql").read_text())
         site.cluster.load_handlers(tmp_path / "handlers.toml")
         names = {"garbagetruck": garbagetruck, "s3": Mock(), "db": db, "picture": b"a picture"}
-        exec(blocks(ROOT / "README.md", "python")[0], names)
+        exec(blocks(ROOT / "README.md", "python")[1], names)
     site.cluster.advance("6d23h")
     assert site.cluster.cleanups == []
     site.cluster.advance("2h")
