@@ -64,3 +64,26 @@ def test_ticket_names_the_object_that_was_written(cluster):
         s3.put_object.assert_called_once_with(Bucket=upload.bucket, Key=upload.key, Body=b"picture")
     cluster.advance("1m")
     assert [each.parameters["key"] for each in cluster.cleanups] == [upload.key]
+
+
+def test_one_ticket_covers_both_files(cluster):
+    messages, page = queue.Queue(), uploads_page(UPLOADS=cluster.root)
+    for name in ("kept", "rejected", "late"):
+        page["accept_both"](name, b"a picture", "a cat", messages)
+    tickets = dict(messages.queue)
+
+    def names():
+        return sorted(each.name for each in cluster.root.glob("[!.]*"))
+
+    cluster.advance("167h")
+    assert len(names()) == 6
+    with garbagetruck.use(tickets["kept"]) as upload:
+        assert upload.path == cluster.root / "kept.jpg"
+        upload.keep()
+        upload.end_ticket()
+    with garbagetruck.use(tickets["rejected"]) as upload:
+        upload.end_ticket()
+    cluster.advance("1m")
+    assert names() == ["kept.jpg", "kept.txt", "late.jpg", "late.txt"]
+    cluster.advance("2h")
+    assert names() == ["kept.jpg", "kept.txt"]
