@@ -34,7 +34,6 @@ PAGE = TESTS.parent / "docs/learn/guarantees.md"
 TTL_MS = 10_000
 
 TRIED_BY = {
-    ("`garbagetruck lease exec` holds a lease",): "i18_cut_off_command_keeps_its_file",
     ("GarbageTruck deletes a file", "A program attaches the", "`temp_file` and `temp_dir` attach"): (
         "i1_symlinks_are_refused_anywhere_in_path i1_target_mismatch_fails_without_deleting"
     ),
@@ -48,15 +47,16 @@ TRIED_BY = {
         " i1_late_answer_counts_from_its_send_time i9_leases_and_sessions_get_full_ttl_again"
     ),
     ("After the lease has",): "i1_raised_grace_protects_existing_resources shorter_grace_waits_for_revoked_lease",
-    ("Its file stays, because", "The extra hour also", "It applies to a", "A session is a"): (
+    ("Its file stays, because", "The extra hour also"): (
         "i9_refused_return_holds_the_other_name i9_return_forgets_all_earlier_owners"
         " i18_silent_holder_keeps_its_lease_for_an_hour i18_two_minutes_of_silence_lose_nothing"
+        " i18_cut_off_command_keeps_its_file"
     ),
     ("A running program",): "i15_files_survive_outage_of_six_ttls i15_open_block_resumes_after_long_restore",
     ("If the cluster is running", "If the program reconnects", "The cluster allows this"): (
         "i12_holder_takes_its_resource_back i12_comeback_keeps_all_steps_after_restore"
     ),
-    ("On a local Linux", "A locked file is", "A file with a kernel"): (
+    ("On a local Linux", "A locked file is"): (
         "i18_run_locks_its_folder i18_lock_of_another_user_counts i18_lock_outlasts_the_lease"
     ),
     ("There is no extra", "In these two cases", "Time during which the"): (
@@ -130,18 +130,14 @@ TRIED_BY = {
         "The answer depends on",
         "Some handlers are safe",
         "Others need you to",
-        "That token is a",
     ): ("i5_file_stamped_with_later_token_stays i5_late_writer_cannot_lower_row_token"),
     ("If a firewall resets",): (
         "i4_things_of_killed_pods_go_once_they_are_replaced i1_holders_that_were_there_before_replace_nobody"
+        " i15_holder_learns_that_it_is_too_late"
     ),
-    ("If the program cannot",): "i15_holder_learns_that_it_is_too_late",
     (
-        "You then create a",
-        "If the first request",
         "Some handlers cannot tell",
         "With those handlers",
-        "A request that is",
     ): ("i1_frozen_worker_is_unsafe_without_embargo i5_earlier_attempt_keeps_its_own_embargo"),
     ("If you close a", "The block's file"): "i15_close_during_block_delays_cleanup i15_close_waits_for_pending_keep",
     ("An operator can cause", "An operator can also"): (
@@ -153,7 +149,7 @@ TRIED_BY = {
     ("The cluster has a",): "keep_size_estimate_matches_memory_use",
     ("When that memory is", "Forgetting a file does", "But if a program"): ("full_table_evicts_from_largest_namespace"),
     ("`garbagetruck status` warns you in",): "status_warns_as_keep_budget_fills",
-    ("A cluster that was", "A new cluster begins", "`garbagetruck status` warns you whenever"): (
+    ("A new cluster begins", "An upgraded cluster may", "`garbagetruck status` warns you whenever"): (
         "upgraded_cluster_needs_budget_for_keeps i14_keep_waits_for_feature_level"
     ),
     ("`keep()` stops GarbageTruck", "Making a symbolic link"): (
