@@ -8,9 +8,8 @@ import sys
 
 import msgspec
 
-from garbagetruck.cluster.machine import restoring
+from garbagetruck.cluster.machine import restoring, snapshot
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.snapshots import snapshot
 from garbagetruck.cluster.machine.state import State
 
 if not hasattr(snapshot, "write"):  # version 0.1
