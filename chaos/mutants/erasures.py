@@ -20,7 +20,7 @@ from garbagetruck.cluster.machine.erasing import erasures
 )
 def an_erasure_admits_new_leases(patch: Patch) -> None:
     """A thing that is being erased can be leased, so that programs can put its erasure off for ever."""
-    patch.setattr(erasure_marks, "refuse_acquire", lambda state, operation: None)
+    patch.setattr(erasure_marks, "refuse_acquire", lambda *_, **__: None)
 
 
 @mutant(

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 from garbagetruck.base.kinds import HEARTBEAT, TIMER, LeaseKind, kind_after_renewal
 from garbagetruck.cluster.machine.holders import lockouts
 from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import comebacks
 from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.records import Lease, LeaseEnds, Renewal, Resource, Why
 from garbagetruck.cluster.machine.records.operations import AcquireLease, RenewLeases
@@ -105,11 +104,14 @@ def ask_again_in_ms(state: State, waited_ms: int) -> int:
 # -- Refusals ----------------------------------------------------------------------------------------------------------
 
 
-def refuse_acquire(state: State, operation: AcquireLease) -> Refused | None:
-    """Return a refusal if the acquire would protect something that is being erased, or else None."""
+def refuse_acquire(state: State, operation: AcquireLease, *, replaces_lost_lease: bool) -> Refused | None:
+    """Return a refusal if the acquire would protect something that is being erased, or else None.
+
+    A running program may still replace a lease that has expired, or that a restore has lost (I1).
+    """
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
-    if _replaces_lost_lease(state, operation):
+    if replaces_lost_lease and _is_for_running_program(state, operation):
         return None
     if resource is not None and resource.erasure_id:
         is_other_generation = operation.generation not in (0, resource.generation)
@@ -140,12 +142,10 @@ def hold_if_in_doubt(state: State, resource: Resource, refusal: Refused) -> Refu
     return replace(refusal, message=why, retry_after_ms=NO_RETRY, metadata=metadata)
 
 
-def _replaces_lost_lease(state: State, operation: AcquireLease) -> bool:
-    """Return True if a running program comes back for a lease that has expired, or that a restore has lost (I1)."""
+def _is_for_running_program(state: State, operation: AcquireLease) -> bool:
+    """Return True if the acquire asks only for a lease that finishes first."""
     kind, _ = kinds.kind_for_new_lease(state, operation)
-    if not _is_relied_on(kind, operation.ttl_ms) or operation.unkeep:
-        return False
-    return comebacks.is_comeback(state, operation) or comebacks.replaces_lease_lost_in_restore(state, operation)
+    return _is_relied_on(kind, operation.ttl_ms) and not operation.unkeep
 
 
 def find_marked_owner(state: State, target: str) -> Resource | None:

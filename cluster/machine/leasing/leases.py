@@ -105,7 +105,9 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     is_admitted = not is_back and operation.ticket_id != "" and comebacks.is_admitted_by_ticket(state, operation)
     bypasses_limits = is_back or is_admitted
     quota_refusal = None if bypasses_limits else _check_lease_quotas(state, operation)
-    erasure_refusal = erasure_marks.refuse_acquire(state, operation) if state.erasures.rows else None
+    erasure_refusal = None
+    if state.erasures.rows:
+        erasure_refusal = erasure_marks.refuse_acquire(state, operation, replaces_lost_lease=is_back or bool(was_lost))
     if (
         refusal := erasure_refusal
         or quota_refusal
