@@ -6,7 +6,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine import keeping
 from garbagetruck.cluster.machine.records import CleanupSpec
 from garbagetruck.cluster.machine.state.tables.keep_table import KEEP_WEIGHT
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
@@ -25,11 +25,11 @@ def plant_keeps(path: Path, count: int, resident_mib: Callable[[], float]) -> fl
     template = next(state.resources.values())
     assert template.cleanup is not None, "the snapshot's resource must have a cleanup"
     needed_mib = (2 * count * KEEP_WEIGHT) >> 20
-    keeps.set_budget(state, max(keeps.KEEPS_MIB_DEFAULT, needed_mib))
+    keeping.set_budget(state, max(keeping.KEEPS_MIB_DEFAULT, needed_mib))
     before_mib = resident_mib()
     for number in range(count):
         cleanup = CleanupSpec(template.cleanup.handler, (), f"{template.cleanup.target}-kept-{number}")
-        keeps.remember(state, replace(template, name=f"/kept-{number}", cleanup=cleanup))
+        keeping.remember(state, replace(template, name=f"/kept-{number}", cleanup=cleanup))
         state.digest.flush_if_needed()
     grown_mib = resident_mib() - before_mib
     framing = Framing(header)

@@ -1,10 +1,12 @@
 """A pytest plug-in that switches off one guard which the simulators reach seldom or never. `GUARD_MUTANT` names it."""
 
 import os
+import pkgutil
 
 import pytest
 
-from garbagetruck.cluster.machine.holders.brakes import brakes
+from garbagetruck.chaos.mutants.patch import temporary_patch
+from garbagetruck.cluster.machine.holders.brakes import missing_holders
 from garbagetruck.cluster.machine.state import kinds
 
 
@@ -22,7 +24,7 @@ def _only_the_leaf(shown, trusted):
     return Chain((build_link(shown[0], is_trusted=shown[0] in trusted),))
 
 
-def _reading_the_kind_late(state, lease, kind, note_expiry=brakes.record_lease_expiry):
+def _reading_the_kind_late(state, lease, kind, note_expiry=missing_holders.record_lease_expiry):
     note_expiry(state, lease, kinds.kind_of(state, lease) if state.features.departures else kind)
 
 
@@ -33,7 +35,7 @@ MUTANTS = {
         "unit/machine/test_doubts.py::test_i14_no_end_of_a_lease_ends_the_doubt",
     ),
     "an-older-lease-asks-its-resource-too-late": (
-        "cluster.machine.holders.brakes.brakes.record_lease_expiry",
+        "cluster.machine.holders.brakes.missing_holders.record_lease_expiry",
         _reading_the_kind_late,
         "released/test_random_upgrades.py",
     ),
@@ -43,7 +45,7 @@ MUTANTS = {
         "released/test_random_upgrades.py::test_i1_i3_i4_i9_hold_across_an_upgrade[4-f422cee9]",
     ),
     "a-silent-holder-passes-for-exited": (
-        "cluster.machine.holders.brakes.departures.is_stream_closed",
+        "cluster.machine.holders.streams.is_stream_closed",
         lambda *_: True,
         "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
@@ -73,17 +75,17 @@ MUTANTS = {
         "unit/machine/test_witnesses.py::test_i18_thing_of_a_dead_holder_must_be_quiet",
     ),
     "replacements-keep-the-brake-off": (
-        "cluster.machine.holders.brakes.departures.count_newcomers",
+        "cluster.machine.holders.brakes.replacements.count_newcomers",
         lambda *_: 0,
         "unit/machine/test_departures.py::test_i1_replaced_pods_that_are_cut_off_lose_nothing",
     ),
     "an-earlier-life-outlasts-a-restore": (
-        "cluster.machine.leasing.leases._forget_superseded_resources",
+        "cluster.machine.leasing.acquiring._forget_superseded_resources",
         lambda *_: None,
         "integration/test_guarantees.py::test_i9_return_forgets_all_earlier_owners",
     ),
     "a-restored-step-runs-unasked": (
-        "cluster.machine.cleaning.cleanups._recheck_first_step_if_restored",
+        "cluster.machine.cleaning.restored.recheck_first_step_if_restored",
         lambda _state, resource: resource,
         "integration/cleanup/test_restored_cleanups.py",
     ),
@@ -113,7 +115,7 @@ MUTANTS = {
         "unit/machine/test_kinds.py::test_i4_timers_of_renewing_holders_engage_no_brake",
     ),
     "a-ticket-admits-nobody": (
-        "cluster.machine.leasing.comebacks.ticket_admits",
+        "cluster.machine.leasing.admissions.ticket_admits",
         lambda *_: False,
         "unit/machine/test_kinds.py::test_i12_ticket_admits_one_lease_at_a_time",
     ),
@@ -157,6 +159,9 @@ MUTANTS = {
 
 
 @pytest.fixture(autouse=True)
-def planted(monkeypatch):
+def planted():
     attribute, value, _ = MUTANTS[os.environ["GUARD_MUTANT"]]
-    monkeypatch.setattr(f"garbagetruck.{attribute}", value)
+    owner, _, name = f"garbagetruck.{attribute}".rpartition(".")
+    with temporary_patch() as patch:
+        patch.setattr(pkgutil.resolve_name(owner), name, value)
+        yield

@@ -15,15 +15,15 @@ from garbagetruck.chaos.simulator.store import ObjectStore
 from garbagetruck.cluster.backup.archiving.service import StorageService
 from garbagetruck.cluster.cleanup.breaker import FailureWatch
 from garbagetruck.cluster.errors import NotLeader
-from garbagetruck.cluster.machine.cleaning import cleanups
+from garbagetruck.cluster.machine.cleaning import claims, completion
 from garbagetruck.cluster.machine.holders import lockouts
-from garbagetruck.cluster.machine.holders.brakes import brakes
-from garbagetruck.cluster.machine.leasing import leases, requests
+from garbagetruck.cluster.machine.holders.brakes import engaging, releasing
+from garbagetruck.cluster.machine.leasing import requests, views
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import CLAIMED, RequestKey
 from garbagetruck.cluster.machine.records.operations import EnterEpoch
 from garbagetruck.cluster.machine.records.outcomes import LeaseView
-from garbagetruck.cluster.machine.resources import resources
+from garbagetruck.cluster.machine.resources import checks
 from garbagetruck.cluster.machine.state import State, transitions
 from garbagetruck.cluster.machine.state.indexes import TargetIndex, TimerKind, Timers
 from garbagetruck.cluster.replication import commit_queue
@@ -172,13 +172,13 @@ def retried_request_applies_twice(patch: Patch) -> None:
 @mutant(guard="fencing: one counter for all tokens", breaks="I5", catcher=make_cluster_catcher(names="I5"))
 def fencing_tokens_repeat(patch: Patch) -> None:
     """Clients get the same token for three consecutive leases."""
-    original = leases.view_lease
+    original = views.view_lease
 
     def view_lease(*arguments: Any) -> LeaseView:
         view = original(*arguments)
         return replace(view, fencing_token=view.fencing_token - view.fencing_token % LEASES_PER_TOKEN)
 
-    patch.setattr(leases, "view_lease", view_lease)
+    patch.setattr(views, "view_lease", view_lease)
 
 
 @mutant(
@@ -198,7 +198,7 @@ def targets_may_overlap(patch: Patch) -> None:
 )
 def acquire_granted_during_cleanup(patch: Patch) -> None:
     """An acquire is granted on a resource whose cleanup is running, or may still take effect."""
-    patch.setattr(resources, "being_cleaned_refusal", lambda state, resource: None)
+    patch.setattr(checks, "being_cleaned_refusal", lambda state, resource: None)
 
 
 @mutant(
@@ -208,7 +208,7 @@ def acquire_granted_during_cleanup(patch: Patch) -> None:
 )
 def claim_ignores_resource_revision(patch: Patch) -> None:
     """A claim is granted even if the resource changed after the leader chose it."""
-    patch.setattr(cleanups, "_check_claim", lambda *_, **__: None)
+    patch.setattr(claims, "_check_claim", lambda *_, **__: None)
     # Also allow a claim in every state. Otherwise the transition check would stop the node before the simulator's
     # oracle could detect the bug.
     lenient = {state: {**row, "claim": CLAIMED} for state, row in transitions.TRANSITIONS.items()}
@@ -218,13 +218,13 @@ def claim_ignores_resource_revision(patch: Patch) -> None:
 @mutant(guard="brake", breaks="I1", catcher=make_cluster_catcher("fleet", names="cut off with all others"))
 def the_brake_never_engages(patch: Patch) -> None:
     """A namespace's brake never engages, so if all its holders are cut off, all their resources are cleaned."""
-    patch.setattr(brakes, "evaluate_namespace_brake", lambda state, namespace_name: None)
+    patch.setattr(engaging, "evaluate_namespace_brake", lambda state, namespace_name: None)
 
 
 @mutant(guard="fleet brake", breaks="I1", catcher=make_cluster_catcher("fleet", names="cut off with all others"))
 def the_fleet_has_no_brake(patch: Patch) -> None:
     """The cluster-wide brake never engages, so after a network cut, many small namespaces lose all their resources."""
-    patch.setattr(brakes, "evaluate_fleet_brake", lambda state, alarmed: None)
+    patch.setattr(engaging, "evaluate_fleet_brake", lambda state, alarmed: None)
 
 
 @mutant(
@@ -234,8 +234,8 @@ def the_fleet_has_no_brake(patch: Patch) -> None:
 )
 def brake_releases_before_late_holders(patch: Patch) -> None:
     """When the first holders return and the brake is released, holders that return later lose their resources."""
-    release = brakes.release
-    patch.setattr(brakes, "release", lambda *given, waits=True, returning=False: release(*given, waits=waits))
+    release = releasing.release
+    patch.setattr(releasing, "release", lambda *given, waits=True, returning=False: release(*given, waits=waits))
 
 
 @mutant(
@@ -245,7 +245,7 @@ def brake_releases_before_late_holders(patch: Patch) -> None:
 )
 def a_list_runs_out_of_order(patch: Patch) -> None:
     """After the first step of a multi-step cleanup, the remaining steps run in reverse order."""
-    complete = cleanups._complete_current_cleanup
+    complete = completion.complete_current_cleanup
 
     def complete_step_and_reverse_rest(state: State, *given: Any, **options: Any) -> Any:
         rest = complete(state, *given, **options)
@@ -256,7 +256,7 @@ def a_list_runs_out_of_order(patch: Patch) -> None:
             state, rest, replace(rest.steps, cleanups=(first, *reversed(later))), rest.outcomes, rest.trash
         )
 
-    patch.setattr(cleanups, "_complete_current_cleanup", complete_step_and_reverse_rest)
+    patch.setattr(completion, "complete_current_cleanup", complete_step_and_reverse_rest)
 
 
 @mutant(

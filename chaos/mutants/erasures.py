@@ -10,7 +10,7 @@ from garbagetruck.chaos.mutants.programs import DELETED_IN_USE
 from garbagetruck.cluster.cleanup import attempt
 from garbagetruck.cluster.handlers.interface import CleanupCall
 from garbagetruck.cluster.machine import erasure_marks
-from garbagetruck.cluster.machine.erasing import erasures
+from garbagetruck.cluster.machine.erasing import cancelling
 
 
 @mutant(
@@ -50,9 +50,9 @@ def an_erasure_does_not_wait_for_blocks(patch: Patch) -> None:
 )
 def a_cancelled_erasure_loses_tickets(patch: Patch) -> None:
     """A cancellation does not give the tickets and long timers back, so their thing is cleaned."""
-    copy_without_mark = vars(erasures)["_copy_without_mark"]
+    copy_without_mark = vars(cancelling)["_copy_without_mark"]
     patch.setattr(
-        erasures,
+        cancelling,
         "_copy_without_mark",
         lambda state, resource, erasure: copy_without_mark(state, resource, replace_fields(erasure, set_aside=())),
     )

@@ -1,5 +1,6 @@
 """Temporarily replaces attributes of modules and classes in this process. No file is changed."""
 
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import ModuleType
@@ -21,9 +22,15 @@ class Patch:
 
         Raises AttributeError if the attribute does not exist. A deliberate bug (mutant) therefore fails visibly if the
         safety check that it disables has been moved or renamed.
+
+        If a package offers the attribute of one of its modules, it is replaced there, too.
         """
-        getattr(target, name)
+        original = getattr(target, name)
         self.add(target, name, value)
+        package = sys.modules.get(target.__package__ or "") if isinstance(target, ModuleType) else None
+        if package is not None and vars(package).get(name, _ABSENT) is original:
+            self._former.append((package, name, original))
+            setattr(package, name, value)
 
     def add(self, target: object, name: str, value: object) -> None:
         """Set an attribute, whether or not it already exists."""

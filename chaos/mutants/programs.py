@@ -15,13 +15,12 @@ from garbagetruck.client.temporary.blocks import New, Temporary
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.cluster.api import places
 from garbagetruck.cluster.cleanup import store_watch
-from garbagetruck.cluster.machine.cleaning import cleanups
+from garbagetruck.cluster.machine.cleaning import reports
 from garbagetruck.cluster.machine.holders import lockouts, overdue
-from garbagetruck.cluster.machine.holders.brakes import brakes
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import comebacks
-from garbagetruck.cluster.machine.reads import queries
-from garbagetruck.cluster.machine.resources import resources
+from garbagetruck.cluster.machine.holders.brakes import missing_holders
+from garbagetruck.cluster.machine.keeping import keeps, lookups, unkeeping
+from garbagetruck.cluster.machine.leasing import admissions, comebacks
+from garbagetruck.cluster.machine.targets import embargoes, standings
 from garbagetruck.cluster.machine.targets.standings import Ownership, find_ownership
 
 DELETED_IN_USE = "I15: .* under a running block|I1: .* while lease"
@@ -46,7 +45,7 @@ def keeps_are_not_remembered(patch: Patch) -> None:
 )
 def a_folder_around_a_keep_is_cleaned(patch: Patch) -> None:
     """A folder is cleaned although a file in it was kept."""
-    patch.setattr(keeps, "contains_kept", lambda *_, **__: False)
+    patch.setattr(lookups, "contains_kept", lambda *_, **__: False)
 
 
 @mutant(
@@ -54,7 +53,7 @@ def a_folder_around_a_keep_is_cleaned(patch: Patch) -> None:
 )
 def a_keep_cannot_be_taken_back(patch: Patch) -> None:
     """A kept file stays although it was erased with `unkeep`."""
-    patch.setattr(keeps, "unkeep", lambda state, resource: None)
+    patch.setattr(unkeeping, "unkeep", lambda state, resource: None)
 
 
 @mutant(
@@ -64,7 +63,7 @@ def a_keep_cannot_be_taken_back(patch: Patch) -> None:
 )
 def an_erasure_ignores_readers_under_other_names(patch: Patch) -> None:
     """A kept folder is deleted while a `with` block reads one of its files under another resource name."""
-    patch.setattr(keeps, "record_reader", lambda state, key: None)
+    patch.setattr(unkeeping, "record_reader", lambda state, key: None)
 
 
 @mutant(
@@ -183,7 +182,7 @@ def stores_are_not_compared(patch: Patch) -> None:
 )
 def an_unkeep_ends_the_keeps_of_others(patch: Patch) -> None:
     """An `unkeep` under one resource name deletes a file that is also kept under another name."""
-    patch.setattr(keeps, "_check_keeps_of_other_names", lambda *_: None)
+    patch.setattr(unkeeping, "_check_keeps_of_other_names", lambda *_: None)
 
 
 @mutant(
@@ -193,7 +192,7 @@ def an_unkeep_ends_the_keeps_of_others(patch: Patch) -> None:
 )
 def a_keep_leaves_its_embargo(patch: Patch) -> None:
     """The embargo is not lifted when a worker keeps a thing, so no program can read that thing."""
-    patch.setattr(resources, "lift_embargo", lambda *_: None)
+    patch.setattr(embargoes, "lift_embargo", lambda *_: None)
 
 
 @mutant(
@@ -203,7 +202,7 @@ def a_keep_leaves_its_embargo(patch: Patch) -> None:
 )
 def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
     """If the report of a deletion is lost, the history wrongly records that the file was already gone."""
-    patch.setattr(cleanups, "_record_possible_deletion", lambda state, resource, *_, **__: resource)
+    patch.setattr(reports, "record_possible_deletion", lambda state, resource, *_, **__: resource)
 
 
 @mutant(
@@ -230,7 +229,7 @@ def a_completed_block_leaves_its_ticket(patch: Patch) -> None:
 @mutant(guard="tickets: timers", breaks="I4", catcher=make_programs_catcher("temp", "slow", names="towards the brake"))
 def tickets_count_for_the_brake(patch: Patch) -> None:
     """An expired ticket counts towards the brake, as if it were a holder that was cut off."""
-    patch.setattr(brakes, "is_timer", lambda state, lease: False)
+    patch.setattr(missing_holders, "is_timer", lambda state, lease: False)
 
 
 @mutant(
@@ -243,7 +242,7 @@ def use_takes_no_lease_for_a_part(patch: Patch) -> None:
         found = find_ownership(*arguments)
         return Ownership() if found.is_part else found
 
-    patch.setattr(queries, "find_ownership", find_ownership_except_parts)
+    patch.setattr(standings, "find_ownership", find_ownership_except_parts)
 
 
 @mutant(
@@ -253,7 +252,7 @@ def use_takes_no_lease_for_a_part(patch: Patch) -> None:
 )
 def an_alarm_refuses_a_ticket(patch: Patch) -> None:
     """An active alarm stops consumers from taking over their uploads, until the tickets have expired."""
-    patch.setattr(comebacks, "ticket_admits", lambda *_: False)
+    patch.setattr(admissions, "ticket_admits", lambda *_: False)
 
 
 @mutant(guard="tickets: lost answers", breaks="I15", catcher=make_programs_catcher("temp", "cancel", names=LEFT_BEHIND))

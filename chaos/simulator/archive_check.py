@@ -17,7 +17,7 @@ from garbagetruck.cluster.backup.recovery.errors import NothingToRestore
 from garbagetruck.cluster.backup.recovery.restore import stream_restored_snapshot
 from garbagetruck.cluster.backup.recovery.sources import Point, StoredSource, make_restore_plan, read_stored_source
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import INCARNATION_MAX, Succession
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.state import State

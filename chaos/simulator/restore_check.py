@@ -8,7 +8,7 @@ resumed cleanups and the longest TTL has passed once more. Every keep must still
 from collections.abc import Callable, Iterator
 
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads import LeaseFilter
 from garbagetruck.cluster.machine.records import LeaseState, MemberRecord, Succession, codec
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, required_batch_format
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation, ResumeCleanups

@@ -51,7 +51,7 @@ from garbagetruck.cluster.access.grants import (
 )
 from garbagetruck.cluster.access.history import History
 from garbagetruck.cluster.access.spellings import Spellings
-from garbagetruck.cluster.machine.holders.lockouts import AUTHORITY_MISSING
+from garbagetruck.cluster.machine.holders import AUTHORITY_MISSING
 from garbagetruck.cluster.machine.records import StoreRecord
 
 REFRESH_INTERVAL_S = 1.0

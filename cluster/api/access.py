@@ -29,8 +29,8 @@ from garbagetruck.cluster.api.rights import Scope, is_reserved_holder_name
 from garbagetruck.cluster.api.signs_of_life import Owns
 from garbagetruck.cluster.errors import NoLeader, Overloaded
 from garbagetruck.cluster.ids import ID_LENGTH
-from garbagetruck.cluster.machine.leasing.leases import build_lease_not_found_refusal
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.leasing import build_lease_not_found_refusal
+from garbagetruck.cluster.machine.reads import LeaseFilter
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, CleanupSpec, Resource
 from garbagetruck.cluster.machine.records.operations import NoteRefusal
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused

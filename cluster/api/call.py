@@ -33,7 +33,7 @@ from garbagetruck.cluster.gateway import (
     SnapshotSource,
     WorkerCalls,
 )
-from garbagetruck.cluster.machine import namespaces
+from garbagetruck.cluster.machine import refusals
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
@@ -263,7 +263,7 @@ class Call:
         if machine.cluster_id and machine.namespace(name) is not None:
             return
         if (await self.read()).machine.namespace(name) is None:
-            raise errors.from_refusal(namespaces.not_found_refusal(name))
+            raise errors.from_refusal(refusals.namespace_not_found(name))
 
     async def catch_up(self) -> None:
         """Wait until this node has caught up with the leader, unless it has already done so since it started.

@@ -18,8 +18,8 @@ from garbagetruck.cluster.api.questions import find_question
 from garbagetruck.cluster.api.translate import OUTCOMES
 from garbagetruck.cluster.errors import OutcomeUnknown
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.reads.queries import Page, Queries, ResourceFilter
+from garbagetruck.cluster.machine.cleaning import Obstacle
+from garbagetruck.cluster.machine.reads import Page, Queries, ResourceFilter
 from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
     CleanupSpec,

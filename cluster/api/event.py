@@ -7,7 +7,7 @@ from functools import partial
 from garbagetruck.cluster.api import errors, pages, translate
 from garbagetruck.cluster.api.call import STALE, Call
 from garbagetruck.cluster.api.cleanup import selected_namespace_filter
-from garbagetruck.cluster.machine.reads.queries import EventsGone
+from garbagetruck.cluster.machine.reads import EventsGone
 from garbagetruck.cluster.machine.records import Event
 from garbagetruck.v1 import event_pb2
 

@@ -15,7 +15,7 @@ from typing import TypeVar
 from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.gateway import Gateway
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import EventsGone
+from garbagetruck.cluster.machine.reads import EventsGone
 from garbagetruck.cluster.machine.records import Event
 from garbagetruck.v1 import event_pb2
 

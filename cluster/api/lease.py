@@ -34,7 +34,7 @@ from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, REQUEST_ID_BYTES_M
 from garbagetruck.cluster.api.place_acquires import AnyAcquireRequest
 from garbagetruck.cluster.api.rights import is_reserved_holder_name
 from garbagetruck.cluster.ids import ID_LENGTH, encode_id
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads import LeaseFilter
 from garbagetruck.cluster.machine.records import CleanupSpec, EndReason, Labels, Namespace, Resource, Session
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,

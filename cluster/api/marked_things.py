@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from garbagetruck.cluster.api import errors, places
 from garbagetruck.cluster.machine.records import Resource, ResourceState
 from garbagetruck.cluster.machine.records.outcomes import NO_RETRY, LeasesReleased, Reason, Refused
-from garbagetruck.cluster.machine.targets.standings import Ownership
+from garbagetruck.cluster.machine.targets import Ownership
 from garbagetruck.v1.temporary_pb2 import Place
 
 ERASURE = ("erasure", "yes")

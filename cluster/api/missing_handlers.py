@@ -11,7 +11,7 @@ from garbagetruck.cluster.access.grants import ALL
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import CleanupResolver
-from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
+from garbagetruck.cluster.machine.cleaning import Obstacle
 from garbagetruck.cluster.machine.records import Resource, ResourceState
 from garbagetruck.v1 import cleanup_pb2
 

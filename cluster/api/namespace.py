@@ -9,7 +9,7 @@ from msgspec.structs import asdict, replace
 from garbagetruck.cluster.api import errors, pages
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine import namespaces
+from garbagetruck.cluster.machine import refusals
 from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings, Namespace, NamespaceLimits, sentences
 from garbagetruck.cluster.machine.records.operations import DeleteNamespace, SetNamespace
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged
@@ -42,7 +42,7 @@ async def get_namespace(
     view = await call.read(request.consistency)
     namespace = view.machine.namespace(call.namespace)
     if namespace is None:
-        raise errors.from_refusal(namespaces.not_found_refusal(call.namespace))
+        raise errors.from_refusal(refusals.namespace_not_found(call.namespace))
     return namespace_pb2.NamespaceServiceGetResponse(namespace=_namespace_message(namespace, view))
 
 

@@ -16,7 +16,7 @@ from google.protobuf.message import Message
 
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import invalid
-from garbagetruck.cluster.machine.reads.queries import Page
+from garbagetruck.cluster.machine.reads import Page
 
 T = TypeVar("T")
 M = TypeVar("M", bound=Message)

@@ -37,7 +37,7 @@ from garbagetruck.cluster.machine.records import (
     worker_prefix,
 )
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
-from garbagetruck.cluster.machine.targets.standings import Standing
+from garbagetruck.cluster.machine.targets import Standing
 from garbagetruck.cluster.store_comparison import Sights
 from garbagetruck.v1 import cleanup_pb2, cleanup_spec_pb2, lease_pb2, temporary_pb2
 

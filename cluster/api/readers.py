@@ -21,7 +21,7 @@ from garbagetruck.cluster.gateway import Presence
 from garbagetruck.cluster.machine.records import Resource, ResourceState
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
-from garbagetruck.cluster.machine.targets.standings import Ownership
+from garbagetruck.cluster.machine.targets import Ownership
 from garbagetruck.cluster.references import RowsUnavailable
 
 DECISION_WAIT_S_MAX = 1.0

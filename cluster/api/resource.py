@@ -16,8 +16,8 @@ from garbagetruck.cluster.api.missing_handlers import MissingHandlers, find_miss
 from garbagetruck.cluster.api.questions import find_question
 from garbagetruck.cluster.api.translate import build_explain_response
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.reads.queries import Page, ResourceFilter, Story
+from garbagetruck.cluster.machine.cleaning import Obstacle
+from garbagetruck.cluster.machine.reads import Page, ResourceFilter, Story
 from garbagetruck.cluster.machine.records import REFUSAL_HOLDS, TOKEN_LIMIT, Resource, ResourceState, Tombstone
 from garbagetruck.cluster.machine.records.operations import BoundStories, Caller, ForgetResource, PlaceHold, RemoveHold
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged

@@ -21,7 +21,7 @@ from garbagetruck.cluster.access.guard import Access
 from garbagetruck.cluster.errors import OperatingError, Overloaded
 from garbagetruck.cluster.gateway import Consistency, Gateway
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads import LeaseFilter
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, LockoutCause
 from garbagetruck.cluster.machine.records.operations import NoteRefusal, PauseCleanups
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused

@@ -12,7 +12,7 @@ from garbagetruck.base.durations import format_duration
 from garbagetruck.cluster.api import errors
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.gateway import PeerUnreachable
-from garbagetruck.cluster.machine.holders.overdue import Spared, build_silent_close_refusal
+from garbagetruck.cluster.machine.holders import Spared, build_silent_close_refusal
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.open_streams import RECONNECT_MS, Sighting
 

@@ -10,7 +10,7 @@ from garbagetruck.base.commands import PROGRAM, encode_words, format_inline
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.waits import DO_NOT_RESUME, Wait
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import SCANNED_ROWS_MAX
+from garbagetruck.cluster.machine.reads import SCANNED_ROWS_MAX
 from garbagetruck.cluster.machine.records import MemberRecord, Namespace, ResourceState
 from garbagetruck.cluster.machine.references import stopgaps
 from garbagetruck.cluster.notices import Notice

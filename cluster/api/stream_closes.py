@@ -17,7 +17,7 @@ from math import inf
 
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Consistency, Gateway, ReadView
-from garbagetruck.cluster.machine.holders.brakes.departures import ON_TIME_MS_MAX
+from garbagetruck.cluster.machine.holders import ON_TIME_MS_MAX
 from garbagetruck.cluster.machine.records.operations import NoteStreamClosed
 
 PING_TIMEOUT_MS = 25_000

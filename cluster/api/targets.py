@@ -22,7 +22,7 @@ from garbagetruck.cluster.api.place_folders import describe_folder, find_place_o
 from garbagetruck.cluster.api.rights import Rights
 from garbagetruck.cluster.machine.records import CleanupSpec
 from garbagetruck.cluster.machine.records.validation import HANDLER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX
-from garbagetruck.cluster.machine.targets.standings import Standing
+from garbagetruck.cluster.machine.targets import Standing
 from garbagetruck.cluster.references import RowsUnavailable
 from garbagetruck.v1 import cleanup_spec_pb2, resource_pb2
 

@@ -63,7 +63,7 @@ from garbagetruck.cluster.machine.records.outcomes import (
     Refused,
     TargetKept,
 )
-from garbagetruck.cluster.machine.targets.standings import Ownership
+from garbagetruck.cluster.machine.targets import Ownership
 from garbagetruck.v1 import temporary_pb2
 
 LOCATION_BYTES_MAX = 700

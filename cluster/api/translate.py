@@ -21,10 +21,9 @@ from garbagetruck.base.waits import PERMANENT, REPEATED, EndedBy, Wait
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.api.questions import Question
 from garbagetruck.cluster.gateway import ReadView
-from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle, list_dead_letter_advice
+from garbagetruck.cluster.machine.cleaning import Obstacle, list_dead_letter_advice
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.expectations import copy_as_if_released
-from garbagetruck.cluster.machine.reads.queries import Queries, Story
+from garbagetruck.cluster.machine.reads import Queries, Story, copy_as_if_released
 from garbagetruck.cluster.machine.records import (
     KEPT,
     AnswerKind,

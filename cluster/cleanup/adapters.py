@@ -59,7 +59,7 @@ from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSetti
 from garbagetruck.cluster.handlers.sql.handler import SqlHandler
 from garbagetruck.cluster.handlers.witnesses import Retained
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import Page
+from garbagetruck.cluster.machine.reads import Page
 from garbagetruck.cluster.machine.records import (
     AbsentHost,
     BatchProgress,

@@ -82,7 +82,7 @@ from garbagetruck.cluster.handlers.observations import Observation, ObserveCall
 from garbagetruck.cluster.handlers.row_batches import BatchedCall, Tally
 from garbagetruck.cluster.handlers.sparing import SparingCall
 from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, Locked, TimedWait, Witness
-from garbagetruck.cluster.machine.cleaning.cleanups import GONE_OUTCOMES
+from garbagetruck.cluster.machine.cleaning import GONE_OUTCOMES
 from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
     Bounds,

@@ -9,7 +9,7 @@ This module does not deal with handlers, or with how proposals are replicated.
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
-from garbagetruck.cluster.machine.reads.queries import Page
+from garbagetruck.cluster.machine.reads import Page
 from garbagetruck.cluster.machine.records import (
     AbsentHost,
     BatchProgress,

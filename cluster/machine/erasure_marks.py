@@ -11,9 +11,7 @@ Invariants:
 from msgspec.structs import replace
 
 from garbagetruck.base.kinds import HEARTBEAT, TIMER, LeaseKind, kind_after_renewal
-from garbagetruck.cluster.machine.holders import lockouts
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.lost_writes import doubts
+from garbagetruck.cluster.machine import holders, keeping, lost_writes
 from garbagetruck.cluster.machine.records import Lease, LeaseEnds, Renewal, Resource, Why
 from garbagetruck.cluster.machine.records.operations import AcquireLease, RenewLeases
 from garbagetruck.cluster.machine.records.outcomes import NO_RETRY, Reason, Refused
@@ -120,7 +118,9 @@ def refuse_acquire(state: State, operation: AcquireLease, *, replaces_lost_lease
     for each in (*requested, *(resource.cleanups if resource is not None else ())):
         if (owner := find_marked_owner(state, each.target)) is not None:
             return hold_if_in_doubt(state, owner, build_target_refusal(owner, each.target))
-    if state.erasures.kept_fingerprints and keeps.is_any_kept_under_name(state, key, state.erasures.kept_fingerprints):
+    if state.erasures.kept_fingerprints and keeping.is_any_kept_under_name(
+        state, key, state.erasures.kept_fingerprints
+    ):
         why = f"what was kept under the name {operation.resource!r} is being erased, so it cannot be leased"
         return Refused(Reason.RESOURCE_BEING_CLEANED, why, "resource", RETRY_MS, (("erasure", "yes"),))
     return None
@@ -131,9 +131,9 @@ def hold_if_in_doubt(state: State, resource: Resource, refusal: Refused) -> Refu
 
     The erasure may have ended after the backup was made. The file may then be one that somebody wants to keep (I12).
     """
-    if not doubts.is_in_doubt(state, resource):
+    if not lost_writes.is_in_doubt(state, resource):
         return refusal
-    lockouts.place_hold_for_displaced_holder(state, resource)
+    holders.place_hold_for_displaced_holder(state, resource)
     why = (
         f"{refusal.message}; a restore has brought this erasure back, and it now waits behind a hold, because it may"
         f" have ended since the backup; if so, run `{CANCEL_COMMAND}`"

@@ -14,16 +14,29 @@ from typing import Any, get_args
 import msgspec
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import membership, migrations, namespaces, sweep
-from garbagetruck.cluster.machine.cleaning import absent_hosts, breakers, cleanups, obstacles
-from garbagetruck.cluster.machine.erasing import erasures
-from garbagetruck.cluster.machine.erasing.queries import ErasureQueries
-from garbagetruck.cluster.machine.holders import lockouts
-from garbagetruck.cluster.machine.holders.brakes import brakes, departures
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import comebacks, leases, requests, target_keeps
-from garbagetruck.cluster.machine.lost_writes import reused_roots
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine import (
+    backlog,
+    cleaning,
+    digests,
+    erasing,
+    eviction,
+    holders,
+    keeping,
+    leasing,
+    lost_writes,
+    membership,
+    migrations,
+    namespaces,
+    pauses,
+    references,
+    refusals,
+    resources,
+    sweep,
+    targets,
+)
+from garbagetruck.cluster.machine.erasing import ErasureQueries
+from garbagetruck.cluster.machine.holders import brakes
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
     EventType,
@@ -46,12 +59,9 @@ from garbagetruck.cluster.machine.records.operations import (
     Operation,
 )
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Outcome, Reason, Refused
-from garbagetruck.cluster.machine.references import dropped_rows, places
-from garbagetruck.cluster.machine.resources import resources
-from garbagetruck.cluster.machine.snapshots.snapshot import Capture
+from garbagetruck.cluster.machine.snapshots import Capture
 from garbagetruck.cluster.machine.state import State, record_wall_clock_time
 from garbagetruck.cluster.machine.state.indexes import parent_paths
-from garbagetruck.cluster.machine.targets import stores
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -131,32 +141,32 @@ class Machine(Queries, ErasureQueries):
 
     def is_name_kept(self, namespace: str, name: str) -> bool:
         """Return True if the cluster remembers that a resource of this name was kept."""
-        return keeps.is_name_kept(self._state, namespace, name)
+        return keeping.is_name_kept(self._state, namespace, name)
 
     def find_name_of_keep(self, namespace: str, target: str) -> str:
         """Return the name under which this target was kept, or "" if it is unknown. This scans the recent events."""
-        return keeps.find_name_of_keep(self._state, namespace, target)
+        return keeping.find_name_of_keep(self._state, namespace, target)
 
-    def explain_obstacles(self, resource: Resource) -> list[obstacles.Obstacle]:
+    def explain_obstacles(self, resource: Resource) -> list[cleaning.Obstacle]:
         """Return the obstacles that `build_story` has, without its scans."""
         state = self._state
-        return list(obstacles.explain_obstacles(state, resource, sweep_behind=sweep.blocks_all_claims(state)))
+        return list(cleaning.explain_obstacles(state, resource, sweep_behind=backlog.blocks_all_claims(state)))
 
     def has_keeps_at(self, target: str) -> bool:
         """Return True if the target, or something within it, is kept, even if an erasure is about to end that."""
-        return keeps.is_kept(self._state, target) or keeps.contains_kept(self._state, target)
+        return keeping.is_kept(self._state, target) or keeping.contains_kept(self._state, target)
 
     def find_keep_of_target_ms(self, namespace: str, target: str) -> int | None:
         """Return when the namespace last kept exactly this target, in whole seconds, or None."""
-        return keeps.find_keep_of_target_ms(self._state, namespace, target)
+        return keeping.find_keep_of_target_ms(self._state, namespace, target)
 
     def find_keep_of_name_ms(self, namespace: str, name: str) -> int | None:
         """Return when a resource of this name was first kept, in whole seconds, or None."""
-        return keeps.oldest_keep_of_name_ms(self._state, namespace, name)
+        return keeping.oldest_keep_of_name_ms(self._state, namespace, name)
 
     def select_targets_of_kept_name(self, namespace: str, name: str, guesses: Iterable[str]) -> list[str]:
         """Return the guessed targets that are kept under this name, or [] unless all of its targets are among them."""
-        return keeps.select_targets_of_name(self._state, (namespace, name), guesses)
+        return keeping.select_targets_of_name(self._state, (namespace, name), guesses)
 
     def deletions_of_target(self, namespace: str, target: str) -> list[Tombstone]:
         """Return the namespace's finished cleanups of this target or of a folder above it, the latest first.
@@ -176,21 +186,21 @@ class Machine(Queries, ErasureQueries):
         state = self._state
         key = (namespace, name)
         holder = state.sessions[session_id].holder if session_id in state.sessions else holder
-        is_comeback = bool(comebacks.find_expired_lease_id(state, key, generation, holder))
-        return is_comeback or comebacks.is_too_late_to_reacquire(state, key, generation)
+        is_comeback = bool(leasing.find_expired_lease_id(state, key, generation, holder))
+        return is_comeback or leasing.is_too_late_to_reacquire(state, key, generation)
 
     def ticket_admits(self, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
         """Return True if this ticket currently exempts a new lease on `resource` from alarms, quotas and rate limits.
 
         If `resource` is None, check for a new session instead of a new lease.
         """
-        return comebacks.ticket_admits(self._state, namespace, ticket_id, resource, session_id)
+        return leasing.ticket_admits(self._state, namespace, ticket_id, resource, session_id)
 
     def needs_session_for_comeback(self, namespace: str, holder: str) -> bool:
         """Return True if the holder needs a new session to reacquire the resources that it lost when a session
         expired.
         """
-        return comebacks.may_open_replacement_session(self._state, namespace, holder)
+        return leasing.may_open_replacement_session(self._state, namespace, holder)
 
     def apply(self, payload: bytes) -> Applied:
         """Apply one log entry, and return its result.
@@ -214,7 +224,7 @@ class Machine(Queries, ErasureQueries):
         state.clock_ms = max(state.clock_ms, batch.at_ms)
         # The time of day is recorded before any other change, because it dates all events of this batch.
         record_wall_clock_time(state, batch.unix_ms, moved=moved)
-        requests.evict(state)
+        leasing.evict(state)
         is_sweep_behind = sweep.sweep(state)
         # If the cluster already uses the batch's format (feature level), every member can read it, so skip that check.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_feature_enabled
@@ -291,20 +301,20 @@ def _apply(state: State, operation: Any) -> Outcome:
     effect = EFFECTS[kind]
     if kind not in _CLIENT_OPERATION_TYPES:
         return effect(state, operation)
-    if refusal := validation.check_operation(operation, state.bounds) or requests.check_operation_age(state, operation):
+    if refusal := validation.check_operation(operation, state.bounds) or leasing.check_operation_age(state, operation):
         return refusal
     if operation.namespace not in state.namespaces.rows and isinstance(operation, NamespaceOperation):
-        return namespaces.not_found_refusal(operation.namespace)
+        return refusals.namespace_not_found(operation.namespace)
     if getattr(operation, "request_id", ""):
-        return requests.apply_once(state, operation, effect)
+        return leasing.apply_once(state, operation, effect)
     return effect(state, operation)
 
 
 def _claim_cleanup(state: State, operation: operations.ClaimCleanup) -> Outcome:
     """Apply a `ClaimCleanup`, or refuse it if its namespace does not exist."""
     if operation.namespace not in state.namespaces.rows:
-        return namespaces.not_found_refusal(operation.namespace)
-    return cleanups.grant_claim(state, operation, sweep_behind=sweep.blocks_all_claims(state))
+        return refusals.namespace_not_found(operation.namespace)
+    return cleaning.grant_claim(state, operation, sweep_behind=backlog.blocks_all_claims(state))
 
 
 def _wrap_with_resource_lookup(effect: Callable[[State, Any, Resource], Outcome]) -> Callable[[State, Any], Outcome]:
@@ -313,52 +323,52 @@ def _wrap_with_resource_lookup(effect: Callable[[State, Any, Resource], Outcome]
     def apply(state: State, operation: Any) -> Outcome:
         key = (operation.namespace, operation.resource)
         resource = state.resources.get(key)
-        return resources.not_found_refusal(*key) if resource is None else effect(state, operation, resource)
+        return refusals.resource_not_found(*key) if resource is None else effect(state, operation, resource)
 
     return apply
 
 
 EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
-    operations.AcquireLease: leases.acquire,
-    operations.RenewLeases: leases.renew,
-    operations.ReleaseLeases: leases.release,
-    operations.KeepTarget: target_keeps.keep_target,
-    operations.ReleaseHolder: leases.release_holder,
-    operations.OpenSession: leases.open_session,
-    operations.RenewSessions: leases.renew_sessions,
-    operations.NoteStreamClosed: departures.record_stream_closed,
-    operations.CloseSession: leases.close_session,
-    operations.NoteRefusal: lockouts.note_refusal,
+    operations.AcquireLease: leasing.acquire,
+    operations.RenewLeases: leasing.renew,
+    operations.ReleaseLeases: leasing.release,
+    operations.KeepTarget: leasing.keep_target,
+    operations.ReleaseHolder: leasing.release_holder,
+    operations.OpenSession: leasing.open_session,
+    operations.RenewSessions: leasing.renew_sessions,
+    operations.NoteStreamClosed: holders.record_stream_closed,
+    operations.CloseSession: leasing.close_session,
+    operations.NoteRefusal: holders.note_refusal,
     operations.PlaceHold: _wrap_with_resource_lookup(resources.place_hold),
     operations.RemoveHold: _wrap_with_resource_lookup(resources.remove_hold),
-    operations.ForgetResource: _wrap_with_resource_lookup(cleanups.forget),
+    operations.ForgetResource: _wrap_with_resource_lookup(cleaning.forget),
     operations.ClaimCleanup: _claim_cleanup,
-    operations.ReportCleanup: cleanups.apply_report,
-    operations.PostponeCleanup: _wrap_with_resource_lookup(cleanups.postpone),
-    operations.KeepCleanup: _wrap_with_resource_lookup(cleanups.skip_kept_cleanup),
-    operations.SettleCleanup: _wrap_with_resource_lookup(cleanups.apply_operator_decision),
-    operations.EraseResource: erasures.erase,
-    operations.CancelErasure: erasures.cancel,
-    operations.NoteAbsentHost: absent_hosts.record_host_absence,
-    operations.DiscardAbsent: _wrap_with_resource_lookup(absent_hosts.discard),
-    operations.RecordPlace: places.record_place,
-    operations.NoteTables: places.note_tables,
-    operations.TrustTables: places.trust_tables,
-    operations.RenamePlace: places.rename_place,
-    operations.EndPlace: places.end_place,
-    operations.OrphanDropped: dropped_rows.orphan_dropped,
-    operations.PauseCleanups: namespaces.pause_cleanups,
-    operations.ResumeCleanups: namespaces.resume_cleanups,
+    operations.ReportCleanup: cleaning.apply_report,
+    operations.PostponeCleanup: _wrap_with_resource_lookup(cleaning.postpone),
+    operations.KeepCleanup: _wrap_with_resource_lookup(cleaning.skip_kept_cleanup),
+    operations.SettleCleanup: _wrap_with_resource_lookup(cleaning.apply_operator_decision),
+    operations.EraseResource: erasing.erase,
+    operations.CancelErasure: erasing.cancel,
+    operations.NoteAbsentHost: cleaning.record_host_absence,
+    operations.DiscardAbsent: _wrap_with_resource_lookup(cleaning.discard),
+    operations.RecordPlace: references.record_place,
+    operations.NoteTables: references.note_tables,
+    operations.TrustTables: references.trust_tables,
+    operations.RenamePlace: references.rename_place,
+    operations.EndPlace: references.end_place,
+    operations.OrphanDropped: references.orphan_dropped,
+    operations.PauseCleanups: pauses.pause_cleanups,
+    operations.ResumeCleanups: pauses.resume_cleanups,
     operations.SetNamespace: namespaces.set_namespace,
     operations.DeleteNamespace: namespaces.delete_namespace,
     operations.SetLimits: namespaces.set_limits,
-    operations.OpenBreaker: breakers.open_breaker,
-    operations.CloseBreaker: breakers.close_breaker,
-    operations.RecordStores: stores.record_stores,
-    operations.NoteRootConflict: stores.record_root_conflict,
-    operations.NoteReusedRoot: reused_roots.record_reuse,
+    operations.OpenBreaker: cleaning.open_breaker,
+    operations.CloseBreaker: cleaning.close_breaker,
+    operations.RecordStores: targets.record_stores,
+    operations.NoteRootConflict: lost_writes.record_root_conflict,
+    operations.NoteReusedRoot: lost_writes.record_reuse,
     operations.SetFleetBrake: brakes.set_fleet_brake,
-    operations.BoundStories: sweep.set_history_age_limit,
+    operations.BoundStories: eviction.set_history_age_limit,
     operations.EnterEpoch: membership.enter_epoch,
     operations.CreateCluster: membership.create_cluster,
     operations.NameIncarnation: membership.set_incarnation_id,
@@ -367,8 +377,8 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.RemoveMember: membership.remove_member,
     operations.SettleMember: membership.complete_member_change,
     operations.SetBounds: membership.set_bounds,
-    operations.NoteDigest: membership.note_digest,
-    operations.ReportDigest: membership.report_digest,
+    operations.NoteDigest: digests.note_digest,
+    operations.ReportDigest: digests.report_digest,
     operations.KeepChronicles: lambda *_: Acknowledged(),
     operations.AdoptLevel: lambda *_: Acknowledged(),
 }

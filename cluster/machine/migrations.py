@@ -6,16 +6,11 @@ did not record a fact, a migration assumes the safer value.
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import namespaces
-from garbagetruck.cluster.machine.cleaning import cleanups
-from garbagetruck.cluster.machine.holders.brakes import brakes
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
+from garbagetruck.cluster.machine import cleaning, keeping, lost_writes, namespaces, resources, targets
+from garbagetruck.cluster.machine.holders import brakes
 from garbagetruck.cluster.machine.records import DEFAULT_NAMESPACE, EXPIRY, Namespace, Retiming
 from garbagetruck.cluster.machine.records.features import Features
-from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, transitions
-from garbagetruck.cluster.machine.targets import stores
 
 
 def migrate(state: State, level: int) -> None:
@@ -95,7 +90,7 @@ def _set_default_keep_budget(state: State) -> None:
     temporary again.
     """
     if _is_new_cluster(state):
-        keeps.set_budget(state, keeps.KEEPS_MIB_DEFAULT)
+        keeping.set_budget(state, keeping.KEEPS_MIB_DEFAULT)
 
 
 def _put_restored_resources_in_doubt(state: State) -> None:
@@ -104,8 +99,8 @@ def _put_restored_resources_in_doubt(state: State) -> None:
     This is for a restore that happened before the cluster's version had such approvals: see `doubts`. While a namespace
     is still waiting, none of its resources from the backup has been cleaned.
     """
-    doubts.put_namespaces_in_doubt(
-        state, [name for name in state.namespaces if quarantine.wait_left_ms(state, name) is not None]
+    lost_writes.put_namespaces_in_doubt(
+        state, [name for name in state.namespaces if lost_writes.wait_left_ms(state, name) is not None]
     )
 
 
@@ -126,8 +121,8 @@ _STEPS = (
     (Features.retiming, _apply_minimum_grace_to_orphans),
     (Features.long_retries, _enable_long_retries),
     (Features.remembered_keeps, _set_default_keep_budget),
-    (Features.stores, stores.record_earlier_handler_uses),
-    (Features.restored_steps, cleanups.mark_restored),
+    (Features.stores, targets.record_earlier_handler_uses),
+    (Features.restored_steps, cleaning.mark_restored),
     (Features.departures, brakes.migrate_loss_records),
     (Features.doubts, _put_restored_resources_in_doubt),
     (Features.silence_waits, _record_promised_deadlines),

@@ -1,18 +1,12 @@
-"""Applies an operator's changes to namespaces and limits, and pauses and resumes cleanups.
-
-Resuming can also release a brake, or end the waiting period that delays a namespace's cleanups after a restore.
-"""
+"""Applies an operator's changes to namespaces, and to the limits of the cluster."""
 
 from typing import TypeVar
 
 from msgspec.structs import replace
 
 from garbagetruck.base.namespace_settings import APPENDED_SETTINGS
-from garbagetruck.cluster.machine import membership, sweep
-from garbagetruck.cluster.machine.holders import overdue
-from garbagetruck.cluster.machine.holders.brakes import brake_scopes, brakes
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
+from garbagetruck.cluster.machine import eviction, holders, keeping, lost_writes, refusals, resources
+from garbagetruck.cluster.machine.holders import brakes
 from garbagetruck.cluster.machine.records import (
     DEFAULT_NAMESPACE,
     BrakeSettings,
@@ -23,15 +17,8 @@ from garbagetruck.cluster.machine.records import (
     Retiming,
     sentences,
 )
-from garbagetruck.cluster.machine.records.operations import (
-    DeleteNamespace,
-    PauseCleanups,
-    ResumeCleanups,
-    SetLimits,
-    SetNamespace,
-)
+from garbagetruck.cluster.machine.records.operations import DeleteNamespace, SetLimits, SetNamespace
 from garbagetruck.cluster.machine.records.outcomes import UNKEEP, Acknowledged, Reason, Refused, build_quota_refusal
-from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State
 
 S = TypeVar("S", NamespaceLimits, CleanupSettings, BrakeSettings)
@@ -43,26 +30,16 @@ With these settings, a failing cleanup is retried for five to six hours.
 """
 
 
-def not_found_refusal(name: str) -> Refused:
-    """Return the refusal for a namespace that does not exist."""
-    return Refused(
-        Reason.NAMESPACE_NOT_FOUND,
-        f"no namespace {name!r}; create it with `namespace set`",
-        "namespace",
-        metadata=(("namespace", name), ("advice", "namespace set")),
-    )
-
-
 def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refused:
     """Create a namespace or change its settings, and apply the change to its orphans, silent sessions and brake."""
     namespace = state.namespaces.get(operation.namespace)
     if namespace is None:
         if len(state.namespaces) >= state.bounds.namespaces_max:
             return build_quota_refusal(
-                "the cluster", "namespaces_max", state.bounds.namespaces_max, resources.advice_to_raise_limit(state)
+                "the cluster", "namespaces_max", state.bounds.namespaces_max, refusals.advice_to_raise_limit(state)
             )
         if operation.revision:
-            return not_found_refusal(operation.namespace)
+            return refusals.namespace_not_found(operation.namespace)
         default_cleanup = DEFAULT_CLEANUP if state.features.long_retries else CleanupSettings()
         namespace = Namespace(operation.namespace, revision=0, cleanup=default_cleanup)
     elif operation.revision and operation.revision != namespace.revision:
@@ -95,7 +72,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
     if new_graces != old_graces and state.features.retiming:
         resources.apply_new_minimum_grace(state, Retiming(changed.name))
     if changed.silence_wait_ms < namespace.silence_wait_ms:
-        overdue.cap_deadlines_at_ttl(
+        holders.cap_deadlines_at_ttl(
             state, (each.id for each in state.overdue.values() if each.namespace == changed.name)
         )
     if changed.brake_engaged and not changed.brake.enabled:
@@ -114,7 +91,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
             Reason.INVALID_ARGUMENT, f"namespace: {name!r} always exists, and cannot be deleted", "namespace"
         )
     if name not in state.namespaces:
-        return not_found_refusal(name)
+        return refusals.namespace_not_found(name)
     resource_count = state.resource_totals.get(name, 0)
     open_sessions = state.session_tokens.counts.get(name, 0)
     draining_sessions = sum(each.namespace == name for each in state.draining.values())
@@ -149,7 +126,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
     ):
         counts.pop(name, None)
     brakes.forget_namespace(state, name)
-    doubts.approve_cleanups_in_namespace(state, name)
+    lost_writes.approve_cleanups_in_namespace(state, name)
     state.emit(EventType.NAMESPACE_DELETED, name, holder=operation.actor)
     return Acknowledged()
 
@@ -159,9 +136,9 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
     if given := operation.given_limits:
         detail = sentences.describe_settings(given)
         if history_mib := given.pop("history_mib_max", 0):
-            sweep.set_history_size_limit(state, history_mib)
+            eviction.set_history_size_limit(state, history_mib)
         if "keeps_mib_max" in given:
-            keeps.set_budget(state, given.pop("keeps_mib_max"))
+            keeping.set_budget(state, given.pop("keeps_mib_max"))
         state.bounds = replace(state.bounds, **given)
         state.emit(EventType.LIMITS_SET, holder=operation.actor, detail=detail)
     return Acknowledged()
@@ -197,115 +174,3 @@ def _merge_settings(settings: S, wanted: S, prefix: str, given: tuple[str, ...] 
         return wanted
     names = [name.removeprefix(prefix) for name in given if name.startswith(prefix)]
     return replace(settings, **{name: getattr(wanted, name) for name in names})
-
-
-def pause_cleanups(state: State, operation: PauseCleanups) -> Acknowledged | Refused:
-    """Pause the cleanups of one namespace, or of the whole cluster if the operation names no namespace."""
-    if not operation.namespace:
-        state.cleanups_pause_reason = _combine_pause_reasons(state, operation.reason)
-        state.cleanups_paused = True
-        state.emit(EventType.CLEANUPS_PAUSED, holder=operation.actor, detail=sentences.from_operation(operation.reason))
-        return Acknowledged()
-    namespace = state.namespaces.get(operation.namespace)
-    if namespace is None:
-        return not_found_refusal(operation.namespace)
-    changed = replace(namespace, revision=namespace.revision + 1, paused=True, pause_reason=operation.reason)
-    state.namespaces.put(changed.name, changed)
-    state.emit(
-        EventType.CLEANUPS_PAUSED,
-        changed.name,
-        holder=operation.actor,
-        detail=sentences.from_operation(operation.reason),
-    )
-    return Acknowledged(changed.revision)
-
-
-def _combine_pause_reasons(state: State, reason: str) -> str:
-    """Return the reason for a new pause of the cluster, combined with the reason of a pause that is still in force.
-
-    The cluster may have paused itself earlier. A resume lifts both pauses, so the operator has to see both reasons.
-    """
-    keeps_earlier_reason = state.cleanups_paused and state.features.earlier_pause_reasons
-    earlier_reason = state.cleanups_pause_reason if keeps_earlier_reason else ""
-    if reason in earlier_reason:
-        return earlier_reason
-    return sentences.combine_pause_reasons(reason, earlier_reason)
-
-
-def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    """Lift the pause of the whole cluster. With `release_brake`, also release the cluster-wide brake."""
-    is_fleet_brake_engaged = state.fleet is not None and state.fleet.engaged
-    releases_brake = operation.release_brake and is_fleet_brake_engaged
-    if not state.cleanups_paused and not releases_brake:
-        advice = "; the fleet's brake is engaged: to release it, set release_brake" if is_fleet_brake_engaged else ""
-        return Refused(Reason.NOT_PAUSED, f"cleanups of the cluster are not paused{advice}", "namespace")
-    if state.cleanups_paused:
-        state.cleanups_paused = False
-        state.cleanups_pause_reason = ""
-        quarantine.start_waits_on_first_resume(state)
-        membership.clear_digest_mismatches(state)
-        state.emit(
-            EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.from_operation(operation.reason)
-        )
-    if releases_brake:
-        brakes.release(state, brake_scopes.FLEET, sentences.describe_brake_approved(operation.actor, operation.reason))
-    return Acknowledged()
-
-
-def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    """Lift the pause of a namespace, or of the whole cluster if the operation names no namespace.
-
-    With `release_brake`, also release the brake. With `end_wait`, do neither, and instead end the waiting period that
-    delays the namespace's cleanups after a restore.
-    """
-    if not operation.namespace:
-        return _resume_cluster(state, operation)
-    namespace = state.namespaces.get(operation.namespace)
-    if namespace is None:
-        return not_found_refusal(operation.namespace)
-    releases_brake = operation.release_brake and namespace.brake_engaged
-    if operation.end_wait:
-        return _end_restore_wait(state, operation)
-    if not namespace.paused and not releases_brake:
-        advice = "; its brake is engaged: to release it, set release_brake" if namespace.brake_engaged else ""
-        if quarantine.can_end_wait_early(state, namespace.name):
-            advice += "; it waits after a restore: to end that wait, set end_wait"
-        return Refused(
-            Reason.NOT_PAUSED, f"cleanups of namespace {namespace.name!r} are not paused{advice}", "namespace"
-        )
-    changed = replace(namespace, revision=namespace.revision + 1, paused=False, pause_reason="")
-    state.namespaces.put(changed.name, changed)
-    if namespace.paused:
-        state.emit(
-            EventType.CLEANUPS_RESUMED,
-            changed.name,
-            holder=operation.actor,
-            detail=sentences.from_operation(operation.reason),
-        )
-    if releases_brake:
-        brakes.release(state, changed.name, sentences.describe_brake_approved(operation.actor, operation.reason))
-        brakes.skip_fleet_release_delay(state, changed.name)
-    return Acknowledged(changed.revision)
-
-
-def _end_restore_wait(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    """End the waiting period that delays a namespace's cleanups after a restore. Refuse if there is no such period.
-
-    If cleanups are also paused, they stay paused, so that the preview of deletions that the operator has seen remains
-    accurate.
-    """
-    name = operation.namespace
-    if not quarantine.can_end_wait_early(state, name):
-        return Refused(
-            Reason.NOT_PAUSED,
-            f"there is no wait to end: namespace {name!r} is not waiting after a restore",
-            "namespace",
-        )
-    quarantine.end_wait_early(state, name)
-    state.emit(
-        EventType.CLEANUPS_RESUMED,
-        name,
-        holder=operation.actor,
-        detail=sentences.describe_restore_wait_ended(operation.reason),
-    )
-    return Acknowledged(state.namespaces[name].revision)

@@ -9,7 +9,7 @@ deletes nothing (I9). The recovered state may lack the latest log entries, so th
 - Every recovered resource is marked as "in doubt", because a request to keep it may have been lost (see `doubts`).
   This needs the feature `doubts`.
 - An open claim is cancelled, and counts as an attempt. Its resource is not claimed again before the claim's deadline.
-- A cleanup that had begun must not delete a newer thing of the same name (see `cleanups.mark_restored`).
+- A cleanup that had begun must not delete a newer thing of the same name (see `restored.mark_restored`).
 - The membership is replaced by the founding members, whatever other nodes have on their disks.
 - The digests that were recorded for comparison between nodes are dropped.
 
@@ -27,10 +27,7 @@ from isal import isal_zlib
 from msgspec.structs import replace
 
 from garbagetruck.base.batching import batched
-from garbagetruck.cluster.machine import migrations
-from garbagetruck.cluster.machine.cleaning import cleanups
-from garbagetruck.cluster.machine.holders import overdue
-from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
+from garbagetruck.cluster.machine import cleaning, holders, lost_writes, migrations, snapshots
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import (
     INCARNATION_MAX,
@@ -47,8 +44,7 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, Features
-from garbagetruck.cluster.machine.snapshots import snapshot
-from garbagetruck.cluster.machine.snapshots.snapshot import ChunkKind, Header
+from garbagetruck.cluster.machine.snapshots import ChunkKind, Header
 from garbagetruck.cluster.machine.state import State, kinds, mark_wall_clock_time_unknown
 from garbagetruck.cluster.machine.state.tables import DeadlineTable
 
@@ -93,14 +89,14 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     claimed = _list_claimed_resources(state)
     if state.features.lease_kinds:
         kinds.store_kinds_of_legacy_leases(state)
-    left_out = ((quarantine.CLUSTER, succession.left_out_ttl_ms), *succession.left_out_ttls)
-    quarantine.set_waits_after_restore(state, [each.claim for each in claimed if each.claim is not None], left_out)
+    left_out = ((lost_writes.CLUSTER, succession.left_out_ttl_ms), *succession.left_out_ttls)
+    lost_writes.set_waits_after_restore(state, [each.claim for each in claimed if each.claim is not None], left_out)
     _restart_all_ttls(state)
     for resource in claimed:
-        cleanups.cancel_claim_after_restore(state, resource)
-    cleanups.mark_restored(state)
+        cleaning.cancel_claim_after_restore(state, resource)
+    cleaning.mark_restored(state)
     if state.features.doubts:
-        doubts.put_namespaces_in_doubt(state, state.namespaces)
+        lost_writes.put_namespaces_in_doubt(state, state.namespaces)
     _pause_cleanups(state, succession.source)
 
 
@@ -116,7 +112,7 @@ def _restart_all_ttls(state: State) -> None:
     The expiry checks that are already scheduled are left in place: they run early, and are then rescheduled for the new
     deadlines. Only sessions that had missed their heartbeats need a new check.
     """
-    overdue.cap_deadlines_at_ttl(state, state.overdue)
+    holders.cap_deadlines_at_ttl(state, state.overdue)
     _restart_ttls(state.sessions, list(state.sessions), state.clock_ms)
     _restart_ttls(state.leases, [each.id for each in state.leases.values() if not each.session_id], state.clock_ms)
 
@@ -158,17 +154,17 @@ def encode_header(former: Header, index: int, term: int, succession: Succession)
     """
     written = succession.fields_to_write()
     header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=written)
-    return snapshot.encode_chunk(ChunkKind.HEADER, [header])
+    return snapshots.encode_chunk(ChunkKind.HEADER, [header])
 
 
 def encode_later_entries(entries: Sequence[LaterEntry]) -> bytes:
     """Encode a chunk of log entries that follow the backup's snapshot. The entries must be sorted by index."""
-    return snapshot.encode_chunk(ChunkKind.LATER_ENTRIES, list(entries))
+    return snapshots.encode_chunk(ChunkKind.LATER_ENTRIES, list(entries))
 
 
 def encode_end_marker(count: int) -> bytes:
     """Encode the end marker of a restored snapshot. `count` is the number of chunks of log entries before it."""
-    return snapshot.encode_chunk(ChunkKind.END, [count])
+    return snapshots.encode_chunk(ChunkKind.END, [count])
 
 
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
@@ -204,21 +200,21 @@ def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, 
     restore wrote the snapshot. The chunks after the snapshot's end marker stay in the iterator.
     """
     first = next(chunks, b"")
-    succession = snapshot.decode_header(first, level).succession
+    succession = snapshots.decode_header(first, level).succession
     if succession is None:
-        return snapshot.read_until_end_marker(chain((first,), chunks), level)[1], None
+        return snapshots.read_until_end_marker(chain((first,), chunks), level)[1], None
     state, earlier_succession = _read_until_end_marker(chunks, level)
     if earlier_succession is not None:
         _finish_restore(state, earlier_succession)
     machine = Machine(state, level=level)
     for count, chunk in enumerate(chunks):
-        kind, rows = snapshot.decode_chunk(chunk, level)
+        kind, rows = snapshots.decode_chunk(chunk, level)
         if kind == ChunkKind.END:
-            snapshot.require_chunk_count(rows, count)
+            snapshots.require_chunk_count(rows, count)
             return state, succession
         if kind != ChunkKind.LATER_ENTRIES:
             raise Unreadable(
-                f"expected log entries after the backup's snapshot, but found a {snapshot.NAMES[kind]} chunk"
+                f"expected log entries after the backup's snapshot, but found a {snapshots.NAMES[kind]} chunk"
             )
         for entry in rows:
             _replay_entry(machine, entry)

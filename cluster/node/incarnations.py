@@ -31,7 +31,7 @@ from garbagetruck.cluster.handlers.file.handler import list_configured_root_path
 from garbagetruck.cluster.handlers.file.progress import ProgressFile
 from garbagetruck.cluster.handlers.file.walk import RootChangedError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.members.identity import FIRST_INCARNATION, DataFolder, IdentityError, NodeIdentity
 from garbagetruck.storage.records import Incarnation
 

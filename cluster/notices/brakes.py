@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import RELEASE_BRAKE_RISK, Wait
-from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.holders.brakes import FLEET
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import FleetBrake, Namespace, sentences
 from garbagetruck.cluster.notices.notice import LIST, RESUME, Notice, Severity, format_command, format_end_time
 from garbagetruck.cluster.notices.silent_holders import SILENT_MS_MAX

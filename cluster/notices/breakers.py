@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from garbagetruck.base.commands import argument_words
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.notices.notice import Notice, format_command, format_list_cleanups_command
 
 

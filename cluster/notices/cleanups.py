@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import LONG_MS, ResourceState, Tombstone, sentences
 from garbagetruck.cluster.notices.notice import LIST, Notice, Severity, format_command
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterator
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import END_WAIT_RISK, Wait, format_keep_all_pipeline
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.notices.notice import Notice, format_command
 from garbagetruck.cluster.notices.quarantine import format_end_wait_command
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.notices import (
     brakes,
     breakers,

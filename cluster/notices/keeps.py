@@ -6,7 +6,7 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.keeping.keeps import KEEPS_MIB_DEFAULT
+from garbagetruck.cluster.machine.keeping import KEEPS_MIB_DEFAULT
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.notices.notice import Critical, Notice, format_command
 

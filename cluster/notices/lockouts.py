@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import UNHOLD_RISK, Wait
-from garbagetruck.cluster.machine.reads.queries import NamespaceUsage, Queries
+from garbagetruck.cluster.machine.reads import NamespaceUsage, Queries
 from garbagetruck.cluster.machine.records import KEEP_REFUSED_HOLD, REFUSED_HOLD
 from garbagetruck.cluster.notices.notice import Notice, Severity, format_command
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
 from garbagetruck.base import pods
-from garbagetruck.cluster.machine.membership import digests_by_node
+from garbagetruck.cluster.machine.digests import digests_by_node
 from garbagetruck.cluster.machine.records import REFUSED_HOLD, DigestNote
 from garbagetruck.cluster.notices.notice import Critical
 from garbagetruck.cluster.status import NodeRole, NodeStatus

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import sentences
 from garbagetruck.cluster.machine.references import stopgaps
 from garbagetruck.cluster.notices.notice import LIST, RESUME, Notice, format_command

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.waits import END_WAIT_RISK, Wait
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.notices.notice import LIST, RESUME, Notice, Severity, format_command, format_end_time
 
 

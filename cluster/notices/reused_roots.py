@@ -3,13 +3,13 @@
 from pathlib import PurePosixPath
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.lost_writes import reused_roots
+from garbagetruck.cluster.machine import lost_writes
 from garbagetruck.cluster.notices.notice import LIST, Notice, format_command
 
 
 def build_reused_root_notice() -> Notice:
     """Build the notice that cleanups wait because of a reused root."""
-    text = f"{reused_roots.WHY}; all other cleanups wait for an operator"
+    text = f"{lost_writes.REUSED_ROOT_MESSAGE}; all other cleanups wait for an operator"
     return Notice(Wait.HANDLER_DISABLED, text, format_command(LIST, "-A"))
 
 

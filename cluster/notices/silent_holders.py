@@ -10,9 +10,9 @@ from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MINUTE_MS
 from garbagetruck.base.waits import CLOSE_IF_SILENT, CLOSE_IF_SILENT_RISK, Wait
-from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
-from garbagetruck.cluster.machine.holders.overdue import Silence, group_by_host
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.holders import Silence, group_by_host
+from garbagetruck.cluster.machine.holders.brakes import FLEET
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import IdleLoss
 from garbagetruck.cluster.notices.notice import Notice, Severity, format_command, format_end_time
 

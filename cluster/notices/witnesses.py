@@ -7,7 +7,7 @@ from operator import attrgetter
 from garbagetruck.base.commands import argument_words
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.waits import IN_USE_RISK, Wait
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.notices.notice import LIST, Notice, format_command
 
 

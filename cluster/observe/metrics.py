@@ -26,9 +26,9 @@ from garbagetruck.base.references import PlaceFacts
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.cluster import notices
 from garbagetruck.cluster.access.guard import AccessFacts
-from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
+from garbagetruck.cluster.machine.holders.brakes import FLEET
 from garbagetruck.cluster.machine.machine import Applied, Machine
-from garbagetruck.cluster.machine.reads.queries import EventsGone
+from garbagetruck.cluster.machine.reads import EventsGone
 from garbagetruck.cluster.machine.records import EventType, MemberRole
 from garbagetruck.cluster.machine.records.outcomes import Reason
 from garbagetruck.cluster.observe.event_log import log_restored_graces

@@ -45,7 +45,7 @@ from garbagetruck.cluster.errors import (
     StorageLow,
 )
 from garbagetruck.cluster.fatal import OnFatal, make_exceptions_fatal
-from garbagetruck.cluster.machine.leasing.comebacks import NO_ROOM
+from garbagetruck.cluster.machine.leasing import NO_ROOM
 from garbagetruck.cluster.machine.machine import Applied
 from garbagetruck.cluster.machine.records.codec import encode_batch, encode_operations, encoded_size_bytes_max
 from garbagetruck.cluster.machine.records.operations import (

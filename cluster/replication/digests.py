@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from garbagetruck.base.units import NS_PER_MS
 from garbagetruck.cluster.fatal import OnFatal, StateDiverged
-from garbagetruck.cluster.machine import membership
+from garbagetruck.cluster.machine import digests
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.records import DigestNote
 from garbagetruck.cluster.machine.records.operations import NoteDigest, ReportDigest
@@ -218,10 +218,10 @@ class DigestWatch(ApplyListener):
 
     def _exit_if_diverged(self, noted: DigestNote, own: int) -> bool:
         """End this node, and return True, if a majority of the voters agree on a state hash that differs from `own`."""
-        right = membership.majority_digest(noted, self._machine.voters())
+        right = digests.majority_digest(noted, self._machine.voters())
         if right is None or right == own:
             return False
-        agreeing = tuple(sorted(each for each, digest in membership.digests_by_node(noted).items() if digest == right))
+        agreeing = tuple(sorted(each for each, digest in digests.digests_by_node(noted).items() if digest == right))
         self._on_fatal(StateDiverged(node_id=self._node_id, index=noted.index, own=own, right=right, agreeing=agreeing))
         return True
 
@@ -243,7 +243,7 @@ class DigestWatch(ApplyListener):
         """Return True if the state hashes differ at `noted.index`, and the log lacks this node's hash for that
         index.
         """
-        reported = membership.digests_by_node(noted).get(self._node_id)
+        reported = digests.digests_by_node(noted).get(self._node_id)
         return reported != own and (own != noted.digest or noted.has_mismatch)
 
     # -- notes and reports ---------------------------------------------------------------------------------------------
@@ -270,4 +270,4 @@ class DigestWatch(ApplyListener):
         one.
         """
         noted = self._machine.latest_digest_mismatch()
-        return noted is not None and membership.majority_digest(noted, self._machine.voters()) is not None
+        return noted is not None and digests.majority_digest(noted, self._machine.voters()) is not None

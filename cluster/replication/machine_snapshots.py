@@ -15,13 +15,12 @@ from contextlib import contextmanager
 
 from typing_extensions import override
 
-from garbagetruck.cluster.machine import restoring
+from garbagetruck.cluster.machine import restoring, snapshots
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
-from garbagetruck.cluster.machine.snapshots import snapshot
-from garbagetruck.cluster.machine.snapshots.snapshot import Capture as MachineCapture
-from garbagetruck.cluster.machine.snapshots.snapshot import Header, Inspection
+from garbagetruck.cluster.machine.snapshots import Capture as MachineCapture
+from garbagetruck.cluster.machine.snapshots import Header, Inspection
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.raft.errors import SnapshotUnfit, StateTooNew
 from garbagetruck.cluster.raft.snapshots.format import Capture, StateMachine
@@ -155,13 +154,13 @@ def parse_snapshot_header(first_piece: bytes) -> Header:
     """Parse a snapshot's header from its first piece. Raise `SnapshotUnfit` if the header is invalid."""
     with _translate_decoding_errors():
         buffer = bytearray(first_piece)
-        return snapshot.decode_header(bytes(buffer[: _complete_chunk_length(buffer)]))
+        return snapshots.decode_header(bytes(buffer[: _complete_chunk_length(buffer)]))
 
 
 def encode_as_pieces(state: State, applied_index: int, term: int) -> Iterator[bytes]:
     """Encode a state as a snapshot, and yield its pieces. The state must not change during the iteration."""
     buffer = bytearray()
-    for chunk in snapshot.write(state, applied_index, term):
+    for chunk in snapshots.write(state, applied_index, term):
         buffer += chunk
         yield from pop_full_pieces(buffer)
     yield bytes(buffer)
@@ -196,9 +195,9 @@ def _pop_complete_chunks(buffer: bytearray) -> Iterator[bytes]:
 
 def _complete_chunk_length(buffer: bytearray) -> int | None:
     """Return the length of the first chunk in the buffer, or None if that chunk is not complete yet."""
-    if len(buffer) < snapshot.PREFIX.size:
+    if len(buffer) < snapshots.PREFIX.size:
         return None
-    length = snapshot.PREFIX.size + int(snapshot.PREFIX.unpack_from(buffer)[0])
-    if length > snapshot.CHUNK_BYTES_MAX:
+    length = snapshots.PREFIX.size + int(snapshots.PREFIX.unpack_from(buffer)[0])
+    if length > snapshots.CHUNK_BYTES_MAX:
         raise Unreadable(f"the snapshot has a chunk of {length} bytes, which exceeds the maximum size")
     return length if length <= len(buffer) else None

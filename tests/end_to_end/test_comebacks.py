@@ -16,7 +16,7 @@ from garbagetruck.cluster.errors import OutcomeUnknown, StorageLow
 from garbagetruck.cluster.machine.records import Bounds, NamespaceLimits, Resource, Succession
 from garbagetruck.cluster.machine.records.operations import AcquireLease, OpenSession, OperatorVerdict
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, loading
 from garbagetruck.cluster.replication.commit_queue import CommitQueue
 from tests.cluster_fixtures.command_line import GARBAGETRUCK
 from tests.end_to_end.client_drivers import Failed, ProcessDriver, PythonDriver
@@ -106,10 +106,10 @@ class Cluster:
         self.log.one(self.log.closing(self.log.session().id))
 
     def backup(self):
-        return list(snapshot.write(state_of(self.machine), 1, 1))
+        return list(capturing.write(state_of(self.machine), 1, 1))
 
     def restore(self, backup):
-        _, state = snapshot.read(backup)
+        _, state = loading.read(backup)
         begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
         self.machine.restore(state)
         self.log.many()
@@ -378,7 +378,7 @@ async def test_i9_earlier_life_does_not_pass_for_the_holders(cluster, holder, ea
     empty = cluster.backup()
     earlier_life(cluster.log)
     backup = cluster.backup()
-    _, later = snapshot.read(empty)
+    _, later = loading.read(empty)
     later.token_counter = state_of(cluster.machine).token_counter
     cluster.machine.restore(later)
     await begin(holder, cluster)

@@ -7,9 +7,9 @@ from functools import cache
 import msgspec
 import pytest
 
-from garbagetruck.cluster.machine import migrations, sweep
+from garbagetruck.cluster.machine import eviction, migrations
 from garbagetruck.cluster.machine.records import Erasure, EventType, KeepBlock, Reading, codec, forms, sentences
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import chunk_format, loading
 from garbagetruck.cluster.machine.state import compute_digest
 from garbagetruck.cluster.machine.state.tables import sizes
 from tests.released.logs import LOGS, Replay, histories, write
@@ -48,13 +48,13 @@ def chunks_of(results):
 
 def with_bytes(kind, rows):
     """JSON has fingerprints in base64."""
-    row_type = snapshot.ROW_TYPES[kind]
+    row_type = chunk_format.ROW_TYPES[kind]
     return msgspec.convert(rows, list[row_type]) if row_type in (KeepBlock, Reading, Erasure) else rows
 
 
 def check_snapshot(pinned, found, digest):
     """The pinned snapshot opens, and its release could open today's. A header may gain fields."""
-    _, state = snapshot.read(snapshot.encode_chunk(kind, with_bytes(kind, rows)) for kind, rows in pinned)
+    _, state = loading.read(chunk_format.encode_chunk(kind, with_bytes(kind, rows)) for kind, rows in pinned)
     assert compute_digest(state) == digest
     (_, [old_header]), (_, [header]) = pinned[0], found[0]
     assert {name: header[name] for name in old_header} == old_header
@@ -132,7 +132,9 @@ def test_every_operation_form_is_pinned_at_its_level():
 
 def test_every_table_is_pinned_in_a_snapshot():
     pinned = {kind for step in steps("snapshot") for kind, _ in chunks_of(step.results)}
-    missing = [name for kind, name in snapshot.NAMES.items() if kind not in pinned | {snapshot.ChunkKind.LATER_ENTRIES}]
+    missing = [
+        name for kind, name in chunk_format.NAMES.items() if kind not in pinned | {chunk_format.ChunkKind.LATER_ENTRIES}
+    ]
     assert not missing, f"No pinned snapshot has rows of {missing}. {PIN_IT}"
 
 
@@ -201,4 +203,4 @@ def test_pinned_logs_evict_from_every_weighted_table():
     weights = {}
     for _, name, weight in (each.split() for step in history for each in step.results if each.startswith("weight ")):
         weights.setdefault(name, []).append(int(weight))
-    assert {name for name, each in weights.items() if each != sorted(each)} == set(sweep.HISTORY_BYTES_MAX)
+    assert {name for name, each in weights.items() if each != sorted(each)} == set(eviction.HISTORY_BYTES_MAX)

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from garbagetruck.cluster.machine import erasure_marks, sweep
+from garbagetruck.cluster.machine import backlog, erasure_marks
 from garbagetruck.cluster.machine.holders.brakes import mass_losses
 from garbagetruck.cluster.machine.lost_writes import doubts
 from garbagetruck.cluster.machine.machine import Machine
@@ -18,7 +18,7 @@ from garbagetruck.cluster.machine.records import (
     Revival,
 )
 from garbagetruck.cluster.machine.records.target_index import _hash
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, loading
 from garbagetruck.cluster.machine.state import State, indexes
 from garbagetruck.cluster.machine.state.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.state.tables import DigestSum, keep_table
@@ -265,7 +265,7 @@ def check_resource_indexes(state: State) -> None:
     assert all(state.resources[key] in state.ready for key in ready), "each is in the queue of its like"
     awaited = [each.generation for each in state.resources.values() if each.revival is Revival.AWAITED]
     assert sorted(each for some in state.awaiting_revival.values() for each in some) == awaited
-    if not sweep.has_backlog(state):
+    if not backlog.has_backlog(state):
         assert ready == claimable
 
 
@@ -316,10 +316,10 @@ def _counted(counts: Mapping[Any, int]) -> Counter[Any]:
 
 def restored(machine: Machine) -> Machine:
     """A machine that is loaded from the other's snapshot."""
-    _, state = snapshot.read(list(snapshot.write(state_of(machine), applied_index=1, term=1)))
+    _, state = loading.read(list(capturing.write(state_of(machine), applied_index=1, term=1)))
     return Machine(state)
 
 
-def chunks(capture: snapshot.Capture, rows_max: int) -> Iterable[bytes]:
+def chunks(capture: capturing.Capture, rows_max: int) -> Iterable[bytes]:
     while (part := capture.part(rows_max)) is not None:
         yield part.encoded()

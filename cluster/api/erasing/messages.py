@@ -10,7 +10,7 @@ from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.erasing import locations, plans, traces
 from garbagetruck.cluster.api.erasing.plans import Plan
 from garbagetruck.cluster.api.missing_handlers import MissingHandlers
-from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
+from garbagetruck.cluster.machine.cleaning import Obstacle
 from garbagetruck.cluster.machine.records import (
     CleanupSpec,
     EndedErasure,

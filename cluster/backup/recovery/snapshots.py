@@ -17,7 +17,7 @@ from garbagetruck.cluster.backup.recovery.restore import build_storage_section, 
 from garbagetruck.cluster.backup.recovery.sources import disable_gc
 from garbagetruck.cluster.backup.storage_setup import format_storage_location
 from garbagetruck.cluster.config.settings import StorageSection
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.raft.disk import READ_ONLY_DISK
 from garbagetruck.cluster.raft.errors import SnapshotDamaged, SnapshotUnfit, StorageRefused
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHeader, decode_header, read_chunks

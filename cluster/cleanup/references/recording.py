@@ -21,7 +21,7 @@ from garbagetruck.cluster.config.executor import BATCH_MAX
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Gateway
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import EventsGone
+from garbagetruck.cluster.machine.reads import EventsGone
 from garbagetruck.cluster.machine.records import Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.records.operations import PlaceHold, RecordPlace, RemoveHold
 from garbagetruck.cluster.machine.records.outcomes import Refused

@@ -31,7 +31,7 @@ from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
 from garbagetruck.cluster.cleanup.workers.roster import SETTLE_MS_MAX, Roster, Worker
 from garbagetruck.cluster.handlers.interface import NotYet, ObservationError
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
-from garbagetruck.cluster.machine.cleaning.absent_hosts import common_handler_and_host
+from garbagetruck.cluster.machine.cleaning import common_handler_and_host
 from garbagetruck.cluster.machine.records import Resource
 
 PATROL_EVERY_S = 1.0

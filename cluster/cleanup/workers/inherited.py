@@ -17,8 +17,8 @@ from garbagetruck.cluster.cleanup.reports import build_keep_report, build_not_at
 from garbagetruck.cluster.cleanup.workers.assignment import claim_task_id, convert_worker_answer, format_worker_reason
 from garbagetruck.cluster.cleanup.workers.dispatch import grant_covers_cleanup
 from garbagetruck.cluster.handlers.interface import Keep
-from garbagetruck.cluster.machine.cleaning.cleanups import GONE_OUTCOMES
-from garbagetruck.cluster.machine.reads.queries import Queries
+from garbagetruck.cluster.machine.cleaning import GONE_OUTCOMES
+from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import WORKER_SCHEME, CleanupSpec, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.records.operations import ReportCleanup
 from garbagetruck.v1 import worker_pb2

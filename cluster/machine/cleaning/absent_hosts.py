@@ -12,7 +12,7 @@ delays the discard: for example a pause, a brake, or the need for an operator's 
 """
 
 from garbagetruck.base.kinds import HEARTBEAT
-from garbagetruck.cluster.machine.cleaning import cleanups, obstacles
+from garbagetruck.cluster.machine.cleaning import forgetting, stopping
 from garbagetruck.cluster.machine.records import AbsentHost, HostKey, Resource
 from garbagetruck.cluster.machine.records.endings import were_all_leases_released
 from garbagetruck.cluster.machine.records.operations import DiscardAbsent, ForgetResource, NoteAbsentHost
@@ -59,14 +59,14 @@ def discard(state: State, operation: DiscardAbsent, resource: Resource) -> Resou
         reason=operation.reason,
         force=True,
     )
-    return cleanups.forget(state, forget_operation, resource)
+    return forgetting.forget(state, forget_operation, resource)
 
 
 def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: int) -> bool:
     """Return True if the resource may be discarded because its host has no worker.
 
     The host must have been absent, and the resource unused, for more than `absent_ms_max`. A hold, a running cleanup, a
-    lease that is being renewed, or a pause, brake or other stop (see `obstacles.find_stops`) prevents the discard.
+    lease that is being renewed, or a pause, brake or other stop (see `stopping.find_stops`) prevents the discard.
     """
     host = common_handler_and_host(resource)
     if host is None or host not in state.absent_hosts:
@@ -77,7 +77,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
         return False
     unused_since_ms = max(state.absent_hosts[host].since_ms, _last_used_ms(state, resource))
     has_waited = clock_ms - unused_since_ms > absent_ms_max
-    return has_waited and not obstacles.find_stops(state, resource)
+    return has_waited and not stopping.find_stops(state, resource)
 
 
 def common_handler_and_host(resource: Resource) -> HostKey | None:

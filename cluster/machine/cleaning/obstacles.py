@@ -1,219 +1,28 @@
-"""Finds the obstacles to a cleanup: all reasons why a resource may not be cleaned now.
+"""Describes the *obstacles* to a cleanup: all reasons why a resource may not be cleaned now.
 
-Claims, the leader's choice of the next cleanups, previews and `explain` all use these rules. A claim is refused for the
-first of these reasons that applies:
-1. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
-2. The resource has a hold.
-3. The cleanup's target is kept, or contains something that is kept, and the resource is not marked for erasure.
-4. A *stop* applies, which is an obstacle that concerns a whole namespace. The stops are a pause, a brake that is
-   engaged or may be about to engage, the wait after a restore, a keep that a restore may have lost, and a root that an
-   earlier cluster has used. See `_find_namespace_wait_reasons`.
-5. The cluster is behind with processing expiries (the *sweep*), and has not enabled `Features.fair_sweep`.
-6. The circuit breaker of the resource's handler is open.
-
-`State.ready` indexes the resources that pass checks 1 and 2, so the leader never scans the others. Nothing here changes
-the state. Callers pass `sweep.blocks_all_claims` in as `sweep_behind`, because `sweep` depends on this module.
+Previews and `explain` show them. They follow the rules by which `claims` refuses a claim. Nothing here changes the
+state.
 """
 
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from itertools import takewhile
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.kinds import HEARTBEAT
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.waits import IN_USE_RISK, PASSING, EndedBy, Wait
-from garbagetruck.cluster.machine.cleaning import breakers
+from garbagetruck.cluster.machine import holders, keeping, leasing, lost_writes, resources, targets
+from garbagetruck.cluster.machine.cleaning import stopping
+from garbagetruck.cluster.machine.cleaning.stopping import IN_DOUBT_MESSAGE
 from garbagetruck.cluster.machine.erasure_marks import CANCEL_COMMAND, ERASE_COMMAND
-from garbagetruck.cluster.machine.holders import overdue
-from garbagetruck.cluster.machine.holders.brakes import brake_scopes, brake_status, brakes, scale_ins
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing.leases import lease_deadline_ms
-from garbagetruck.cluster.machine.lost_writes import doubts, quarantine, reused_roots
-from garbagetruck.cluster.machine.records import (
-    DUE,
-    EMBARGO_MS_MAX,
-    LONG_CLAIM_MS_MAX,
-    AnswerKind,
-    Hold,
-    Lease,
-    Namespace,
-    Resource,
-    ResourceKey,
-    ResourceState,
-    Revival,
-    sentences,
-)
-from garbagetruck.cluster.machine.records.operations import ClaimCleanup
-from garbagetruck.cluster.machine.records.outcomes import UNKEEP, Reason, Refused
-from garbagetruck.cluster.machine.resources import protections, resources
+from garbagetruck.cluster.machine.holders import brakes
+from garbagetruck.cluster.machine.records import AnswerKind, Hold, Lease, Resource, ResourceState, Revival, sentences
+from garbagetruck.cluster.machine.records.outcomes import UNKEEP
 from garbagetruck.cluster.machine.state import State, kinds
-from garbagetruck.cluster.machine.state.indexes import Queue
 
 CLEANUP_NOW_COMMAND = "cleanup now"
 """The command that deletes a resource's target even though a program still has it locked."""
-_IN_DOUBT_MESSAGE = "it is in doubt (it may be permanent), because a restore may have lost its keep"
-_RETIMING_MESSAGE = "the namespace's new minimum grace is still being applied"
-_UNSWEPT_MESSAGE = "many leases are still being expired, which may engage a brake"
-
-
-def _find_namespace_wait_reasons(
-    state: State,
-    namespace: Namespace,
-    *,
-    with_brakes: bool = True,
-    with_scale_ins: bool = True,
-    with_wait: bool = True,
-    with_reuse: bool = True,
-) -> list[Wait]:
-    """Return the reasons why cleanups in this namespace are stopped, such as a pause or a brake.
-
-    Some of these reasons apply to only some of the orphans. Set a `with_*` flag to False to leave out the corresponding
-    reason, as `find_stops` does for a single resource.
-    """
-    stops = []
-    if state.cleanups_paused or namespace.paused:
-        stops.append(Wait.PAUSED)
-    if with_wait and state.quarantine and _is_blocked_after_restore(state, namespace.name):
-        stops.append(Wait.RESTORED)
-    if with_brakes and brakes.delays_cleanups(state, namespace, with_scale_ins=with_scale_ins):
-        stops.append(Wait.BRAKE)
-    if with_brakes and brakes.fleet_delays_cleanups(state, namespace, with_scale_ins=with_scale_ins):
-        stops.append(Wait.FLEET_BRAKE)
-    may_brake = with_brakes and not stops and state.features.fair_sweep
-    if namespace.name in state.retimings.rows or (may_brake and brakes.may_engage(state, namespace)):
-        stops.append(Wait.SWEEP)
-    if state.reused_roots.rows and with_reuse:
-        stops.append(Wait.HANDLER_DISABLED)
-    return stops
-
-
-def _is_blocked_after_restore(state: State, name: str) -> bool:
-    """Return True if a restore still blocks cleanups in the namespace, until a wait ends or an operator approves."""
-    return bool(state.in_doubt.get(name)) or quarantine.wait_left_ms(state, name) is not None
-
-
-def find_stops(state: State, resource: Resource) -> list[Wait]:
-    """Return the namespace-wide reasons, such as a pause or a brake, that block this resource's cleanup."""
-    namespace = state.namespaces.rows[resource.namespace]
-    if not _find_namespace_wait_reasons(state, namespace):
-        return []
-    with_wait = quarantine.blocks_cleanup(state, resource) or doubts.is_in_doubt(state, resource)
-    return _find_namespace_wait_reasons(
-        state,
-        namespace,
-        with_brakes=brakes.applies_to_orphan(state, resource),
-        with_scale_ins=not scale_ins.is_unrelated_to_missing_holders(state, resource),
-        with_wait=with_wait,
-        with_reuse=reused_roots.blocks_cleanup(state, resource),
-    )
-
-
-# -- Claims ------------------------------------------------------------------------------------------------------------
-
-
-def refuse_if_not_claimable(
-    state: State, operation: ClaimCleanup, resource: Resource, *, sweep_behind: bool
-) -> Refused | None:
-    """Return the refusal of this claim, or None if the resource may be claimed now."""
-    if resource.state is not DUE or resource.due_ms > state.clock_ms:
-        return Refused(Reason.CLEANUP_NOT_DUE, f"resource {resource.name!r} is {resource.state}, not due")
-    assert not resource.leases, "a resource that is due must have no lease"
-    assert resource.cleanup is not None, "a resource that is due must have a cleanup"
-    if resource.holds:
-        return Refused(Reason.HOLD_CONFLICT, f"resource {resource.name!r} is held: {resource.holds[0].reason}")
-    target = resource.cleanup.target
-    may_be_kept = state.keeps.rows and not resource.erasure_id
-    if may_be_kept and (keeps.is_kept(state, target) or keeps.contains_kept(state, target)):
-        return Refused(Reason.CLEANUP_NOT_DUE, f"the target of {resource.name!r} is kept, or contains something kept")
-    if stops := find_stops(state, resource):
-        return _build_blocked_claim_refusal(state, resource, stops)
-    if sweep_behind:
-        # The brakes have not counted all expiries yet, so a brake may still engage and protect this orphan.
-        return Refused(Reason.SWEEP_BEHIND, "the cluster is still processing expired leases", retry_after_ms=0)
-    claim_ms_max = LONG_CLAIM_MS_MAX if state.features.long_claims else state.bounds.claim_ms_max
-    if not 0 < operation.duration_ms <= claim_ms_max:
-        return Refused(Reason.INVALID_ARGUMENT, f"duration_ms: must be from 1 to {claim_ms_max}")
-    if operation.embargo_ms is not None and not 0 < operation.embargo_ms <= EMBARGO_MS_MAX:
-        return Refused(Reason.INVALID_ARGUMENT, f"embargo_ms: must be from 1 to {EMBARGO_MS_MAX}")
-    return breakers.refuse_if_breaker_open(state, resource.cleanup.handler) if state.breakers.rows else None
-
-
-def _build_blocked_claim_refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
-    """Return the refusal for a claim that is blocked by these namespace-wide reasons, such as a pause or a brake.
-
-    The refusal suggests a retry delay only if all of the reasons end without an operator's action.
-    """
-    namespace = state.namespaces[resource.namespace]
-    is_braked = Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged)
-    if Wait.PAUSED in stops or is_braked:
-        return Refused(
-            Reason.CLEANUPS_PAUSED, f"cleanups of namespace {namespace.name!r} are paused, or stopped by a brake"
-        )
-    if doubts.is_in_doubt(state, resource):
-        return Refused(Reason.CLEANUPS_PAUSED, _IN_DOUBT_MESSAGE)
-    if reused_roots.blocks_cleanup(state, resource):
-        return Refused(Reason.CLEANUPS_PAUSED, reused_roots.WHY)
-    if Wait.RESTORED in stops and (left_ms := quarantine.wait_left_ms(state, namespace.name)) is not None:
-        why = (
-            "the cluster was restored, "
-            f"and waits {format_remaining(left_ms)} more for holders whose leases the backup may lack"
-        )
-        return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=left_ms)
-    if Wait.BRAKE in stops:
-        why = f"namespace {namespace.name!r} waits for holders that may still come back"
-        return Refused(Reason.CLEANUPS_PAUSED, why, retry_after_ms=namespace.cleanups_not_before_ms - state.clock_ms)
-    return Refused(Reason.SWEEP_BEHIND, _describe_expiry_backlog(state, namespace), retry_after_ms=0)
-
-
-def _describe_expiry_backlog(state: State, namespace: Namespace) -> str:
-    """Return the message that explains that the namespace's cleanups wait until a backlog of expiries is processed."""
-    return _RETIMING_MESSAGE if namespace.name in state.retimings else _UNSWEPT_MESSAGE
-
-
-def may_commit_row_batch(state: State, key: ResourceKey, token: int) -> bool:
-    """Return True if the cleanup that was claimed with this token may commit another batch of database deletions.
-
-    The claim must still be current. Also, nothing may have blocked the cleanup since the claim, such as a hold, a
-    pause, a brake or an operator's decision.
-    """
-    resource = state.resources.get(key)
-    if resource is None or resource.claim is None or resource.claim.token != token:
-        return False
-    return not (resource.holds or key in state.pending_verdicts or find_stops(state, resource))
-
-
-# -- The leader's choice -----------------------------------------------------------------------------------------------
-
-
-def find_claimable_queues(state: State, name: str, host: str = "") -> list[Queue]:
-    """Return the namespace's queues of ready cleanups in which the first cleanup is not blocked.
-
-    Only namespace-wide blocks count, such as a pause or a brake. The caller must still check the breakers, and whether
-    the cluster is behind with processing expiries.
-    """
-    queues = state.ready.queues(name, host)
-    namespace = state.namespaces[name]
-    if not _find_namespace_wait_reasons(state, namespace):
-        return list(queues)
-    if _find_namespace_wait_reasons(state, namespace, with_brakes=False, with_wait=False, with_reuse=False):
-        return []  # Every resource in the namespace is blocked, so none has to be decoded and checked.
-    return [each for each in queues if next(iter_cleanups_until_blocked(state, name, each, host), None) is not None]
-
-
-def iter_cleanups_until_blocked(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
-    """Iterate over a queue of ready cleanups, up to the first one that a pause, a brake or a similar reason blocks.
-
-    The cleanups behind that one became due even later, so they are blocked too.
-    """
-    waiting = (state.resources[name, each] for each in state.ready.queues(name, host)[queue])
-    if not _find_namespace_wait_reasons(state, state.namespaces[name]):
-        return waiting
-    return takewhile(lambda each: not find_stops(state, each), waiting)
-
-
-# -- Previews and `explain` --------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +50,7 @@ def find_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> I
     """Yield every obstacle that keeps the resource from being cleaned now, starting with those from its own state."""
     yield from _find_lifecycle_obstacles(state, resource, sweep_behind=sweep_behind)
     yield from _find_external_obstacles(state, resource)
-    late_until_ms = resources.late_attempts_end_ms(state, resource)
+    late_until_ms = targets.late_attempts_end_ms(state, resource)
     # Whoever placed a hold assumes that the target is safe, so warn of earlier attempts that may still delete it.
     if resource.holds and late_until_ms:
         yield Obstacle(
@@ -260,8 +69,8 @@ def explain_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -
     Counting those holders is too slow to do for every row of a list, so lists use `find_obstacles` instead.
     """
     for each in find_obstacles(state, resource, sweep_behind=sweep_behind):
-        scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brake_scopes.FLEET}.get(each.kind)
-        clause = "" if scope is None else brake_status.count_missing(state, scope).reason_suffix
+        scope = {Wait.BRAKE: resource.namespace, Wait.FLEET_BRAKE: brakes.FLEET}.get(each.kind)
+        clause = "" if scope is None else brakes.count_missing(state, scope).reason_suffix
         yield replace(each, description=each.description + clause)
 
 
@@ -307,7 +116,7 @@ def _find_external_obstacles(state: State, resource: Resource) -> Iterator[Obsta
 def _find_holds_of_guests(state: State, resource: Resource) -> Iterator[Obstacle]:
     """Yield an obstacle for each guest that holds a target of the resource. It names nothing of that other tenant."""
     for cleanup in resource.cleanups_left:
-        for guest in protections.list_holding(state, cleanup.target):
+        for guest in resources.list_holding(state, cleanup.target):
             if guest.key != resource.key:
                 ends = [dict(guest.hold_ends).get(hold.id, 0) for hold in guest.holds]
                 why = "another resource, which may be in another namespace, has a hold on its file"
@@ -335,7 +144,7 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
     those targets are skipped, and the other steps run.
     """
     is_unkeeping = resource.key in state.unkeepings.rows
-    if keeps.targets_contain_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):
+    if keeping.targets_contain_keeps(state, resource) or (resource.key in state.blocked.rows and not is_unkeeping):
         why = "its target contains something that was kept"
         remedy = f"make all of it temporary with `{UNKEEP}`, or cancel the cleanup with `resource forget`"
         yield Obstacle(Wait.CONTAINS_KEPT, f"{why}; {remedy}", advice=(UNKEEP, "resource forget"))
@@ -344,7 +153,7 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
             Wait.SWEEP,
             "its target contains things that were kept, and the cluster has not finished removing their keeps",
         )
-    elif 0 < len(keeps.kept_targets(state, resource)) == len(resource.cleanups_left):
+    elif 0 < len(keeping.kept_targets(state, resource)) == len(resource.cleanups_left):
         why = f"its target was kept before, and only `{UNKEEP}` makes it temporary again"
         yield Obstacle(Wait.KEPT, why, advice=(UNKEEP,))
 
@@ -356,7 +165,7 @@ def _find_namespace_wide_obstacles(state: State, resource: Resource) -> Iterator
         return min(ends_ms, brakes.latest_brake_delay_end_ms(state, resource) or ends_ms)
 
     namespace = state.namespaces[resource.namespace]
-    stops = find_stops(state, resource)
+    stops = stopping.find_stops(state, resource)
     own_brake = f"the brake of namespace {namespace.name!r}"
     released = "was released, and holders may still come back"
     if state.cleanups_paused:
@@ -364,10 +173,10 @@ def _find_namespace_wide_obstacles(state: State, resource: Resource) -> Iterator
         yield Obstacle(Wait.PAUSED, f"cleanups of the whole cluster are paused: {reason}")
     if namespace.paused:
         yield Obstacle(Wait.PAUSED, f"cleanups of namespace {namespace.name!r} are paused: {namespace.pause_reason}")
-    if doubts.is_in_doubt(state, resource):
-        yield Obstacle(Wait.RESTORED, f"{_IN_DOUBT_MESSAGE}; `status` shows the choices", advice=("status",))
+    if lost_writes.is_in_doubt(state, resource):
+        yield Obstacle(Wait.RESTORED, f"{IN_DOUBT_MESSAGE}; `status` shows the choices", advice=("status",))
     elif Wait.RESTORED in stops:
-        ends_ms = 0 if state.cleanups_paused else quarantine.wait_end_ms(state, namespace.name)
+        ends_ms = 0 if state.cleanups_paused else lost_writes.wait_end_ms(state, namespace.name)
         why = "the cluster was restored, and waits for holders whose leases the backup may lack"
         yield Obstacle(Wait.RESTORED, why, ends_ms)
     if Wait.BRAKE in stops and namespace.brake_engaged:
@@ -382,15 +191,17 @@ def _find_namespace_wide_obstacles(state: State, resource: Resource) -> Iterator
     if Wait.FLEET_BRAKE in stops and state.fleet is not None:
         if state.fleet.engaged:
             how = "is engaged: too many holders stopped renewing"
-            ends_ms = brakes.timeout_at_ms(state, brake_scopes.FLEET)
+            ends_ms = brakes.timeout_at_ms(state, brakes.FLEET)
         else:
             how = released
             ends_ms = state.fleet.cleanups_not_before_ms
         yield Obstacle(Wait.FLEET_BRAKE, f"the brake of the whole cluster {how}", cap_at_brake_limit(ends_ms))
-    if resource.cleanup is not None and reused_roots.blocks_cleanup(state, resource):
-        yield Obstacle(Wait.HANDLER_DISABLED, f"{reused_roots.WHY}; `status` says what to do", advice=("status",))
+    if resource.cleanup is not None and lost_writes.is_blocked_by_reused_root(state, resource):
+        yield Obstacle(
+            Wait.HANDLER_DISABLED, f"{lost_writes.REUSED_ROOT_MESSAGE}; `status` says what to do", advice=("status",)
+        )
     if Wait.SWEEP in stops:
-        yield Obstacle(Wait.SWEEP, _describe_expiry_backlog(state, namespace))
+        yield Obstacle(Wait.SWEEP, stopping.describe_expiry_backlog(state, namespace))
 
 
 def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind: bool) -> Iterator[Obstacle]:
@@ -404,7 +215,7 @@ def _find_lifecycle_obstacles(state: State, resource: Resource, *, sweep_behind:
     match resource.state:
         case ResourceState.LIVE:
             yield _build_lease_obstacle(state, [state.leases[each] for each in resource.leases])
-            for silence in overdue.list_silences(state, resource):
+            for silence in holders.list_silences(state, resource):
                 yield Obstacle(Wait.SILENT, silence.describe(state.clock_ms), silence.until_ms, (silence.advice,))
         case ResourceState.ORPHANED if state.will_be_cleaned(resource) and resource.key not in state.blocked.rows:
             yield _build_grace_obstacle(state, resource)
@@ -479,7 +290,7 @@ def _build_lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
     for kind, count in sorted(counts.items()):
         ending = "it ends" if count == 1 else "they end"
         parts.append(f"{counted(count, kind)}, until {ending}")
-    last_ms = max(lease_deadline_ms(state, each) or 0 for each in leases)
+    last_ms = max(leasing.lease_deadline_ms(state, each) or 0 for each in leases)
     return Obstacle(Wait.LEASE, f"it is protected by {'; and by '.join(parts)}", last_ms)
 
 

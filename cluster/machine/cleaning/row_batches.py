@@ -67,15 +67,6 @@ def _add_counts(one: BatchCounts, other: BatchCounts) -> BatchCounts:
     return tuple(map(sum, zip_longest(one, other, fillvalue=0)))
 
 
-def is_deleting_in_batches(state: State, resource: Resource) -> bool:
-    """Return True if the resource's running cleanup deletes database rows in batches.
-
-    Such a cleanup checks for a hold before it commits each batch.
-    """
-    progress = state.batch_progress.get(resource.key)
-    return progress is not None and bool(progress.reserved)
-
-
 def has_committed_batch(state: State, resource: Resource) -> bool:
     """Return True if the resource's current cleanup is known to have committed at least one batch of row deletions."""
     progress = state.batch_progress.get(resource.key)

@@ -2,11 +2,9 @@
 
 from collections.abc import Iterator
 
-from garbagetruck.cluster.machine import erasure_marks
-from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.erasing import erasures
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.leasing import requests
+from garbagetruck.cluster.machine import erasure_marks, keeping, leasing
+from garbagetruck.cluster.machine.cleaning import Obstacle
+from garbagetruck.cluster.machine.erasing import cancelling, checks
 from garbagetruck.cluster.machine.records import CleanupSpec, EndedErasure, Erasure, Resource, Tombstone
 from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource
 from garbagetruck.cluster.machine.records.outcomes import Outcome, Refused
@@ -44,23 +42,23 @@ class ErasureQueries:
     def is_keep_being_erased(self, namespace: str, name: str) -> bool:
         """Return True if an erasure, of whatever resource, will delete something that was kept under this name."""
         fingerprints = self._state.erasures.kept_fingerprints
-        return bool(fingerprints) and keeps.is_any_kept_under_name(self._state, (namespace, name), fingerprints)
+        return bool(fingerprints) and keeping.is_any_kept_under_name(self._state, (namespace, name), fingerprints)
 
     def check_erasure(self, operation: EraseResource) -> Refused | None:
         """Return the refusal that this valid operation would get now, or None."""
-        return erasures.check_erasure(self._state, operation)
+        return checks.check_erasure(self._state, operation)
 
     def check_cancellation(self, operation: CancelErasure) -> Refused | None:
         """Return the refusal that this valid operation would get now, or None."""
-        return erasures.check_cancellation(self._state, operation)
+        return cancelling.check_cancellation(self._state, operation)
 
     def foresee_erasure(self, operation: EraseResource) -> list[Obstacle]:
         """Return what an erasure that `check_erasure` accepts would wait for, as far as the state knows."""
-        return erasures.foresee_obstacles(self._state, operation)
+        return checks.foresee_obstacles(self._state, operation)
 
     def find_first_outcome(self, operation: EraseResource | CancelErasure) -> Outcome | None:
         """Return the outcome of an earlier request with this namespace, actor, id, thing and reason, or None."""
-        return requests.find_first_outcome(self._state, operation)
+        return leasing.find_first_outcome(self._state, operation)
 
     def guess_cleanups_of_kept_name(self, namespace: str, name: str) -> tuple[CleanupSpec, ...]:
         """Return the cleanups with which this name was last kept, if that was recently. They may be out of date."""
@@ -69,7 +67,7 @@ class ErasureQueries:
 
     def keeps_other_targets(self, resource: Resource) -> bool:
         """Return True if a target that is not one of the resource's is kept under its name."""
-        return keeps.has_other_targets(self._state, resource)
+        return keeping.has_other_targets(self._state, resource)
 
     def list_latest_deletions(self, namespace: str) -> Iterator[Tombstone]:
         """Iterate over the namespace's finished cleanups in the record of deletions, the latest first."""

@@ -27,8 +27,8 @@ mark for each `LockoutCause`, and one for each holder name prefix of a refused g
 from collections.abc import Iterator
 from itertools import islice
 
-from garbagetruck.cluster.machine.holders.brakes import brakes
-from garbagetruck.cluster.machine.lost_writes import quarantine
+from garbagetruck.cluster.machine import lost_writes
+from garbagetruck.cluster.machine.holders import brakes
 from garbagetruck.cluster.machine.records import (
     EXPIRY,
     KEEP_REFUSED_HOLD,
@@ -173,7 +173,7 @@ def _find_holds_for_lost_resources(state: State, refusal: NoteRefusal) -> Iterat
     Each hold is placed once its resource is registered again. A resource name can have only one pending hold, and the
     hold for a refused keep takes precedence.
     """
-    if not quarantine.is_restore_recent(state):
+    if not lost_writes.is_restore_recent(state):
         return
     hold_id = KEEP_REFUSED_HOLD if refusal.keep else REFUSED_HOLD
     for name in refusal.lost:

@@ -26,8 +26,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
 from garbagetruck.base.waits import CLOSE_IF_SILENT, CLOSE_IF_SILENT_RISK
-from garbagetruck.cluster.machine.holders import lockouts
-from garbagetruck.cluster.machine.holders.brakes import brakes, cuts, departures
+from garbagetruck.cluster.machine.holders import brakes, lockouts, streams
 from garbagetruck.cluster.machine.records import Overdue, Resource, Session
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
 from garbagetruck.cluster.machine.state import State
@@ -116,7 +115,7 @@ def extend_for_silence_wait(state: State, session: Session) -> bool:
     if deadline_ms < state.clock_ms:
         return False
     _mark_overdue(state, session)
-    cuts.evaluate_session_silence(state, session)
+    brakes.evaluate_session_silence(state, session)
     _set_deadline(state, session, deadline_ms)
     return True
 
@@ -129,7 +128,7 @@ def _silence_wait_end_ms(state: State, session: Session) -> int:
     """
     if not (state.features.silence_waits and session.id in state.streams and session.id in state.leases_by_session):
         return 0
-    if departures.is_stream_closed(state, session) or lockouts.is_refused(state, session):
+    if streams.is_stream_closed(state, session) or lockouts.is_refused(state, session):
         return 0
     restore = state.restores.get(state.incarnation)
     if restore and state.last_heartbeat_ms(session) <= restore.clock_ms:
@@ -285,7 +284,7 @@ def group_by_host(silences: Iterable[Silence]) -> list[list[Silence]]:
     latest_group: dict[str, list[Silence]] = {}
     for each in silences:
         host = each.holder.rpartition("@")[2]
-        if host not in latest_group or each.heard_ms > latest_group[host][0].heard_ms + departures.ON_TIME_MS_MAX:
+        if host not in latest_group or each.heard_ms > latest_group[host][0].heard_ms + streams.ON_TIME_MS_MAX:
             latest_group[host] = []
             groups.append(latest_group[host])
         latest_group[host].append(each)

@@ -13,22 +13,15 @@ This is called a *comeback*. Each expired lease allows one comeback, and a new s
 - A restore leaves no record of the leases and sessions that it lost. So while cleanups wait after a restore, any
   session may be replaced. During that wait, a holder that names a lost lease may also lease a resource that the
   restored cluster would otherwise clean.
-
-The receiver of an open ticket also bypasses the limits, because its file would otherwise be deleted when the ticket
-expires. This is called an *admission*. Each ticket admits one lease at a time. While there is no such lease, the ticket
-also admits sessions in which to take it. While there is one, the ticket admits new resources in that lease's session,
-which count as copies of the file. `keep_as` needs such a copy, and without it a full queue could never drain.
 """
 
 from msgspec.structs import replace
 
-from garbagetruck.base.kinds import TICKET
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.lost_writes import quarantine
+from garbagetruck.cluster.machine import lost_writes
 from garbagetruck.cluster.machine.records import (
     TOKEN_COUNTER_BITS,
     Absence,
-    Admission,
     EndedSession,
     EndReason,
     Lease,
@@ -39,7 +32,7 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.operations import AcquireLease, OpenSession
 from garbagetruck.cluster.machine.records.outcomes import LeaseView, Reason, Refused, SessionView
-from garbagetruck.cluster.machine.state import State, kinds
+from garbagetruck.cluster.machine.state import State
 
 ABSENT_MS_MAX = 7 * DAY_MS
 """The minimum time for which a lost lease is remembered, in addition to the resource's grace period.
@@ -47,13 +40,6 @@ ABSENT_MS_MAX = 7 * DAY_MS
 Other holders may keep a resource alive for years, so its records of lost leases could pile up. So whenever a record is
 added, the resource's oldest record is removed if it has been remembered for that long.
 """
-SESSIONS_PER_TICKET_MAX = 16
-"""The most sessions that the receivers of one ticket may have open despite quotas and other limits.
-
-One is not enough, because a receiver that fails keeps its session, and the ticket may pass to another receiver.
-"""
-COPIES_PER_TICKET_MAX = 4
-"""How many copies of a ticket's file the ticket's receiver may lease at once while exempt from quotas and limits."""
 NO_ROOM = Refused(
     Reason.OVERLOADED,
     "the cluster is short of capacity, and admits only holders that come back for leases they lost; try again later",
@@ -143,7 +129,7 @@ def may_open_replacement_session(state: State, namespace: str, holder: str) -> b
 
 def _is_in_quarantine(state: State, namespace: str) -> bool:
     """Return True if the namespace's cleanups are still suspended after a restore, and `Features.comebacks` is on."""
-    return state.features.comebacks and quarantine.wait_left_ms(state, namespace) is not None
+    return state.features.comebacks and lost_writes.wait_left_ms(state, namespace) is not None
 
 
 def replaces_lease_lost_in_restore(state: State, operation: AcquireLease) -> bool:
@@ -181,63 +167,3 @@ def record_lease_reacquired(state: State, lease: Lease, expired_id: str) -> None
     """Record that `lease` has replaced the expired lease `expired_id`, which cannot be used for another comeback."""
     state.absences.discard(expired_id)
     state.returning.discard(lease.session_id)
-
-
-# -- Tickets -----------------------------------------------------------------------------------------------------------
-
-
-def may_bypass_limits(state: State, operation: AcquireLease | OpenSession) -> bool:
-    """Return True if the operation is exempt from quotas: it replaces a lost lease or session, or it has a ticket."""
-    return is_comeback(state, operation) or is_admitted_by_ticket(state, operation)
-
-
-def is_admitted_by_ticket(state: State, operation: AcquireLease | OpenSession) -> bool:
-    """Return True if the operation names an open ticket that lets it bypass limits."""
-    if isinstance(operation, OpenSession):
-        return ticket_admits(state, operation.namespace, operation.ticket_id, None)
-    return ticket_admits(state, operation.namespace, operation.ticket_id, operation.resource, operation.session_id)
-
-
-def ticket_admits(state: State, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
-    """Return True if the ticket currently lets a new lease on `resource` bypass limits.
-
-    Pass `resource=None` to check a new session instead of a lease.
-    """
-    ticket = state.leases.get(ticket_id) if state.features.ticket_admissions else None
-    if ticket is None or ticket.namespace != namespace or kinds.kind_of(state, ticket) is not TICKET:
-        return False
-    admission = _active_ticket_exemptions(state, ticket)
-    if not admission.lease_id:
-        if resource is None:
-            return len(admission.session_ids) < SESSIONS_PER_TICKET_MAX
-        return ticket.resource == resource
-    if resource is None or not session_id or state.leases[admission.lease_id].session_id != session_id:
-        return False
-    return (namespace, resource) not in state.resources and len(admission.copies) < COPIES_PER_TICKET_MAX
-
-
-def record_ticket_admission(state: State, ticket_id: str, admitted: Lease | Session) -> None:
-    """Record that a new lease or session was allowed to bypass limits because of this ticket."""
-    admission = _active_ticket_exemptions(state, state.leases[ticket_id])
-    if isinstance(admitted, Session):
-        admission = replace(admission, session_ids=(*admission.session_ids, admitted.id))
-    elif admission.lease_id:
-        admission = replace(admission, copies=(*admission.copies, admitted.resource))
-    else:
-        admission = replace(admission, lease_id=admitted.id)
-    state.admissions.put(ticket_id, admission)
-
-
-def _active_ticket_exemptions(state: State, ticket: Lease) -> Admission:
-    """Return the lease, sessions and copies that this ticket has exempted from quotas, and that have not ended yet."""
-    admission = state.admissions.get(ticket.id) or Admission(ticket.id)
-    return Admission(
-        ticket.id,
-        admission.lease_id if admission.lease_id in state.leases else "",
-        tuple(each for each in admission.session_ids if each in state.sessions),
-        tuple(each for each in admission.copies if _is_leased(state, (ticket.namespace, each))),
-    )
-
-
-def _is_leased(state: State, key: ResourceKey) -> bool:
-    return key in state.resources and bool(state.resources[key].leases)

@@ -17,7 +17,7 @@ import xxhash
 from msgspec.structs import replace
 
 from garbagetruck.base.durations import format_remaining
-from garbagetruck.cluster.machine.leasing import comebacks, leases
+from garbagetruck.cluster.machine.leasing import acquiring, admissions, comebacks, sessions
 from garbagetruck.cluster.machine.records import RequestKey, RequestRecord, forms
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
@@ -118,7 +118,7 @@ def apply_once(state: State, operation: Repeatable, apply: Callable[[State, Any]
             payload = payload_hash(forms.to_short_verdict_form(operation))
     first = find_first_attempt(state, key, payload, kind)
     is_full = isinstance(first, Refused) and first.reason is Reason.REQUEST_TABLE_FULL
-    if is_full and isinstance(operation, AcquireLease | OpenSession) and comebacks.may_bypass_limits(state, operation):
+    if is_full and isinstance(operation, AcquireLease | OpenSession) and _may_bypass_limits(state, operation):
         first = None
     if first is not None:
         return first if isinstance(first, Refused) else _build_outcome_for_retry(state, operation, first)
@@ -133,9 +133,9 @@ def _build_outcome_for_retry(state: State, operation: Repeatable, first: Request
     stored_result = first.subject.partition(":")[2]
     match operation:
         case AcquireLease():
-            return leases.respond_to_retried_acquire(state, operation, stored_result, first.recorded_ms)
+            return acquiring.respond_to_retried_acquire(state, operation, stored_result, first.recorded_ms)
         case OpenSession():
-            return leases.respond_to_retried_open(state, operation, stored_result, first.recorded_ms)
+            return sessions.respond_to_retried_open(state, operation, stored_result, first.recorded_ms)
         case _:
             return _outcome_decoder.decode(bytes.fromhex(stored_result))
 
@@ -243,3 +243,8 @@ def store_result(state: State, key: RequestKey, payload: int, subject: str) -> N
 def evict(state: State) -> None:
     """Remove the oldest expired rows from the request table, at most `EVICTIONS_PER_BATCH_MAX` of them."""
     state.requests.evict(state.clock_ms - state.bounds.request_age_ms_max, EVICTIONS_PER_BATCH_MAX)
+
+
+def _may_bypass_limits(state: State, operation: AcquireLease | OpenSession) -> bool:
+    """Return True if the operation is exempt from quotas: it replaces a lost lease or session, or it has a ticket."""
+    return comebacks.is_comeback(state, operation) or admissions.is_admitted_by_ticket(state, operation)

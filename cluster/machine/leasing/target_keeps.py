@@ -12,10 +12,7 @@ Invariants:
 - Each keep gets a fencing token, with which the caller can later check whether a restore has lost the keep.
 """
 
-from garbagetruck.cluster.machine import erasure_marks
-from garbagetruck.cluster.machine.holders import lockouts
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.lost_writes import quarantine
+from garbagetruck.cluster.machine import erasure_marks, holders, keeping, lost_writes, resources, targets
 from garbagetruck.cluster.machine.records import (
     TOKEN_COUNTER_BITS,
     Cause,
@@ -29,10 +26,7 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.endings import End, Ending
 from garbagetruck.cluster.machine.records.operations import AcquireLease, KeepTarget
 from garbagetruck.cluster.machine.records.outcomes import LeaseView, Reason, Refused, TargetKept
-from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.targets import stores
-from garbagetruck.cluster.machine.targets.standings import find_ownership
 
 
 def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
@@ -44,17 +38,17 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     if operation.cleanup is None:
         return _keep_resource_name(state, operation)
     target = operation.cleanup.target
-    found = find_ownership(state, target)
+    found = targets.find_ownership(state, target)
     owner = found.owner
     is_erased = owner is not None and owner.erasure_id > 0
     can_keep_owner = not (found.is_part or found.is_going or is_erased)
     if owner is not None and owner.generation == operation.generation and can_keep_owner:
         return TargetKept(_keep_owning_resource(state, operation, owner))
-    if operation.is_repeat and quarantine.is_restore_recent(state):
-        for each in resources.find_overlapping_owners(state, target):
+    if operation.is_repeat and lost_writes.is_restore_recent(state):
+        for each in targets.find_overlapping_owners(state, target):
             is_from_before_restore = each.generation >> TOKEN_COUNTER_BITS < state.incarnation
             if not found.contains_owned or is_from_before_restore:
-                lockouts.place_hold_for_displaced_holder(state, each)
+                holders.place_hold_for_displaced_holder(state, each)
     if owner is not None and is_erased:
         return erasure_marks.hold_if_in_doubt(state, owner, erasure_marks.build_target_refusal(owner, target))
     if owner is not None and found.is_going:
@@ -63,14 +57,14 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
     is_contested = found.contains_owned and operation.is_destination
     owner_would_delete = owner is not None and not is_safe
     if found.is_going or is_contested or owner_would_delete:
-        refusal = resources.check_target_available(state, target)
+        refusal = targets.check_target_available(state, target)
         assert refusal is not None, (
             "the target must overlap one that belongs to a resource, or one that cannot be leased yet after its"
             " deletion"
         )
         return refusal
-    keeps.remember_target(state, operation.namespace, operation.name, target)
-    stores.record_handler_use(state, (operation.cleanup,))
+    keeping.remember_target(state, operation.namespace, operation.name, target)
+    targets.record_handler_use(state, (operation.cleanup,))
     token = state.issue_fencing_token()
     if operation.is_destination or not found.is_kept:
         of_target = (operation.cleanup.handler, target, End.KEPT, operation.holder, operation.labels)
@@ -91,7 +85,7 @@ def _keep_resource_name(state: State, operation: KeepTarget) -> TargetKept | Ref
         return Refused(
             Reason.TARGET_IN_USE, f"resource {resource.name!r} has been given a cleanup in the meantime", "resource"
         )
-    keeps.remember_name(state, operation.namespace, operation.name)
+    keeping.remember_name(state, operation.namespace, operation.name)
     return TargetKept(state.issue_fencing_token())
 
 

@@ -9,27 +9,21 @@
 - A second restore does not shorten an unfinished wait.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import chain
 
 from msgspec.structs import replace
 
-from garbagetruck.base.kinds import HEARTBEAT, LeaseKind
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.lost_writes import doubts
-from garbagetruck.cluster.machine.records import Claim, EndedLease, Lease, NamespaceWait, Quarantine, Resource
-from garbagetruck.cluster.machine.records.operations import AcquireLease, OpenSession, Operation, RenewLeases
-from garbagetruck.cluster.machine.state import State, kinds
+from garbagetruck.cluster.machine.lost_writes import doubts, lost_ttls
+from garbagetruck.cluster.machine.lost_writes.lost_ttls import CLUSTER, Ttl
+from garbagetruck.cluster.machine.records import Claim, NamespaceWait, Quarantine, Resource
+from garbagetruck.cluster.machine.state import State
 
 RETURN_MS = 60_000
 """An operator cannot shorten the wait after a restore below this, because running programs need time to reconnect."""
 RECENT_MS = 30 * DAY_MS
 """How long a restore counts as recent. A ticket that the restore has lost could stay valid for this long."""
-CLUSTER = ""
-"""The value that is used in place of a namespace's name to mean "all namespaces"."""
-
-Ttl = tuple[str, int]
-"""A (namespace, TTL in ms) pair. After a restore, the namespace's cleanups wait for at least that TTL."""
 
 
 def set_waits_after_restore(state: State, claims: Iterable[Claim], left_out: Iterable[Ttl]) -> None:
@@ -43,8 +37,8 @@ def set_waits_after_restore(state: State, claims: Iterable[Claim], left_out: Ite
     unfinished = (
         (name, wait.wait_ms) for name, wait in earlier_waits if wait and _remaining_ms(state, wait) is not None
     )
-    waits = longest_ttl_by_namespace(chain(ttls_in_state(state), left_out, claimed, unfinished))
-    cluster_wait_ms = waits.get(CLUSTER, 0) if state.features.namespace_waits else longest_wait_ms(waits)
+    waits = lost_ttls.longest_ttl_by_namespace(chain(lost_ttls.ttls_in_state(state), left_out, claimed, unfinished))
+    cluster_wait_ms = waits.get(CLUSTER, 0) if state.features.namespace_waits else lost_ttls.longest_wait_ms(waits)
     state.quarantine = Quarantine(cluster_wait_ms)
     for name in list(state.namespace_waits):
         state.namespace_waits.pop(name)
@@ -92,7 +86,7 @@ def wait_left_ms(state: State, namespace: str = CLUSTER) -> int | None:
     return None if state.quarantine is None else _remaining_ms(state, _find_restore_wait(state, namespace))
 
 
-def blocks_cleanup(state: State, resource: Resource) -> bool:
+def is_in_quarantine(state: State, resource: Resource) -> bool:
     """Return True if this resource's cleanup has to wait because its namespace is still waiting after a restore."""
     return resource.drawn_in != state.incarnation and wait_left_ms(state, resource.namespace) is not None
 
@@ -137,57 +131,3 @@ def _remaining_ms(state: State, wait: Quarantine | NamespaceWait | None) -> int 
     if wait.until_ms is None:
         return wait.wait_ms
     return wait.until_ms - state.clock_ms if wait.until_ms > state.clock_ms else None
-
-
-# -- The TTLs that a lost lease may have had ---------------------------------------------------------------------------
-
-
-def ttls_in_state(state: State) -> Iterator[Ttl]:
-    """Yield the TTL of every lease and session in the state.
-
-    An ended lease or session is included for one more TTL, because its holder may not have noticed the end yet.
-    """
-    ended = chain(state.ended_sessions.values(), state.draining.values())
-    yield from ((CLUSTER, each.ttl_ms) for each in state.sessions.values())
-    yield from ((CLUSTER, each.ttl_ms) for each in ended if each.ended_ms + each.ttl_ms >= state.clock_ms)
-    recent = (each for each in state.ended_leases.values() if each.ended_ms + each.ttl_ms >= state.clock_ms)
-    leases: Iterable[Lease | EndedLease] = chain(state.leases.values(), recent)
-    for each in leases:
-        kind = each.kind or kinds.infer_kind_if_renewed(each.holder, each.ttl_ms, is_promised=bool(each.session_id))
-        yield _namespace_and_ttl_to_wait_for(each, kind)
-
-
-def ttls_in_operations(operations: Iterable[Operation]) -> Iterator[Ttl]:
-    """Yield the TTL that each acquire, lease renewal or new session among these operations requests."""
-    for each in operations:
-        if isinstance(each, AcquireLease):
-            yield _namespace_and_ttl_to_wait_for(
-                each, kinds.infer_kind_if_renewed(each.holder, each.ttl_ms, is_promised=each.renewed)
-            )
-        elif isinstance(each, RenewLeases):
-            yield _namespace_and_ttl_to_wait_for(each, kinds.infer_kind_if_renewed("", each.ttl_ms, is_promised=False))
-        elif isinstance(each, OpenSession):
-            yield CLUSTER, each.ttl_ms
-
-
-def longest_ttl_by_namespace(ttls: Iterable[Ttl]) -> dict[str, int]:
-    """Return the longest TTL for each namespace."""
-    found: dict[str, int] = {}
-    for name, ttl_ms in ttls:
-        if ttl_ms > found.get(name, 0):
-            found[name] = ttl_ms
-    return found
-
-
-def longest_wait_ms(waits: dict[str, int]) -> int:
-    """Return the longest of the namespaces' waits after a restore, or 0 if there are none."""
-    return max(waits.values(), default=0)
-
-
-def _namespace_and_ttl_to_wait_for(lease: Lease | EndedLease | AcquireLease | RenewLeases, kind: LeaseKind) -> Ttl:
-    """Return (namespace, TTL) for a lease, where the namespace is the one that must wait that long after a restore.
-
-    For a heartbeat lease the namespace is `CLUSTER`, because all namespaces must wait for it.
-    """
-    namespace = CLUSTER if kind is HEARTBEAT else lease.namespace
-    return namespace, lease.ttl_ms

@@ -12,7 +12,7 @@ from garbagetruck.cluster.machine.records.operations import NoteReusedRoot
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged
 from garbagetruck.cluster.machine.state import State
 
-WHY = (
+REUSED_ROOT_MESSAGE = (
     "an earlier cluster had the same id and its keeps are lost, so any older file may be permanent, and the handlers"
     " clean only temporary things that were newly created under a random name"
 )
@@ -28,6 +28,6 @@ def record_reuse(state: State, operation: NoteReusedRoot) -> Acknowledged:
     return Acknowledged()
 
 
-def blocks_cleanup(state: State, resource: Resource) -> bool:
+def is_blocked_by_reused_root(state: State, resource: Resource) -> bool:
     """Return True if the resource's cleanup must wait because an earlier cluster with the same id has used a root."""
     return bool(state.reused_roots.rows) and not resource.drawn_in

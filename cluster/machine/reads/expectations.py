@@ -10,12 +10,9 @@ from msgspec.structs import replace
 from garbagetruck.base.durations import format_duration
 from garbagetruck.base.kinds import HEARTBEAT, TICKET
 from garbagetruck.base.waits import PASSING, EndedBy, Wait
-from garbagetruck.cluster.machine.cleaning import obstacles
-from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.holders import overdue
-from garbagetruck.cluster.machine.leasing.leases import lease_deadline_ms
+from garbagetruck.cluster.machine import cleaning, holders, leasing, resources
+from garbagetruck.cluster.machine.cleaning import Obstacle
 from garbagetruck.cluster.machine.records import LIVE, LeaseEnds, Resource
-from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, kinds
 
 
@@ -36,7 +33,7 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
     # Assume that the remaining leases will expire rather than be released. Brakes apply after an expiry, and clearing
     # `ends` (the record of how leases have ended) makes them apply here too.
     predicted = replace(resource, ends=None) if is_live else resource
-    found = obstacles.find_obstacles(state, predicted, sweep_behind=False)
+    found = cleaning.find_obstacles(state, predicted, sweep_behind=False)
     relevant = [each for each in (*found, of_node) if each is not None and each.kind not in PASSING]
     if is_live:
         relevant.append(expected_end_from_leases(state, resource))
@@ -54,13 +51,13 @@ def expected_end(state: State, resource: Resource, of_node: Obstacle | None = No
 def expected_end_from_leases(state: State, resource: Resource) -> Obstacle:
     """Return an obstacle that lasts until the resource's last lease expires and the following grace period ends."""
     leases = (state.leases.rows[each] for each in resource.leases)
-    ends = ((lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
+    ends = ((leasing.lease_deadline_ms(state, each) or state.clock_ms, each) for each in leases)
     deadline_ms, last = max(ends, key=lambda each: each[0])
     lease_kind = kinds.kind_of(state, last)
     if lease_kind is TICKET:
         kind = Wait.TICKET
         event = Wait.TICKET.words
-    elif silence := overdue.find_silence(state, last.session_id):
+    elif silence := holders.find_silence(state, last.session_id):
         kind = Wait.SILENT
         event = f"the wait for the silent holder {last.holder} ends"
         deadline_ms = silence.until_ms

@@ -8,7 +8,7 @@ the number of resources, because it reads only the oldest entries of indexes:
 - A cleanup that was delayed individually, for example by a failure or a hold, is in `State.delays`.
 - First attempts with a short claim are only sampled. They either end soon, or move to `State.delays`.
 
-A *stop* is a reason for waiting that affects a whole namespace, such as a pause or a brake: see `obstacles.find_stops`.
+A *stop* is a reason for waiting that affects a whole namespace, such as a pause or a brake: see `stopping.find_stops`.
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -16,10 +16,9 @@ from functools import cache, partial
 from itertools import islice
 
 from garbagetruck.base.waits import REPEATED, Wait
-from garbagetruck.cluster.machine.cleaning import obstacles
-from garbagetruck.cluster.machine.holders.brakes import brake_status, brakes
-from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
-from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
+from garbagetruck.cluster.machine import cleaning, lost_writes
+from garbagetruck.cluster.machine.holders import brakes
+from garbagetruck.cluster.machine.holders.brakes import FLEET
 from garbagetruck.cluster.machine.records import CLAIMED, FleetBrake, Resource
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import TimerKind
@@ -56,10 +55,10 @@ def oldest_stuck_times(
     resources of absent hosts. Only the leader knows which handlers do that. Other nodes pass None, which stands for all
     handlers.
     """
-    needs_operator = cache(partial(brake_status.needs_operator, state))
+    needs_operator = cache(partial(brakes.needs_operator, state))
     stuck = []
     for resource, own_reason, due_ms in _oldest_waiting_cleanup_per_group(state):
-        stops = obstacles.find_stops(state, resource) if _awaits_attempt(own_reason) else []
+        stops = cleaning.find_stops(state, resource) if _awaits_attempt(own_reason) else []
         if stops:
             is_stuck = not all(_wait_ends_without_operator(state, resource, each, needs_operator) for each in stops)
         else:
@@ -109,7 +108,7 @@ def _wait_ends_without_operator(
         case Wait.FLEET_BRAKE:
             return not needs_operator(FLEET)
         case Wait.RESTORED:
-            return not doubts.is_in_doubt(state, resource)
+            return not lost_writes.is_in_doubt(state, resource)
         case _:
             return False
 
@@ -144,7 +143,7 @@ def _will_be_discarded_for_absent_host(
 
 def _brake_or_restore_wait_end_ms(state: State, resource: Resource) -> int:
     """Return the end of the last delay that a brake or a restore imposed on this resource's cleanup, or 0 if none."""
-    ends_ms = [quarantine.wait_end_ms(state, resource.namespace)]
+    ends_ms = [lost_writes.wait_end_ms(state, resource.namespace)]
     if resource.lost_a_lease:
         namespace = state.namespaces[resource.namespace]
         fleet = state.fleet or FleetBrake()
@@ -209,7 +208,7 @@ def _effective_wait_reason(state: State, resource: Resource, own_reason: Wait, m
     if not _awaits_attempt(own_reason):
         return own_reason
     assert resource.cleanup is not None, "a resource that is due must have a cleanup"
-    if stops := obstacles.find_stops(state, resource):
+    if stops := cleaning.find_stops(state, resource):
         return stops[0]
     handler = resource.cleanup.handler
     if handler_reason := missing.get(handler):

@@ -16,30 +16,21 @@ from typing import Generic, NamedTuple, TypeVar
 
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine import erasure_marks, membership, sweep
-from garbagetruck.cluster.machine.cleaning import absent_hosts, breakers, obstacles
-from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
-from garbagetruck.cluster.machine.holders import lockouts, overdue, witnesses
-from garbagetruck.cluster.machine.holders.brakes import (
-    brake_scopes,
-    brake_status,
-    brakes,
-    cuts,
-    departures,
-    idle_holders,
-    scale_ins,
+from garbagetruck.cluster.machine import (
+    backlog,
+    cleaning,
+    digests,
+    erasure_marks,
+    holders,
+    keeping,
+    leasing,
+    lost_writes,
+    resources,
+    targets,
 )
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.keeping.keeps import KeepFacts
-from garbagetruck.cluster.machine.leasing import target_keeps
-from garbagetruck.cluster.machine.leasing.leases import (
-    find_lease,
-    find_session,
-    view_ended_lease,
-    view_lease,
-    view_session,
-)
-from garbagetruck.cluster.machine.lost_writes import doubts, quarantine
+from garbagetruck.cluster.machine.cleaning import Obstacle
+from garbagetruck.cluster.machine.holders import brakes
+from garbagetruck.cluster.machine.keeping import KeepFacts
 from garbagetruck.cluster.machine.reads import expectations, lateness
 from garbagetruck.cluster.machine.records import (
     LONG_MS,
@@ -78,8 +69,6 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import NoteRefusal, Operation
 from garbagetruck.cluster.machine.records.outcomes import LeaseView, Refused, SessionView
-from garbagetruck.cluster.machine.resources import protections, resources
-from garbagetruck.cluster.machine.resources.resources import find_overlapping_owners
 from garbagetruck.cluster.machine.state import (
     State,
     compute_digest,
@@ -89,7 +78,7 @@ from garbagetruck.cluster.machine.state import (
 )
 from garbagetruck.cluster.machine.state.indexes import Queue
 from garbagetruck.cluster.machine.state.tables import ITEM_BYTES, estimate_table_bytes
-from garbagetruck.cluster.machine.targets.standings import Ownership, Standing, classify_targets, find_ownership
+from garbagetruck.cluster.machine.targets import Ownership, Standing
 
 T = TypeVar("T")
 
@@ -293,14 +282,14 @@ def _claimable_namespaces(state: State) -> Iterator[str]:
 
     A namespace is left out if all its cleanups are stopped, for example by a pause.
     """
-    if sweep.blocks_all_claims(state):
+    if backlog.blocks_all_claims(state):
         return iter(())
-    return (name for name in state.ready.namespaces() if obstacles.find_claimable_queues(state, name))
+    return (name for name in state.ready.namespaces() if cleaning.find_claimable_queues(state, name))
 
 
 def _merge_by_due_time(state: State, name: str, queues: list[Queue], host: str = "") -> Iterator[Resource]:
     """Merge the claimable cleanups from these queues of a namespace into one iterator, the earliest due first."""
-    waiting = (obstacles.iter_cleanups_until_blocked(state, name, each, host) for each in queues)
+    waiting = (cleaning.iter_cleanups_until_blocked(state, name, each, host) for each in queues)
     return iter(heapq.merge(*waiting, key=lambda each: each.due_ms))
 
 
@@ -474,7 +463,7 @@ class Queries:
 
         The mismatch is cleared when cleanups are resumed.
         """
-        return membership.latest_digest_mismatch(self._state)
+        return digests.latest_digest_mismatch(self._state)
 
     @property
     def cleanups_paused(self) -> bool:
@@ -501,7 +490,7 @@ class Queries:
     @property
     def fleet_brake_ends_ms(self) -> int:
         """When the cluster-wide brake reaches its time limit, or 0 if it is not engaged or has no time limit."""
-        return brakes.timeout_at_ms(self._state, brake_scopes.FLEET)
+        return brakes.timeout_at_ms(self._state, brakes.FLEET)
 
     def brake_ends_ms(self, namespace: Namespace) -> int:
         """Return when the namespace's brake reaches its time limit, or 0 if it is not engaged or has no time limit."""
@@ -512,23 +501,23 @@ class Queries:
         """How many holders the cluster-wide brake waits for, because they stopped renewing or lost a lease."""
         return len(self._state.fleet_missing)
 
-    def count_missing_holders(self, namespace: str = brake_scopes.FLEET) -> brake_status.Missing:
+    def count_missing_holders(self, namespace: str = brakes.FLEET) -> brakes.Missing:
         """Count the silent and the exited holders that a namespace's brake is waiting for.
 
         Without a namespace, count those of the cluster-wide brake. The call reads the record of every such holder.
         """
-        return brake_status.count_missing(self._state, namespace)
+        return brakes.count_missing(self._state, namespace)
 
     def brake_needs_operator(self, scope: str) -> bool:
         """Return True if this brake is engaged, and its holders may be unable to reach the cluster.
 
         `scope` is the name of a namespace, or "" for the cluster-wide brake.
         """
-        return brake_status.needs_operator(self._state, scope)
+        return brakes.needs_operator(self._state, scope)
 
     def missing_since_ms(self, scope: str) -> int:
         """Return when the holders that caused this brake to engage went missing, or 0 if the brake is not engaged."""
-        review = scale_ins.get_scale_in_review(self._state, scope)
+        review = brakes.get_scale_in_review(self._state, scope)
         return 0 if review is None else review.began_ms
 
     def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:
@@ -544,19 +533,19 @@ class Queries:
 
         The count from an engaged brake takes precedence over the count from `count_holders_silent_together`.
         """
-        return self.count_holders_silent_together() | brake_status.count_disconnected_holders(self._state)
+        return self.count_holders_silent_together() | brakes.count_disconnected_holders(self._state)
 
-    def silent_sessions(self) -> list[overdue.Silence]:
+    def silent_sessions(self) -> list[holders.Silence]:
         """Return the silent sessions that the cluster is still waiting for, the longest silent first."""
-        return overdue.list_silences(self._state)
+        return holders.list_silences(self._state)
 
     def silent_idle_holders(self) -> list[IdleLoss]:
         """Return the holders without leases that went silent so recently that they are still reported."""
-        return list(idle_holders.awaited_silent_holders(self._state))
+        return list(brakes.awaited_silent_holders(self._state))
 
     def awaited_until_ms(self, loss: IdleLoss) -> int:
         """Return the cluster time until which this holder is reported. It went silent while it had no leases."""
-        return idle_holders.awaited_until_ms(self._state, loss)
+        return brakes.awaited_until_ms(self._state, loss)
 
     def count_holders_silent_together(self) -> dict[str, int]:
         """Return, by namespace, how many holders went silent together, if that suggests a network failure.
@@ -565,18 +554,18 @@ class Queries:
         has an open stream to a node is not cut off from the network, so it is not counted.
         """
         unreachable = (self._state.overdue[each.session_id] for each in self.silent_sessions() if not each.has_stream)
-        return cuts.count_silent_by_scope(self._state, unreachable)
+        return brakes.count_silent_by_scope(self._state, unreachable)
 
     def long_locked_orphans(self) -> list[Resource]:
         """Return the orphans whose target is still locked long after their last lease ended, the oldest first."""
-        return witnesses.find_long_locked_orphans(self._state)
+        return holders.find_long_locked_orphans(self._state)
 
     def required_unchanged_ms(self, resource: Resource) -> int | None:
         """Return how long a due resource's target must have been unmodified before it may be deleted: see `witnesses`.
 
         0 means that only the target's lock is checked, and None that nothing is checked.
         """
-        return witnesses.required_unchanged_ms(self._state, resource)
+        return holders.required_unchanged_ms(self._state, resource)
 
     def grace_ends_ms(self, resource: Resource) -> int:
         """Return when the grace of a resource without leases ends, or has ended."""
@@ -588,7 +577,7 @@ class Queries:
         The handler uses the result to check whether the target was written to after that. Return 0 if no such check is
         needed: see the module `witnesses`.
         """
-        return witnesses.orphaned_for_ms(self._state, resource)
+        return holders.orphaned_for_ms(self._state, resource)
 
     @property
     def holder_count(self) -> int:
@@ -618,15 +607,15 @@ class Queries:
     @property
     def quarantine_left_ms(self) -> int | None:
         """The remaining time of the cluster-wide wait after a restore, or None if the cluster is not waiting."""
-        return quarantine.wait_left_ms(self._state)
+        return lost_writes.wait_left_ms(self._state)
 
     def wait_left_ms(self, namespace: str) -> int | None:
         """Return the remaining time of a namespace's wait after a restore, or None if the namespace is not waiting."""
-        return quarantine.wait_left_ms(self._state, namespace)
+        return lost_writes.wait_left_ms(self._state, namespace)
 
     @property
     def was_restored_recently(self) -> bool:
-        return quarantine.is_restore_recent(self._state)
+        return lost_writes.is_restore_recent(self._state)
 
     def next_deadline_ms(self) -> int | None:
         """Return the cluster time at which expiries and other timers should next be processed.
@@ -634,13 +623,15 @@ class Queries:
         Return None if nothing is scheduled. The result may be too early, but is never too late. While due work is
         unfinished, the result is the current time.
         """
-        if self._state.draining.rows or self._state.retimings.rows or keeps.has_sweep_work(self._state):
+        if self._state.draining.rows or self._state.retimings.rows or keeping.has_sweep_work(self._state):
             return self._state.clock_ms
         return self._state.timers.earliest_ms()
 
     def has_sweep_backlog(self) -> bool:
         """Return True if the state machine has timed work that is due but not done yet, such as expiring leases."""
-        return sweep.has_backlog(self._state) or bool(self._state.retimings.rows) or keeps.has_sweep_work(self._state)
+        return (
+            backlog.has_backlog(self._state) or bool(self._state.retimings.rows) or keeping.has_sweep_work(self._state)
+        )
 
     def digest(self) -> int:
         """Return a 64-bit hash of the whole state. It is equal on all nodes that have the same applied index (I3)."""
@@ -650,7 +641,7 @@ class Queries:
 
     def lease(self, lease_id: str, clock_ms: int) -> LeaseView | None:
         """Return the active or recently ended lease with this id, or None if there is none."""
-        return find_lease(self._state, lease_id, clock_ms)
+        return leasing.find_lease(self._state, lease_id, clock_ms)
 
     def leases(
         self, wanted: LeaseFilter, after: int, limit: int, clock_ms: int, matches: Callable[[Lease], bool] = bool
@@ -670,7 +661,7 @@ class Queries:
                 and wanted.session_id in ("", lease.session_id)
                 and matches(lease)
             )
-            return view_lease(self._state, lease, clock_ms) if fits else None
+            return leasing.view_lease(self._state, lease, clock_ms) if fits else None
 
         return build_page(self._lease_candidates(wanted, after), view_if_matching, after, limit)
 
@@ -714,12 +705,12 @@ class Queries:
             if not count or not matches(name):
                 return None
             ids = islice(state.leases_by_holder.values((namespace, name)), HOLDER_SAMPLE_MAX)
-            sample = [view_lease(state, state.leases[each], clock_ms) for each in ids]
+            sample = [leasing.view_lease(state, state.leases[each], clock_ms) for each in ids]
             silent_ms = max(0, clock_ms - max(map(last_renewal_ms, sample)))
             misses_heartbeats = any(
                 each.kind is LeaseKind.HEARTBEAT and silent_ms > 2 * each.remaining_ms for each in sample
             )
-            silences = [overdue.find_silence(state, each.session_id) for each in sample]
+            silences = [holders.find_silence(state, each.session_id) for each in sample]
             remaining_ms = min(
                 silence.until_ms - clock_ms if silence else lease.remaining_ms
                 for lease, silence in zip(sample, silences, strict=True)
@@ -755,10 +746,10 @@ class Queries:
 
     def refusal_changes_state(self, refusal: NoteRefusal) -> bool:
         """Return True if recording this refused call would change the state. Otherwise it needs no log entry."""
-        return lockouts.would_refusal_change_state(self._state, refusal)
+        return holders.would_refusal_change_state(self._state, refusal)
 
     def session(self, session_id: str, clock_ms: int) -> SessionView | None:
-        return find_session(self._state, session_id, clock_ms)
+        return leasing.find_session(self._state, session_id, clock_ms)
 
     def stream_due_in_ms(self, session_id: str, clock_ms: int) -> int | None:
         """Return the time until the session should next be renewed through its open stream.
@@ -766,13 +757,13 @@ class Queries:
         Return None if the session is not open.
         """
         session = self._state.sessions.get(session_id)
-        return None if session is None else overdue.stream_renewal_due_in_ms(self._state, session, clock_ms)
+        return None if session is None else holders.stream_renewal_due_in_ms(self._state, session, clock_ms)
 
     def stream_close_changes_state(self, session_id: str, stream_id: str) -> bool:
         """Return True if recording the close of this stream would change the state, by showing that its holder
         exited.
         """
-        return departures.should_record_close(self._state, session_id, stream_id)
+        return holders.should_record_close(self._state, session_id, stream_id)
 
     def latest_stream_id(self, session_id: str) -> str:
         """Return the id of the stream that the session opened last, or "" if the session has never had a stream."""
@@ -800,7 +791,7 @@ class Queries:
 
         def view_if_matching(session: Session) -> SessionView | None:
             fits = holder in ("", session.holder) and matches(session)
-            return view_session(self._state, session, clock_ms) if fits else None
+            return leasing.view_session(self._state, session, clock_ms) if fits else None
 
         tokens = self._state.session_tokens.after(namespace, after)
         return build_page(self._state.sessions.iter_by_numbers(tokens), view_if_matching, after, limit)
@@ -822,15 +813,15 @@ class Queries:
 
     def list_guests(self, target: str) -> list[Resource]:
         """Return the resources that protect this target without owning it."""
-        return protections.list_guests(self._state, target)
+        return resources.list_guests(self._state, target)
 
     def is_held(self, target: str) -> bool:
         """Return True if a hold protects this target, whether it is on the target's owner or on a guest."""
-        return bool(protections.list_holding(self._state, target))
+        return bool(resources.list_holding(self._state, target))
 
     def has_guests(self, resource: Resource) -> bool:
         """Return True if the resource's cleanups must wait, because other resources protect one of its targets."""
-        return protections.has_guests(self._state, resource)
+        return resources.has_guests(self._state, resource)
 
     def may_lose_target(self, resource: Resource) -> bool:
         """Return True if the resource's cleanup, or a dropped row, may delete its target after its leases and holds."""
@@ -869,30 +860,30 @@ class Queries:
         state = self._state
         if state.erasures.rows and erasure_marks.find_marked_owner(state, target) is not None:
             return False
-        return keeps.is_kept(state, target)
+        return keeping.is_kept(state, target)
 
     def overlapping_resources(self, target: str) -> list[Resource]:
         """Return the resources that own this target, a folder that contains it, or targets inside it.
 
         If there are owners inside the target, finding them scans all resources.
         """
-        return find_overlapping_owners(self._state, target)
+        return targets.find_overlapping_owners(self._state, target)
 
     def namespaces_keeping(self, target: str) -> set[str]:
         """Return the namespaces that have kept this target, or a folder that contains it."""
-        return keeps.namespaces_keeping(self._state, target)
+        return keeping.namespaces_keeping(self._state, target)
 
     def get_keep_statistics(self) -> KeepFacts:
         """Return how many records of permanent targets there are, their memory use, and how far back they go."""
-        return keeps.get_statistics(self._state)
+        return keeping.get_statistics(self._state)
 
     def classify_targets(self, cleanups: Iterable[CleanupSpec]) -> list[Standing]:
         """Return for each cleanup whether its target is tracked, kept or untracked, considering all namespaces."""
-        return classify_targets(self._state, cleanups)
+        return targets.classify_targets(self._state, cleanups)
 
     def find_ownership(self, target: str) -> Ownership:
         """Return which resource owns this target, and whether the target is kept or is being deleted."""
-        return find_ownership(self._state, target)
+        return targets.find_ownership(self._state, target)
 
     def was_keep_lost_in_restore(self, token: int, lease_id: str, key: ResourceKey) -> bool:
         """Return True if a restore has lost this request to make a resource permanent.
@@ -900,14 +891,14 @@ class Queries:
         `token` is the fencing token of that request. If the resource was made permanent by releasing a lease, it is the
         token of that lease.
         """
-        return target_keeps.was_keep_lost_in_restore(self._state, token, self.lease(lease_id, self.clock_ms), key)
+        return leasing.was_keep_lost_in_restore(self._state, token, self.lease(lease_id, self.clock_ms), key)
 
     def is_in_doubt(self, resource: Resource) -> bool:
         """Return True if a restore may have lost the record that this resource was made permanent.
 
         The cleanup of such a resource waits for an operator.
         """
-        return doubts.is_in_doubt(self._state, resource)
+        return lost_writes.is_in_doubt(self._state, resource)
 
     def count_in_doubt(self) -> dict[str, int]:
         """Return for each namespace how many restored resources still need an operator's approval to be cleaned."""
@@ -954,7 +945,7 @@ class Queries:
     def may_discard(self, key: ResourceKey, absent_ms_max: int, clock_ms: int) -> bool:
         """Return True if the resource may be given up because its host has had no worker for `absent_ms_max`."""
         resource = self._state.resources.get(key)
-        return resource is not None and absent_hosts.may_discard(self._state, resource, absent_ms_max, clock_ms)
+        return resource is not None and cleaning.may_discard(self._state, resource, absent_ms_max, clock_ms)
 
     def is_only_protection(self, resource: Resource, lease_id: str) -> bool:
         """Return True if this lease is all that protects the resource from its cleanup.
@@ -980,7 +971,7 @@ class Queries:
 
     def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
         """Return True if the `sql` cleanup whose claim has this token may commit another batch of database rows."""
-        return obstacles.may_commit_row_batch(self._state, key, token)
+        return cleaning.may_commit_row_batch(self._state, key, token)
 
     def build_story(self, namespace: str, name: str, clock_ms: int) -> Story | None:
         """Return what `explain` shows about the latest generation of a resource name, or None if nothing is known.
@@ -992,7 +983,7 @@ class Queries:
         record = state.resources.get(key) or state.tombstones.get(key)
         events = _find_resource_events(state, namespace, name, record)
         embargo = state.embargoes.get(key)
-        kept_ms = keeps.oldest_keep_of_name_ms(state, *key)
+        kept_ms = keeping.oldest_keep_of_name_ms(state, *key)
         if record is None and not events and embargo is None and kept_ms is None:
             return None
         ended = deque(
@@ -1005,15 +996,15 @@ class Queries:
         kept_targets: tuple[str, ...] = ()
         if isinstance(record, Resource):
             lease_ids = erasure_marks.list_leases(state, record)[-LEASES_MAX:]
-            active_leases = tuple(view_lease(state, state.leases[each], clock_ms) for each in lease_ids)
+            active_leases = tuple(leasing.view_lease(state, state.leases[each], clock_ms) for each in lease_ids)
             found_obstacles = tuple(
-                obstacles.explain_obstacles(state, record, sweep_behind=sweep.blocks_all_claims(state))
+                cleaning.explain_obstacles(state, record, sweep_behind=backlog.blocks_all_claims(state))
             )
-            kept_targets = keeps.kept_targets(state, record)
+            kept_targets = keeping.kept_targets(state, record)
         return Story(
             record=record,
             leases=active_leases,
-            ended_leases=tuple(view_ended_lease(state, each) for each in ended if each.token >= generation),
+            ended_leases=tuple(leasing.view_ended_lease(state, each) for each in ended if each.token >= generation),
             obstacles=found_obstacles,
             events=events,
             embargo_until_ms=embargo.until_ms if embargo is not None else 0,
@@ -1028,7 +1019,7 @@ class Queries:
 
         Return None if there is no such reason.
         """
-        return obstacles.first_lasting_obstacle(self._state, resource, until_ms)
+        return cleaning.first_lasting_obstacle(self._state, resource, until_ms)
 
     def expected_end(self, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
         """Return the reason for waiting (`Obstacle`) that decides when the resource will be cleaned.
@@ -1047,7 +1038,7 @@ class Queries:
 
         Only waits that end by `until_ms` are considered. Return 0 if there is none.
         """
-        return obstacles.postponed_until_ms(self._state, resource, until_ms)
+        return cleaning.postponed_until_ms(self._state, resource, until_ms)
 
     def resources(
         self, wanted: ResourceFilter, after: int, limit: int, matches: Callable[[Resource], bool] = lambda _: True
@@ -1096,7 +1087,7 @@ class Queries:
         lease_ids = resource.leases if text else resource.leases[:LEASES_LISTED_MAX]
         leases = [state.leases.rows[key] for key in lease_ids]
         leases.sort(key=lambda each: text not in normalise_for_search(each.holder))
-        return [view_lease(state, each, clock_ms) for each in leases[:LEASES_LISTED_MAX]]
+        return [leasing.view_lease(state, each, clock_ms) for each in leases[:LEASES_LISTED_MAX]]
 
     def cleanups(
         self,
@@ -1170,8 +1161,8 @@ class Queries:
         state = self._state
 
         def claimable_in_namespace(name: str) -> Iterator[Resource]:
-            queues = obstacles.find_claimable_queues(state, name)
-            handlers = dict.fromkeys(each.handler for each in queues if breakers.breaker_allows(state, each.handler))
+            queues = cleaning.find_claimable_queues(state, name)
+            handlers = dict.fromkeys(each.handler for each in queues if cleaning.breaker_allows(state, each.handler))
             return round_robin(
                 _merge_by_due_time(state, name, [each for each in queues if each.handler == handler])
                 for handler in handlers
@@ -1242,10 +1233,10 @@ class Queries:
         The iterators are lazy, so read them before the state changes.
         """
         state = self._state
-        if not breakers.breaker_allows(state, handler) or sweep.blocks_all_claims(state):
+        if not cleaning.breaker_allows(state, handler) or backlog.blocks_all_claims(state):
             return {}
         found = {
-            name: [each for each in obstacles.find_claimable_queues(state, name, host) if each.handler == handler]
+            name: [each for each in cleaning.find_claimable_queues(state, name, host) if each.handler == handler]
             for name in state.ready.namespaces(host)
         }
         if handler in state.breakers:

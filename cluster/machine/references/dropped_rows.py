@@ -7,18 +7,13 @@ Invariants:
 - A file that is tracked in any way is refused, and a kept file stays. After a refusal the leader tries again later.
 """
 
-from garbagetruck.cluster.machine import namespaces
-from garbagetruck.cluster.machine.holders import lockouts
-from garbagetruck.cluster.machine.keeping import keeps
-from garbagetruck.cluster.machine.lost_writes import doubts
+from garbagetruck.cluster.machine import holders, keeping, lost_writes, refusals, resources, targets
 from garbagetruck.cluster.machine.records import Cause, EventType, endings, sentences
 from garbagetruck.cluster.machine.records.endings import End, Ending
 from garbagetruck.cluster.machine.records.operations import OrphanDropped
 from garbagetruck.cluster.machine.records.outcomes import DroppedKept, DroppedOrphaned, Reason, Refused
 from garbagetruck.cluster.machine.records.validation import check_place_operation
-from garbagetruck.cluster.machine.resources import resources
 from garbagetruck.cluster.machine.state import State, transitions
-from garbagetruck.cluster.machine.targets import stores
 
 
 def orphan_dropped(state: State, operation: OrphanDropped) -> DroppedOrphaned | DroppedKept | Refused:
@@ -26,7 +21,7 @@ def orphan_dropped(state: State, operation: OrphanDropped) -> DroppedOrphaned | 
     if refusal := check_place_operation(operation) or _check_untracked_in_place(state, operation):
         return refusal
     key = (operation.namespace, operation.resource)
-    if keeps.namespaces_keeping(state, operation.cleanup.target) or keeps.is_name_kept(state, *key):
+    if keeping.namespaces_keeping(state, operation.cleanup.target) or keeping.is_name_kept(state, *key):
         _record_kept(state, operation)
         return DroppedKept()
     if refusal := resources.check_new_resource(state, key, (operation.cleanup,), is_back=False):
@@ -35,10 +30,10 @@ def orphan_dropped(state: State, operation: OrphanDropped) -> DroppedOrphaned | 
     orphan = transitions.create_orphan(
         state, key, operation.cleanup, endings.DROPPED, state.deadline_after_ms(grace_ms)
     )
-    stores.record_handler_use(state, orphan.cleanups)
+    targets.record_handler_use(state, orphan.cleanups)
     state.emit(EventType.RESOURCE_ORPHANED, *key, detail=sentences.describe_orphaned(orphan.due_ms))
-    doubts.mark_in_doubt_if_untracked(state, orphan)
-    lockouts.place_awaited_hold(state, key)
+    lost_writes.mark_in_doubt_if_untracked(state, orphan)
+    holders.place_awaited_hold(state, key)
     if not grace_ms:
         resources.make_orphan_due(state, state.resources[key])
     return DroppedOrphaned(orphan.generation)
@@ -48,12 +43,12 @@ def _check_untracked_in_place(state: State, operation: OrphanDropped) -> Refused
     """Return a refusal unless the file is in a recorded place, and no resource has its name or overlaps its target."""
     target = operation.cleanup.target
     if operation.namespace not in state.namespaces:
-        return namespaces.not_found_refusal(operation.namespace)
+        return refusals.namespace_not_found(operation.namespace)
     if state.places.find_around(target) is None:
         return Refused(Reason.STORES_DIFFER, f"{target!r} is in no recorded place", "cleanup")
     if (operation.namespace, operation.resource) in state.resources:
         return Refused(Reason.RESOURCE_IN_USE, f"resource {operation.resource!r} is still tracked", "resource")
-    return resources.check_target_available(state, target)
+    return targets.check_target_available(state, target)
 
 
 def _record_kept(state: State, operation: OrphanDropped) -> None:

@@ -12,7 +12,7 @@ Invariants:
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine import keeping, resources, targets
 from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
     PLACE_ENDED_HOLD,
@@ -31,11 +31,8 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.endings import End
 from garbagetruck.cluster.machine.records.operations import EndPlace, NoteTables, RecordPlace, RenamePlace, TrustTables
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, PlaceEnded, Reason, Refused, build_quota_refusal
-from garbagetruck.cluster.machine.references import stopgaps
-from garbagetruck.cluster.machine.references.place_relations import loses_cover, may_replace
-from garbagetruck.cluster.machine.resources import resources
+from garbagetruck.cluster.machine.references import place_relations, stopgaps
 from garbagetruck.cluster.machine.state import State, transitions
-from garbagetruck.cluster.machine.targets import stores
 
 PLACES_MAX = 1_000
 UNKNOWN_ACTOR = "an operator"
@@ -58,7 +55,7 @@ def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused
         why = f"{place.location} is recorded for the references {place.name!r} of handler {place.handler!r}"
         return Refused(Reason.STORES_DIFFER, f"{why}; end those with `handler accept`", "target")
     state.places.put(place.target, replace(place, location=operation.location))
-    stores.record_use_of(state, operation.handler)  # so that its database and declarations are recorded, too
+    targets.record_use_of(state, operation.handler)  # so that its database and declarations are recorded, too
     stopgaps.end_own_pauses(state)
     return Acknowledged()
 
@@ -66,7 +63,7 @@ def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused
 def _build_place(state: State, operation: RecordPlace) -> RecordedPlace:
     """Return a new record, with what is known of the tables of a place that it may replace."""
     place = RecordedPlace(operation.target, operation.handler, operation.name, operation.location)
-    earlier = [each for each in state.places.rows.values() if each.tables and may_replace(place, each)]
+    earlier = [each for each in state.places.rows.values() if each.tables and place_relations.may_replace(place, each)]
     if not earlier:
         return place
     latest = max(earlier, key=lambda each: (each.rebuilt_ms, each.target))
@@ -79,7 +76,7 @@ def rename_place(state: State, operation: RenamePlace) -> Acknowledged | Refused
     if place is None:
         return _build_not_recorded_refusal(operation.target)
     state.places.put(place.target, replace(place, handler=operation.handler, name=operation.name))
-    stores.record_use_of(state, operation.handler)
+    targets.record_use_of(state, operation.handler)
     return Acknowledged()
 
 
@@ -155,7 +152,7 @@ def _hold_erasure(state: State, resource: Resource, actor: str) -> None:
     """Stop an erasure for which no row can be asked any more. If it is cancelled, the resource is kept like others."""
     erasure = state.erasures[resource.key]
     if not (erasure.has_given_cleanups or erasure.only_protected):
-        keeps.remember(state, resource)
+        keeping.remember(state, resource)
         kept = erasure.kept or Kept(*resource.key, actor, state.clock_ms)
         state.erasures.put(resource.key, replace(erasure, kept=kept))
     if all(each.id != PLACE_ENDED_HOLD for each in resource.holds):
@@ -171,8 +168,8 @@ def _list_endangered_resources(state: State, target: str) -> list[Resource]:
     This scans all resources.
     """
     others = [each for each in state.places.rows if each != target]
-    found = resources.find_overlapping_owners(state, target)
-    return [each for each in found if state.will_be_cleaned(each) and loses_cover(each, target, others)]
+    found = targets.find_overlapping_owners(state, target)
+    return [each for each in found if state.will_be_cleaned(each) and place_relations.loses_cover(each, target, others)]
 
 
 def finish_keep_after_claim(state: State, key: ResourceKey) -> bool:
@@ -188,7 +185,7 @@ def finish_keep_after_claim(state: State, key: ResourceKey) -> bool:
 
 def _finish_keep(state: State, resource: Resource) -> None:
     """Remember the targets of a resource that is marked as permanent, and forget it unless it is leased or held."""
-    keeps.remember(state, resource)
+    keeping.remember(state, resource)
     if resource.leases:
         return
     if resource.holds:

@@ -20,7 +20,7 @@ Invariants:
 from collections.abc import Collection
 
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine import erasure_marks
+from garbagetruck.cluster.machine import erasure_marks, targets
 from garbagetruck.cluster.machine.records import (
     ORPHANED,
     CleanupSpec,
@@ -33,7 +33,6 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.state import State, transitions
-from garbagetruck.cluster.machine.targets.standings import find_ownership
 
 BRAKE_CHECK_MS = 60_000
 """How often a resource that only protects, and stays because of a brake, checks whether the brake still applies."""
@@ -97,7 +96,7 @@ def list_guests(state: State, target: str) -> list[Resource]:
 
 def list_holding(state: State, target: str) -> list[Resource]:
     """Return the resources through which a target is held: its owner and its guests, if they have holds."""
-    owner = find_ownership(state, target).owner
+    owner = targets.find_ownership(state, target).owner
     return [each for each in (owner, *list_guests(state, target)) if each is not None and each.holds]
 
 
@@ -160,7 +159,7 @@ def may_still_be_read(state: State, resource: Resource, ends: LeaseEnds | None) 
     return is_relied_on or resource.lapse > Lapse.TIMER
 
 
-def end_grace(state: State, orphan: Resource, stops: Collection[Wait]) -> None:
+def end_protection(state: State, orphan: Resource, stops: Collection[Wait]) -> None:
     """End the wait for a holder that may still be reading, or prolong it if one of the `stops` is a brake."""
     if not orphan.first_due_ms:
         # The brakes decide only after all timers of this batch, so look again in a later one.

@@ -10,7 +10,7 @@ from functools import cache, partial
 from typing import NamedTuple
 
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine import keeping
 from garbagetruck.cluster.machine.records import CleanupSpec, Resource
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import parent_paths
@@ -31,7 +31,7 @@ def classify_targets(state: State, cleanups: Iterable[CleanupSpec]) -> list[Stan
     """
     owned = state.targets
     has_keeps = bool(state.keeps.rows)
-    is_kept = cache(partial(keeps.is_kept, state))  # Many targets have the same parent folders.
+    is_kept = cache(partial(keeping.is_kept, state))  # Many targets have the same parent folders.
 
     def classify_target(cleanup: CleanupSpec) -> Standing:
         target = cleanup.target
@@ -39,8 +39,8 @@ def classify_targets(state: State, cleanups: Iterable[CleanupSpec]) -> list[Stan
             return Standing.TRACKED
         if has_keeps and any(map(is_kept, parent_paths(target))):
             return Standing.KEPT
-        if not keeps.are_targets_certainly_not_kept(state, (cleanup,)) and (
-            is_kept(target) or keeps.contains_kept(state, target)
+        if not keeping.are_targets_certainly_not_kept(state, (cleanup,)) and (
+            is_kept(target) or keeping.contains_kept(state, target)
         ):
             return Standing.KEPT
         return Standing.UNTRACKED
@@ -77,15 +77,15 @@ def find_ownership(state: State, target: str) -> Ownership:
     generation = state.targets.owner(owned_target)
     if generation is not None:
         owner = state.resources.get_by_generation(generation)
-        if owned_target in keeps.kept_targets(state, owner):
+        if owned_target in keeping.kept_targets(state, owner):
             return Ownership(is_kept=True)
         below_owned = (each for each in target_and_parents if len(each) > len(owned_target))
-        is_kept = any(keeps.stays_kept(state, owner, each) for each in below_owned)
+        is_kept = any(keeping.stays_kept(state, owner, each) for each in below_owned)
         return Ownership(owner, is_part=owned_target != target, is_going=not owner.is_intact, is_kept=is_kept)
     # If the path contains randomly generated names, ignore kept folders above the last one: see `Ownership.is_kept`.
     generated_name_end = max((each.end() for each in DRAWN_NAME.finditer(target)), default=0)
     return Ownership(
         is_going=any(state.embargoes.targets.owner(each) is not None for each in target_and_parents),
-        is_kept=any(keeps.is_kept(state, each) for each in target_and_parents if len(each) >= generated_name_end),
+        is_kept=any(keeping.is_kept(state, each) for each in target_and_parents if len(each) >= generated_name_end),
         contains_owned=overlap is not None or target in state.guests_below,
     )

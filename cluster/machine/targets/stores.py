@@ -6,7 +6,7 @@ stores, and decides what to record.
 """
 
 from garbagetruck.cluster.machine.records import ANY_HANDLER, CleanupSpec, HandlerStores
-from garbagetruck.cluster.machine.records.operations import NoteRootConflict, RecordStores
+from garbagetruck.cluster.machine.records.operations import RecordStores
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason, Refused
 from garbagetruck.cluster.machine.state import State
 
@@ -53,16 +53,4 @@ def record_stores(state: State, operation: RecordStores) -> Acknowledged | Refus
         state.stores.pop(ANY_HANDLER)
     for row in operation.rows:
         state.stores.put(row.handler, row)
-    return Acknowledged()
-
-
-def record_root_conflict(state: State, operation: NoteRootConflict) -> Acknowledged:
-    """Record or clear a conflict in a root folder. Nothing is cleaned in a root that has a conflict.
-
-    The leader records its position in a file in each root. There is a conflict if that file shows writes that this
-    cluster's log lacks.
-    """
-    state.root_conflicts.discard(operation.root_id)
-    if operation.conflict is not None:
-        state.root_conflicts.put(operation.conflict.id, operation.conflict)
     return Acknowledged()

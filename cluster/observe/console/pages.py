@@ -15,7 +15,7 @@ from garbagetruck.base.units import HOUR_MS
 from garbagetruck.base.waits import EndedBy, Wait, ended_by
 from garbagetruck.cluster.access.expiry import Urgency, Validity
 from garbagetruck.cluster.api.errors import CallError, invalid
-from garbagetruck.cluster.machine.reads.queries import HOLDER_SAMPLE_MAX
+from garbagetruck.cluster.machine.reads import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
 from garbagetruck.cluster.observe.console.rendering import (
     build_resource_url,

@@ -20,7 +20,7 @@ from garbagetruck.base.printing import format_bytes
 from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.base.targets import normalize_for_search
 from garbagetruck.base.waits import REPEATED, Wait
-from garbagetruck.cluster.machine.reads.queries import normalise_for_search
+from garbagetruck.cluster.machine.reads import normalise_for_search
 from garbagetruck.v1 import event_pb2
 
 if TYPE_CHECKING:

@@ -29,7 +29,7 @@ from garbagetruck.cluster.access.grants import Grant
 from garbagetruck.cluster.api.errors import CallError, invalid
 from garbagetruck.cluster.api.pages import PAGE_SIZE_MAX
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import SCANNED_ROWS_MAX, Summary
+from garbagetruck.cluster.machine.reads import SCANNED_ROWS_MAX, Summary
 from garbagetruck.v1 import header_pb2
 
 Context: TypeAlias = dict[str, Any]

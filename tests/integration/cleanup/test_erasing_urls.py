@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.api.erasing import traces
 from garbagetruck.cluster.handlers.settings import HandlerSettings
-from garbagetruck.cluster.machine import sweep
+from garbagetruck.cluster.machine import eviction
 from tests.integration.cleanup.stores import CREDENTIALS, bucket_of
 from tests.support.history import Recorded, row
 from tests.unit.api.buckets import DRAWN
@@ -44,7 +44,7 @@ async def test_untracked_prefix_and_root_are_refused(site):
 async def test_i20_kept_prefix_is_never_taken_for_an_absent_object(site, monkeypatch):
     await site.keep("recent", blob(prefix="tmp/recent/"))
     assert list_locations(await site.erase("recent", dry_run=True)) == [f"{site.url}/recent/"]
-    monkeypatch.setattr(sweep, "RECENT_KEEPS_BYTES_MAX", 0)
+    monkeypatch.setattr(eviction, "RECENT_KEEPS_BYTES_MAX", 0)
     await site.bucket.write("tmp/job/1")
     await site.keep("job", blob(prefix="tmp/job/"))
     target = (await site.erase(f"{site.url}/job/", dry_run=True)).targets[0].target

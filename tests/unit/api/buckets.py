@@ -7,7 +7,7 @@ from garbagetruck.cluster.handlers.interface import InvalidParametersError
 from garbagetruck.cluster.handlers.s3.options import parse_location
 from garbagetruck.cluster.machine.records import CleanupSpec, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, loading
 from tests.support.integrity import state_of
 from tests.unit.api.stand import OnlyFiles
 
@@ -47,11 +47,11 @@ async def outcome(block):
 
 
 def restore(api, backup):
-    _, state = snapshot.read(backup)
+    _, state = loading.read(backup)
     begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
     api.gateway.machine.restore(state)
 
 
 def backup_of(api):
     api.gateway.apply(at_ms=api.gateway.clock_ms + 1)
-    return list(snapshot.write(state_of(api.gateway.machine), 1, 1))
+    return list(capturing.write(state_of(api.gateway.machine), 1, 1))

@@ -17,7 +17,7 @@ from garbagetruck.cluster.backup.archiving.archiver import (
     StorageConfirmation,
 )
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.namespaces import pause_cleanups
+from garbagetruck.cluster.machine.pauses import pause_cleanups
 from garbagetruck.cluster.machine.records.operations import Operation, PauseCleanups
 from garbagetruck.cluster.machine.records.outcomes import Outcome
 from garbagetruck.cluster.machine.records.validation import check_operation

@@ -13,7 +13,7 @@ from garbagetruck.cluster.backup.archiving.archiver import NothingToCopy, Snapsh
 from garbagetruck.cluster.backup.recovery import restore
 from garbagetruck.cluster.machine import restoring
 from garbagetruck.cluster.machine.records import Succession
-from garbagetruck.cluster.machine.snapshots.snapshot import build_header
+from garbagetruck.cluster.machine.snapshots.capturing import build_header
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.members.identity import NodeIdentity
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run

@@ -16,7 +16,7 @@ from garbagetruck.client.errors import Unavailable
 from garbagetruck.cluster.api.call import ApiLimits
 from garbagetruck.cluster.machine.records import NamespaceLimits, Succession
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, loading
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver
 from tests.support.waiting import eventually
@@ -142,9 +142,9 @@ async def test_closed_session_is_replaced(job):
 
 
 async def test_i9_second_lease_creates_nothing_after_a_restore(job):
-    backup = list(snapshot.write(job.state, 1, 1))
+    backup = list(capturing.write(job.state, 1, 1))
     async with job.running():
-        _, state = snapshot.read(backup)
+        _, state = loading.read(backup)
         begin_incarnation(state, Succession(2, tuple(state.members.values()), "a test"))
         job.api.gateway.machine.restore(state)
         reads = len(job.api.gateway.reads)

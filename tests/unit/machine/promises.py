@@ -50,7 +50,7 @@ from garbagetruck.cluster.machine.records.outcomes import (
     SessionsRenewed,
     TargetKept,
 )
-from garbagetruck.cluster.machine.resources.resources import finished_step_outcomes
+from garbagetruck.cluster.machine.resources.removal import finished_step_outcomes
 from tests.support.integrity import state_of
 
 Key = tuple[str, str]

@@ -8,7 +8,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings, CleanupSpec, Tombstone
 from garbagetruck.cluster.machine.records.operations import SetLimits
 from garbagetruck.cluster.machine.records.validation import HOLDER_BYTES_MAX, PARAMETER_VALUE_BYTES_MAX, PARAMETERS_MAX
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import loading
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, file
@@ -42,7 +42,7 @@ def test_i3_capture_ignores_later_writes(captures, seed: int) -> None:
                 if rng.random() < 0.005:
                     break
             else:
-                header, state = snapshot.read(chunks)
+                header, state = loading.read(chunks)
                 restored = Machine(state)
                 assert restored.digest() == header.digest == digest
                 assert list(restored.capture(9)) == bytes_then, "the same rows in the same order"
@@ -67,7 +67,7 @@ def test_parts_respect_row_limit(rows_max: int) -> None:
     while (part := capture.part(rows_max)) is not None:
         assert 0 < len(part.rows) <= rows_max
         parts.append(part)
-    _, state = snapshot.read(part.encoded() for part in parts)
+    _, state = loading.read(part.encoded() for part in parts)
     assert len(state.leases) == 20
 
 
@@ -108,7 +108,7 @@ def test_reused_name_is_captured_in_old_generation() -> None:
     log.release(lease.id)
     log.lease("again", cleanup=file("a"))
     log.lease("buried")
-    header, state = snapshot.read(integrity.chunks(capture, 1))
+    header, state = loading.read(integrity.chunks(capture, 1))
     assert header.digest == digest
     assert state.resources["default", "again"].cleanup is None
     assert ("default", "buried") in state.tombstones
@@ -125,7 +125,7 @@ def test_snapshot_of_largest_resources_is_readable() -> None:
         log.lease(f"r{number}", cleanup=cleanup)
         tombstone = Tombstone("default", f"t{number}", number, cleanup, (), 1, 2, 1, 0)
         state_of(log.machine).tombstones.put((tombstone.namespace, tombstone.name), tombstone)
-    _, state = snapshot.read(log.machine.capture(1))
+    _, state = loading.read(log.machine.capture(1))
     assert [each.name for each in state.resources.values()] == [f"r{number}" for number in range(520)]
     assert len(state.tombstones) == 520
 
@@ -138,7 +138,7 @@ def test_snapshot_of_many_missing_holders_is_readable() -> None:
     holders = [f"{number:0{HOLDER_BYTES_MAX}}" for number in range(270_000)]
     state.expired_holders["default"] = dict.fromkeys(holders, state.clock_ms)
     state.brake_missing |= {"default": dict.fromkeys(holders), "other": {}}
-    _, read = snapshot.read(log.machine.capture(1))
+    _, read = loading.read(log.machine.capture(1))
     assert list(read.expired_holders["default"]) == holders
     assert list(read.brake_missing["default"]) == holders
     assert read.brake_missing["other"] == {}

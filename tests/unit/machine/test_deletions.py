@@ -4,7 +4,7 @@ import pytest
 
 from garbagetruck.cluster.cleanup.reports import build_report
 from garbagetruck.cluster.handlers.http import response_to_result
-from garbagetruck.cluster.machine import sweep
+from garbagetruck.cluster.machine import eviction
 from garbagetruck.cluster.machine.records import Bounds, CleanupOutcome, ReportResult
 from garbagetruck.cluster.machine.records.operations import BoundStories, SetLimits
 from tests.support.integrity import restored, state_of
@@ -45,7 +45,7 @@ def test_the_record_is_bounded_by_number_and_by_age():
 
 
 def test_history_limit_applies_after_snapshot_load(monkeypatch):
-    monkeypatch.setitem(sweep.HISTORY_BYTES_MAX, "deletions", 1_400)
+    monkeypatch.setitem(eviction.HISTORY_BYTES_MAX, "deletions", 1_400)
     log = MachineDriver().begin()
     log.bounds(Bounds(tombstones_max=3))
     for history_mib, kept in (128, "cdef"), (64, "ef"):

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine import membership
+from garbagetruck.cluster.machine import digests
 from garbagetruck.cluster.machine.records import DigestNote, Event, EventType, MemberRole
 from garbagetruck.cluster.machine.records.operations import (
     ClaimCleanup,
@@ -104,7 +104,7 @@ def test_mismatch_keeps_earlier_pause_reason(log: MachineDriver) -> None:
 )
 def test_voter_majority_decides_correct_digest(reports: dict[str, int], majority: int | None) -> None:
     noted = DigestNote(32, RIGHT, "n1", tuple(reports.items()))
-    assert membership.majority_digest(noted, frozenset({"n1", "n2", "n3"})) == majority
+    assert digests.majority_digest(noted, frozenset({"n1", "n2", "n3"})) == majority
 
 
 def test_voters_include_leaving_but_not_learners(log: MachineDriver) -> None:
@@ -115,14 +115,14 @@ def test_voters_include_leaving_but_not_learners(log: MachineDriver) -> None:
 
 
 def test_two_differing_voters_have_no_majority() -> None:
-    assert membership.majority_digest(DigestNote(32, RIGHT, "n1", (("n2", WRONG),)), frozenset({"n1", "n2"})) is None
+    assert digests.majority_digest(DigestNote(32, RIGHT, "n1", (("n2", WRONG),)), frozenset({"n1", "n2"})) is None
 
 
 def test_digest_notes_are_bounded(log: MachineDriver) -> None:
-    for index in range(1, 3 * membership.NOTES_MAX):
+    for index in range(1, 3 * digests.NOTES_MAX):
         note(log, index)
     assert [each.index for each in log.machine.digest_notes()] == list(
-        range(2 * membership.NOTES_MAX, 3 * membership.NOTES_MAX)
+        range(2 * digests.NOTES_MAX, 3 * digests.NOTES_MAX)
     )
     refused(log.one(ReportDigest(1, "n2", WRONG)), Reason.DIGEST_NOT_NOTED)
 

@@ -16,8 +16,8 @@ from garbagetruck.cluster.machine.records.outcomes import (
     Refused,
     ResourceChanged,
 )
-from garbagetruck.cluster.machine.resources.resources import CONTAINS_EMBARGO_RETRY_MS
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, chunk_format, loading
+from garbagetruck.cluster.machine.targets.embargoes import CONTAINS_EMBARGO_RETRY_MS
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced
@@ -167,10 +167,10 @@ def test_two_embargoes_on_one_name_are_damage(log: MachineDriver) -> None:
     """And no failure of the index, which is built before the digest is known."""
     cleaned(log)
     state = state_of(log.machine)
-    chunks = list(snapshot.write(state, 7, log.epoch))
-    twice = snapshot.encode_chunk(state.embargoes.number, list(state.embargoes.values()))
+    chunks = list(capturing.write(state, 7, log.epoch))
+    twice = chunk_format.encode_chunk(state.embargoes.number, list(state.embargoes.values()))
     with pytest.raises(Unreadable, match="two embargoes"):
-        snapshot.read([*chunks[:-1], twice, chunks[-1]])
+        loading.read([*chunks[:-1], twice, chunks[-1]])
 
 
 def test_i3_an_unfenced_claim_needs_level_5() -> None:
@@ -180,7 +180,7 @@ def test_i3_an_unfenced_claim_needs_level_5() -> None:
     log.announce(5)
     accepted(log.one(claiming(log)), CleanupClaimed)
     with pytest.raises(FormatTooNew):
-        snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch), 4)
+        loading.read(capturing.write(state_of(log.machine), 7, log.epoch), 4)
 
 
 def test_embargoes_end_in_bounded_sweep(log: MachineDriver) -> None:

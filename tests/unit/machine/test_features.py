@@ -22,7 +22,7 @@ from garbagetruck.cluster.machine.records.operations import (
     SettleMember,
 )
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, MemberChanged, Reason
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, loading
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MEMBER, MachineDriver, accepted, file, refused
@@ -179,21 +179,21 @@ def test_i3_a_history_at_level_4_keeps_its_digest() -> None:
 
 
 def chunks_of(machine: Machine) -> list[bytes]:
-    return list(snapshot.write(state_of(machine), 9, 1))
+    return list(capturing.write(state_of(machine), 9, 1))
 
 
 def test_snapshot_format_is_highest_used_level() -> None:
     log = cluster(2, 2)
     older = chunks_of(log.machine)
     refused(log.one(NoteDigest(0, 7)), Reason.INVALID_ARGUMENT)
-    assert snapshot.read(chunks_of(log.machine), OLDEST)[0].format == OLDEST, "what was refused left nothing to read"
+    assert loading.read(chunks_of(log.machine), OLDEST)[0].format == OLDEST, "what was refused left nothing to read"
     accepted(log.one(NOTE), Acknowledged)
     log.many(RegisterMember(member("n1", 1)))
     newer = chunks_of(log.machine)
-    assert snapshot.read(older, OLDEST)[0].format == OLDEST
-    assert snapshot.read(newer)[0].format == 2
+    assert loading.read(older, OLDEST)[0].format == OLDEST
+    assert loading.read(newer)[0].format == 2
     with pytest.raises(FormatTooNew) as caught:
-        snapshot.read(newer, OLDEST)
+        loading.read(newer, OLDEST)
     assert (caught.value.found, caught.value.level) == (2, 1)
     back = integrity.restored(log.machine)
     assert (back.digest(), back.digest_notes()) == (log.machine.digest(), log.machine.digest_notes())
@@ -202,7 +202,7 @@ def test_snapshot_format_is_highest_used_level() -> None:
 def test_incarnation_id_is_in_snapshot_and_digest() -> None:
     log, other = cluster(3, 3), cluster(3, 3)
     older, digest = chunks_of(log.machine), log.machine.digest()
-    assert snapshot.read(older, OLDEST)[0].incarnation_id == ""
+    assert loading.read(older, OLDEST)[0].incarnation_id == ""
     for wrong in ("", "a-b", "x" * 65):
         refused(log.one(NameIncarnation(wrong)), Reason.INVALID_ARGUMENT)
     accepted(log.one(NAME), Acknowledged)
@@ -213,7 +213,7 @@ def test_incarnation_id_is_in_snapshot_and_digest() -> None:
     back = integrity.restored(log.machine)
     assert (back.incarnation_id, back.digest()) == (NAME.id, log.machine.digest())
     with pytest.raises(FormatTooNew) as caught:
-        snapshot.read(chunks_of(log.machine), 2)
+        loading.read(chunks_of(log.machine), 2)
     assert (caught.value.found, caught.value.level) == (3, 2)
 
 

@@ -6,7 +6,7 @@ import tracemalloc
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.keeping import keeps
+from garbagetruck.cluster.machine.keeping import budget
 from garbagetruck.cluster.machine.records import (
     KEPT,
     CleanupOutcome,
@@ -374,7 +374,7 @@ def test_full_table_evicts_from_largest_namespace(log, monkeypatch):
     assert log.machine.is_kept("file:/small")
     assert all(log.machine.is_kept(f"file:/new/{number}") for number in range(900))
     assert not abandon(log, "r", file("old")).contains_kept
-    monkeypatch.setattr(keeps, "BLOCKS_EVICTED_PER_BATCH_MAX", 1)
+    monkeypatch.setattr(budget, "BLOCKS_EVICTED_PER_BATCH_MAX", 1)
     log.budget_keeps(0)
     assert log.settle() > 1
     assert log.machine.get_keep_statistics().count == 0

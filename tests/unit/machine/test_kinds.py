@@ -5,7 +5,8 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.leasing.comebacks import NO_ROOM, SESSIONS_PER_TICKET_MAX
+from garbagetruck.cluster.machine.leasing.admissions import SESSIONS_PER_TICKET_MAX
+from garbagetruck.cluster.machine.leasing.comebacks import NO_ROOM
 from garbagetruck.cluster.machine.records import TICKET_HOLDER, BrakeSettings, Cause, NamespaceLimits, Succession
 from garbagetruck.cluster.machine.records.operations import OperatorVerdict
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Reason, SessionOpened

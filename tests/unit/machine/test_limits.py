@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from garbagetruck.cluster.machine import sweep
+from garbagetruck.cluster.machine import eviction
 from garbagetruck.cluster.machine.reads import queries
 from garbagetruck.cluster.machine.reads.queries import LeaseFilter, ResourceFilter
 from garbagetruck.cluster.machine.records import BrakeSettings, ResourceState
@@ -53,7 +53,7 @@ def test_only_empty_namespace_can_be_deleted(log):
 
 
 def test_large_history_is_evicted_deterministically(log, monkeypatch):
-    monkeypatch.setattr(sweep, "HISTORY_BYTES_MAX", dict.fromkeys(sweep.HISTORY_BYTES_MAX, 55_000))
+    monkeypatch.setattr(eviction, "HISTORY_BYTES_MAX", dict.fromkeys(eviction.HISTORY_BYTES_MAX, 55_000))
     full = tuple((f"{number:064}", "x" * 256) for number in range(32))
     names, leases = "abcdefgh", []
     for name in names:

@@ -22,7 +22,7 @@ from garbagetruck.cluster.machine.records.operations import (
 )
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, CleanupClaimed, LeaseGranted, PlaceEnded, Reason
 from garbagetruck.cluster.machine.references import places
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, accepted, file, refused, unfenced
 from tests.support.restores import restore
@@ -245,7 +245,7 @@ def test_i19_referenced_files_leave_nothing_that_grows(log, find):
     bytes_of_few = log.machine.estimated_bytes()
     assert upload(range(10_020, 15_000)) == few
     assert log.machine.estimated_bytes() < bytes_of_few + 200  # The ids in the rings have become longer.
-    assert sum(map(len, snapshot.write(state, 1, 1))) < 4_000
+    assert sum(map(len, capturing.write(state, 1, 1))) < 4_000
 
 
 @either_time

@@ -7,7 +7,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Bounds, EventType, ReportResult
 from garbagetruck.cluster.machine.records.operations import BoundStories
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, loading
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import STORIES_MS, MachineDriver, accepted, file, refused
@@ -110,7 +110,7 @@ def test_i3_the_bound_is_in_the_digest_and_in_snapshots(log: MachineDriver) -> N
     log.one(bounding(log))
     assert log.machine.digest() != digest
     cleaned(log)
-    copy = Machine(snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch))[1])
+    copy = Machine(loading.read(capturing.write(state_of(log.machine), 7, log.epoch))[1])
     assert (copy.stories_ms_max, copy.digest()) == (AGE_MS, log.machine.digest())
 
 
@@ -120,7 +120,7 @@ def test_i3_ended_lease_records_start_after_level_4() -> None:
     first = log.lease("r")
     log.advance(500)
     log.release(first.id)
-    header, _ = snapshot.read(snapshot.write(state_of(log.machine), 7, log.epoch), 4)
+    header, _ = loading.read(capturing.write(state_of(log.machine), 7, log.epoch), 4)
     assert header.format == 4
     log.upgrade()
     second = log.lease("r")

@@ -12,15 +12,15 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import restoring
-from garbagetruck.cluster.machine.lost_writes.quarantine import longest_ttl_by_namespace, ttls_in_state
+from garbagetruck.cluster.machine.lost_writes.lost_ttls import longest_ttl_by_namespace, ttls_in_state
 from garbagetruck.cluster.machine.machine import Applied, Machine
 from garbagetruck.cluster.machine.reads.queries import Queries
 from garbagetruck.cluster.machine.records import LaterEntry, Succession
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.restoring import begin_incarnation
-from garbagetruck.cluster.machine.snapshots import snapshot
-from garbagetruck.cluster.machine.snapshots.snapshot import Inspection
+from garbagetruck.cluster.machine.snapshots import capturing, chunk_format
+from garbagetruck.cluster.machine.snapshots.inspecting import Inspection
 from garbagetruck.cluster.machine.state import State
 from tests.support import integrity
 from tests.support.integrity import check, state_of
@@ -55,14 +55,14 @@ def log() -> MachineDriver:
 
 def told(chunks: Sequence[bytes], later: Sequence[LaterEntry], succession: Succession = NEXT) -> list[bytes]:
     """What a restore writes."""
-    opening = restoring.encode_header(snapshot.decode_header(chunks[0]), 99, 3, succession)
+    opening = restoring.encode_header(chunk_format.decode_header(chunks[0]), 99, 3, succession)
     behind = [restoring.encode_later_entries([each]) for each in later]
     return [opening, *chunks, *behind, restoring.encode_end_marker(len(behind))]
 
 
 def test_succession_has_only_the_fields_that_older_versions_read(log):
-    chunks = list(snapshot.write(state_of(log.machine), 1, 1))
-    with patch.object(snapshot, "encode_chunk") as frame:
+    chunks = list(capturing.write(state_of(log.machine), 1, 1))
+    with patch.object(chunk_format, "encode_chunk") as frame:
         told(chunks, [])
     (header,) = msgspec.to_builtins(frame.call_args_list[0].args[1])
     assert len(header["succession"]) == 5
@@ -82,7 +82,7 @@ def test_i3_i9_rebuilt_state_matches_direct_restore(histories, seed: int) -> Non
         walker.begin()
         for _ in range(rng.randrange(80)):
             walker.step()
-        chunks = list(snapshot.write(state_of(replicas.leader), 7, 1))
+        chunks = list(capturing.write(state_of(replicas.leader), 7, 1))
         done = len(replicas.payloads)
         for _ in range(rng.randrange(80)):
             walker.step()
@@ -99,19 +99,19 @@ def test_i3_i9_rebuilt_state_matches_direct_restore(histories, seed: int) -> Non
 
 def test_replays_from_first_entry_without_snapshot(log: MachineDriver) -> None:
     log.lease("r")
-    state = restoring.read(told(list(snapshot.write(State(), 0, 0)), later(log.payloads)))
+    state = restoring.read(told(list(capturing.write(State(), 0, 0)), later(log.payloads)))
     assert (len(state.leases), state.incarnation, state.cleanups_paused) == (1, 2, True)
 
 
 def test_i9_unserved_restore_can_be_restored_again(log: MachineDriver) -> None:
     log.lease("r")
-    first = told(list(snapshot.write(state_of(log.machine), 7, 1)), [])
+    first = told(list(capturing.write(state_of(log.machine), 7, 1)), [])
     state = restoring.read(told(first, [], replace(NEXT, incarnation=3)))
     assert (len(state.leases), state.incarnation) == (1, 3)
 
 
 def test_entry_marked_to_skip_is_skipped(log: MachineDriver) -> None:
-    chunks = list(snapshot.write(state_of(log.machine), 7, 1))
+    chunks = list(capturing.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
     log.lease("r")
     payload = log.payloads[done]
@@ -123,11 +123,11 @@ def test_older_node_raises_format_too_new(log: MachineDriver) -> None:
     with pytest.raises(
         FormatTooNew, match=f"snapshot has format {Features.successions.level}, but this node reads formats up to 5"
     ):
-        restoring.read(told(list(snapshot.write(state_of(log.machine), 7, 1)), []), Features.successions.level - 1)
+        restoring.read(told(list(capturing.write(state_of(log.machine), 7, 1)), []), Features.successions.level - 1)
 
 
 def test_an_entry_that_cannot_be_applied_is_named(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
-    chunks = list(snapshot.write(state_of(log.machine), 7, 1))
+    chunks = list(capturing.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
     log.lease("r")
     written = told(chunks, later(log.payloads[done:], 8))
@@ -138,7 +138,7 @@ def test_an_entry_that_cannot_be_applied_is_named(log: MachineDriver, monkeypatc
 
 def test_i2_memory_error_is_not_blamed_on_entry(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
     """Skipping the entry would lose its leases."""
-    chunks = list(snapshot.write(state_of(log.machine), 7, 1))
+    chunks = list(capturing.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
     log.lease("r")
     written = told(chunks, later(log.payloads[done:], 8))
@@ -152,7 +152,7 @@ def test_i2_memory_error_is_not_blamed_on_entry(log: MachineDriver, monkeypatch:
 
 
 def test_damage_is_noticed(log: MachineDriver) -> None:
-    inner = list(snapshot.write(state_of(log.machine), 7, 1))
+    inner = list(capturing.write(state_of(log.machine), 7, 1))
     done = len(log.payloads)
     log.lease("r")
     chunks = told(inner, later(log.payloads[done:], 8))
@@ -166,7 +166,7 @@ def test_damage_is_noticed(log: MachineDriver) -> None:
         [chunks[0], *chunks],
         chunks[1:],
         told(inner, [], replace(NEXT, incarnation=1)),
-        told(list(snapshot.write(State(), 0, 0)), []),
+        told(list(capturing.write(State(), 0, 0)), []),
     ):
         with pytest.raises(Unreadable):
             restoring.read(spoilt)
@@ -212,4 +212,4 @@ def test_inspection_detects_damage(log: MachineDriver) -> None:
 
 
 def capture_in_parts(state: State, rows_max: int) -> list[bytes]:
-    return list(integrity.chunks(snapshot.Capture(state, 7, 1), rows_max))
+    return list(integrity.chunks(capturing.Capture(state, 7, 1), rows_max))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.leasing.leases import UNSWEPT_OTHERS_MAX
+from garbagetruck.cluster.machine.leasing.releasing import UNSWEPT_OTHERS_MAX
 from garbagetruck.cluster.machine.records import Bounds, EventType, LeaseState, NamespaceLimits, ResourceState
 from garbagetruck.cluster.machine.records.operations import ReleaseHolder, SetBounds
 from garbagetruck.cluster.machine.records.outcomes import (

@@ -14,8 +14,8 @@ from garbagetruck.cluster.machine.records import Bounds, BrakeSettings, CleanupS
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Reason
-from garbagetruck.cluster.machine.snapshots import snapshot
-from garbagetruck.cluster.machine.snapshots.snapshot import ChunkKind
+from garbagetruck.cluster.machine.snapshots import capturing, chunk_format, loading
+from garbagetruck.cluster.machine.snapshots.chunk_format import ChunkKind
 from garbagetruck.cluster.machine.state import State
 from tests.support import integrity
 from tests.support.integrity import restored, state_of
@@ -32,7 +32,7 @@ def log() -> MachineDriver:
 
 
 def chunks_of(machine: Machine) -> list[bytes]:
-    return list(snapshot.write(state_of(machine), applied_index=42, term=7))
+    return list(capturing.write(state_of(machine), applied_index=42, term=7))
 
 
 def fork(log: MachineDriver) -> MachineDriver:
@@ -49,7 +49,7 @@ def test_empty_machine_round_trips() -> None:
 
 
 def test_header_identifies_captured_state(log: MachineDriver) -> None:
-    header, _ = snapshot.read(chunks_of(log.machine))
+    header, _ = loading.read(chunks_of(log.machine))
     assert (header.applied_index, header.term, header.cluster_id, header.incarnation) == (42, 7, "cluster-1", 1)
     assert (header.clock_ms, header.epoch, header.digest) == (log.machine.clock_ms, 1, log.machine.digest())
 
@@ -179,7 +179,7 @@ def test_a_snapshot_of_many_chunks_survives(log: MachineDriver) -> None:
         log.release(log.lease(f"r{number}", cleanup=file(f"f{number}")).id)
     chunks = list(integrity.chunks(log.machine.capture(42), 3))
     assert len(chunks) > 20
-    assert Machine(snapshot.read(chunks)[1]).digest() == log.machine.digest()
+    assert Machine(loading.read(chunks)[1]).digest() == log.machine.digest()
 
 
 # -- damage -------------------------------------------------------------------------------------------------------
@@ -206,7 +206,7 @@ def test_a_damaged_snapshot_is_refused(log: MachineDriver, damage: Damage) -> No
     for number in range(5):
         log.release(log.lease(f"r{number}", cleanup=file(f"f{number}")).id)
     with pytest.raises(Unreadable):
-        snapshot.read(damage(chunks_of(log.machine)))
+        loading.read(damage(chunks_of(log.machine)))
 
 
 def test_every_flipped_bit_is_noticed(log: MachineDriver, seed: int) -> None:
@@ -217,14 +217,14 @@ def test_every_flipped_bit_is_noticed(log: MachineDriver, seed: int) -> None:
         spoilt = bytearray(chunks[place])
         spoilt[rng.randrange(len(spoilt))] ^= 1 << rng.randrange(8)
         with pytest.raises(Unreadable):
-            snapshot.read([*chunks[:place], bytes(spoilt), *chunks[place + 1 :]])
+            loading.read([*chunks[:place], bytes(spoilt), *chunks[place + 1 :]])
 
 
 def forged(chunk: bytes, change: Callable[[list[object]], object]) -> bytes:
     """A chunk with other content under a right checksum: what a bug or a stranger could have written."""
-    kind, rows = msgspec.msgpack.decode(zlib.decompress(chunk[snapshot.PREFIX.size :]))
+    kind, rows = msgspec.msgpack.decode(zlib.decompress(chunk[chunk_format.PREFIX.size :]))
     body = zlib.compress(msgspec.msgpack.encode([kind, change(rows)]))
-    return snapshot.PREFIX.pack(len(body), zlib.crc32(body)) + body
+    return chunk_format.PREFIX.pack(len(body), zlib.crc32(body)) + body
 
 
 @pytest.mark.parametrize(
@@ -242,19 +242,19 @@ def test_inconsistent_rows_are_refused(log: MachineDriver, change: Callable[[lis
     for number in range(3):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     chunks = chunks_of(log.machine)
-    kinds = [msgspec.msgpack.decode(zlib.decompress(chunk[snapshot.PREFIX.size :]))[0] for chunk in chunks]
+    kinds = [msgspec.msgpack.decode(zlib.decompress(chunk[chunk_format.PREFIX.size :]))[0] for chunk in chunks]
     for kind in (LEASES, RESOURCES):
         place = kinds.index(kind)
         spoilt = [*chunks[:place], forged(chunks[place], change), *chunks[place + 1 :]]
         with pytest.raises(Unreadable):
-            snapshot.read(spoilt)
+            loading.read(spoilt)
 
 
 @pytest.mark.parametrize("change", [lambda rows: [], lambda rows: [*rows, *rows], lambda rows: [1]])
 def test_a_snapshot_has_exactly_one_header(log: MachineDriver, change: Callable[[list[object]], object]) -> None:
     chunks = chunks_of(log.machine)
     with pytest.raises(Unreadable):
-        snapshot.read([forged(chunks[0], change), *chunks[1:]])
+        loading.read([forged(chunks[0], change), *chunks[1:]])
 
 
 def test_two_owners_of_one_target_are_damage(log: MachineDriver) -> None:
@@ -262,7 +262,7 @@ def test_two_owners_of_one_target_are_damage(log: MachineDriver) -> None:
     for number in range(2):
         log.lease(f"r{number}", cleanup=file(f"f{number}"))
     chunks = chunks_of(log.machine)
-    kinds = [msgspec.msgpack.decode(zlib.decompress(chunk[snapshot.PREFIX.size :]))[0] for chunk in chunks]
+    kinds = [msgspec.msgpack.decode(zlib.decompress(chunk[chunk_format.PREFIX.size :]))[0] for chunk in chunks]
     place = kinds.index(RESOURCES)
 
     def one_target_for_all(rows: list[object]) -> object:
@@ -270,7 +270,7 @@ def test_two_owners_of_one_target_are_damage(log: MachineDriver) -> None:
         return [replace(each, cleanup=file("f0")) for each in resources]
 
     with pytest.raises(Unreadable, match="own the same target"):
-        snapshot.read([*chunks[:place], forged(chunks[place], one_target_for_all), *chunks[place + 1 :]])
+        loading.read([*chunks[:place], forged(chunks[place], one_target_for_all), *chunks[place + 1 :]])
 
 
 def test_a_later_format_is_distinguished_from_damage(log: MachineDriver) -> None:
@@ -282,19 +282,19 @@ def test_a_later_format_is_distinguished_from_damage(log: MachineDriver) -> None
         return [{**header, "format": LEVEL_NEWEST + 1, "more": 1}]
 
     with pytest.raises(FormatTooNew):
-        snapshot.read([forged(chunks[0], later), *chunks[1:]])
+        loading.read([forged(chunks[0], later), *chunks[1:]])
 
 
 def test_a_chunk_cannot_unpack_to_more_than_its_bound(log: MachineDriver, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 1_000)
+    monkeypatch.setattr(chunk_format, "CHUNK_BYTES_MAX", 1_000)
     bomb = zlib.compress(b"\0" * 1_000_000)
     with pytest.raises(Unreadable, match="larger than"):
-        snapshot.read([snapshot.PREFIX.pack(len(bomb), zlib.crc32(bomb)) + bomb])
+        loading.read([chunk_format.PREFIX.pack(len(bomb), zlib.crc32(bomb)) + bomb])
 
 
 def test_i2_oversized_chunk_is_not_written(monkeypatch: pytest.MonkeyPatch) -> None:
     """The log is cut behind a snapshot that was written."""
-    monkeypatch.setattr(snapshot, "CHUNK_BYTES_MAX", 100)
-    assert snapshot.encode_chunk(ChunkKind.END, [7])
+    monkeypatch.setattr(chunk_format, "CHUNK_BYTES_MAX", 100)
+    assert chunk_format.encode_chunk(ChunkKind.END, [7])
     with pytest.raises(AssertionError, match="would make the snapshot unreadable"):
-        snapshot.encode_chunk(RESOURCES, [b"x" * 100])
+        chunk_format.encode_chunk(RESOURCES, [b"x" * 100])

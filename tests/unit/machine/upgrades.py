@@ -15,7 +15,7 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import LaterEntry, Succession, codec, features
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import EnterEpoch, RegisterMember, ResumeCleanups
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, chunk_format
 from tests.support import integrity
 from tests.support.integrity import state_of
 from tests.support.machine_driver import MachineDriver, announcements, leader_defaults, member
@@ -56,13 +56,15 @@ class BackedUp(Replicas):
         return applied
 
     def back_up(self):
-        self.backup, self.archive = list(snapshot.write(state_of(self.leader), 1, 1)), []
+        self.backup, self.archive = list(capturing.write(state_of(self.leader), 1, 1)), []
 
     def restore_from_backup(self):
         """A founder of `level` builds its state from the backup. The other machines must come to the same one."""
         founder = replace(member(1, disk_id="restored"), feature_level=self.level)
         succession = Succession(self.leader.incarnation + 1, (founder,), "a test", f"{self.sequence:032x}")
-        opening = restoring.encode_header(snapshot.decode_header(self.backup[0]), 1 + len(self.archive), 1, succession)
+        opening = restoring.encode_header(
+            chunk_format.decode_header(self.backup[0]), 1 + len(self.archive), 1, succession
+        )
         later = restoring.encode_later_entries(
             [LaterEntry(index, each) for index, each in enumerate(self.archive, start=2)]
         )

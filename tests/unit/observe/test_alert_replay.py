@@ -12,7 +12,7 @@ from garbagetruck.base.space import Space
 from garbagetruck.base.units import MINUTE_MS
 from garbagetruck.cluster.machine.records import BrakeSettings, CleanupSettings, ReportResult
 from garbagetruck.cluster.machine.records.operations import NoteStreamClosed
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, loading
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.status import NodeRole
 from tests.support.integrity import state_of
@@ -94,7 +94,7 @@ class Site:
             self.nodes[node] = None
             self.leader = next((each for each, metrics in self.nodes.items() if metrics), "")
             self.run(2)
-            self.log.machine.restore(snapshot.read(list(snapshot.write(state_of(self.log.machine), 1, 1)))[1])
+            self.log.machine.restore(loading.read(list(capturing.write(state_of(self.log.machine), 1, 1)))[1])
             self.start_node(node)
             self.run(1)
             self.leader = self.leader or node

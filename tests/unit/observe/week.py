@@ -17,7 +17,7 @@ from garbagetruck.cluster.machine.records import TICKET_HOLDER, BrakeSettings, C
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import DiscardAbsent, NoteAbsentHost, NoteStreamClosed
 from garbagetruck.cluster.machine.records.outcomes import ResourceChanged
-from garbagetruck.cluster.machine.snapshots import snapshot
+from garbagetruck.cluster.machine.snapshots import capturing, loading
 from garbagetruck.cluster.observe.metrics import NodeMetrics
 from garbagetruck.cluster.status import HandlerFacts, NodeRole
 from tests.support.integrity import state_of
@@ -136,7 +136,7 @@ class Site:
             self.leader = next(each for each, metrics in self.nodes.items() if metrics)
             self.log.enter_epoch(self.leader)
             self.run(1)
-            self.machine.restore(snapshot.read(list(snapshot.write(state_of(self.machine), 1, 1)))[1])
+            self.machine.restore(loading.read(list(capturing.write(state_of(self.machine), 1, 1)))[1])
             self.nodes[name] = self.start_node(name)
             self.run(1)
 

@@ -3,7 +3,7 @@
 import pytest
 
 from garbagetruck.cluster.fatal import StateDiverged
-from garbagetruck.cluster.machine.membership import NOTES_MAX
+from garbagetruck.cluster.machine.digests import NOTES_MAX
 from garbagetruck.cluster.machine.records.operations import NoteDigest, ReportDigest, ResumeCleanups
 from garbagetruck.cluster.replication import digests
 from garbagetruck.cluster.replication.digests import EVERY_ENTRIES, NOTED_AFTER_ENTRIES

@@ -10,8 +10,8 @@ import pytest
 from typing_extensions import override
 
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.snapshots.snapshot import Capture as MachineCapture
-from garbagetruck.cluster.machine.snapshots.snapshot import Part
+from garbagetruck.cluster.machine.snapshots.capturing import Capture as MachineCapture
+from garbagetruck.cluster.machine.snapshots.capturing import Part
 from garbagetruck.cluster.raft.errors import SnapshotUnfit, StateTooNew
 from garbagetruck.cluster.replication import machine_snapshots
 from garbagetruck.cluster.replication.machine_snapshots import MachineSnapshots

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MINUTE_MS
+from garbagetruck.cluster.machine.holders import streams
 from garbagetruck.cluster.machine.holders.brakes import brake_scopes, departures, scale_ins
 from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
 from garbagetruck.cluster.machine.records import BrakeReview, BrakeSettings
@@ -79,7 +80,7 @@ def _suspects_network_cut(state: State, review: BrakeReview) -> bool:
     if suspects is None:
         return True
     overdue = (state.sessions[each] for each in state.overdue)
-    connected = {(each.namespace, each.holder) for each in overdue if departures.is_connected(state, each)}
+    connected = {(each.namespace, each.holder) for each in overdue if streams.is_connected(state, each)}
     silent = len(set(suspects) - connected)
     return silent > 0 and Missing(silent, count_missing(state, review.scope).exited).suggests_network_cut
 

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.holders.brakes import brake_scopes, departures, idle_holders, mass_losses
+from garbagetruck.cluster.machine.holders.brakes import brake_scopes, idle_holders, mass_losses, replacements
 from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
 from garbagetruck.cluster.machine.records import CutVerdict, HolderKey, Overdue, Session
 from garbagetruck.cluster.machine.state import State
@@ -209,7 +209,7 @@ def _count_holders_with_leases(state: State, scope: str, missing: int, silent: l
     with_leases = sum(state.renewers_with_leases.get(each, 0) for each in names)
     silent_at_other_times = len(_holders_with_leases(silent)) - missing
     known = with_leases - silent_at_other_times
-    return mass_losses.subtract_replacement_holders(known, missing, departures.count_newcomers(state, names))
+    return mass_losses.subtract_replacement_holders(known, missing, replacements.count_newcomers(state, names))
 
 
 def _holders_with_leases(silent: Iterable[_Silent]) -> set[HolderKey]:

@@ -17,6 +17,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from garbagetruck.base.kinds import HEARTBEAT_TTL_MS_MAX
+from garbagetruck.cluster.machine.holders import streams
 from garbagetruck.cluster.machine.holders.brakes import departures
 from garbagetruck.cluster.machine.records import HolderKey, IdleLoss, Session
 from garbagetruck.cluster.machine.state import State
@@ -55,8 +56,8 @@ def record_session_expiry(state: State, session: Session) -> bool:
     heard_ms = state.last_heartbeat_ms(session)
     if departures.has_no_contact_since_restore(state, heard_ms):
         return False
-    has_exited = departures.is_stream_closed(state, session)
-    is_silent = not has_exited and departures.is_exit_detectable(state, session)
+    has_exited = streams.is_stream_closed(state, session)
+    is_silent = not has_exited and streams.is_exit_detectable(state, session)
     gone_ms = state.streams[session.id].closed_ms if has_exited else heard_ms
     departures.record_departure_time(state, session.namespace, gone_ms)
     _forget_old_session_expiries(state)
@@ -114,13 +115,11 @@ def find_idle_holders_in_mass_exit(
     if not _can_count_idle_holders(state, names):
         return []
     sessions = (session for name in names for session in state.sessions_in(name))
-    if any(each.id not in state.overdue and not departures.is_stream_closed(state, each) for each in sessions):
+    if any(each.id not in state.overdue and not streams.is_stream_closed(state, each) for each in sessions):
         return []
     times_ms = sorted(heard_times_ms)
     exited = {
-        (each.namespace, each.holder)
-        for each in _idle_sessions(state, names)
-        if departures.is_stream_closed(state, each)
+        (each.namespace, each.holder) for each in _idle_sessions(state, names) if streams.is_stream_closed(state, each)
     }
     for key, loss in state.idle_losses.rows.items():
         is_counted = loss.namespace in names and _is_idle(state, key)
@@ -194,7 +193,7 @@ def _renewed_after_others_went_silent(state: State, session: Session, silent_sin
     `silent_since_ms` and now.
     """
     began_by_ms = (silent_since_ms + state.clock_ms) // 2
-    return departures.is_renewing(state, session, began_by_ms)
+    return streams.is_renewing(state, session, began_by_ms)
 
 
 def _was_last_heartbeat_near_any(state: State, loss: IdleLoss, times_ms: Sequence[int]) -> bool:

@@ -25,8 +25,9 @@ from typing import NamedTuple
 
 import xxhash
 
-from garbagetruck.cluster.machine.holders.brakes import brake_scopes, departures, idle_holders
-from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET, are_too_many_holders_missing
+from garbagetruck.cluster.machine.holders import streams
+from garbagetruck.cluster.machine.holders.brakes import brake_scopes, departures, idle_holders, replacements
+from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
 from garbagetruck.cluster.machine.records import CutVerdict, HolderKey, Session, Span
 from garbagetruck.cluster.machine.state import State
 
@@ -101,7 +102,7 @@ def find_mass_loss(state: State, scope: str) -> MassLoss | None:
     if loss.known > loss.missing:
         loss = loss._replace(known=max(loss.missing, cap_at_earlier_holder_count(loss.known, scope, evidence.verdicts)))
     settings = brake_scopes.get_brake_settings(state, scope)
-    if not are_too_many_holders_missing(settings, loss.missing, loss.known):
+    if not brake_scopes.are_too_many_holders_missing(settings, loss.missing, loss.known):
         return None
     sources = brake_scopes.count_distinct_holders(loss.holders) + loss.estimated
     if state.features.holders_by_host and sources < settings.holders_min:
@@ -147,7 +148,7 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     known_min = cap_at_earlier_holder_count(known_min, scope, evidence.verdicts)
 
     def may_engage_given_newcomers(newcomers: int) -> bool:
-        return are_too_many_holders_missing(
+        return brake_scopes.are_too_many_holders_missing(
             settings, missing_max, subtract_replacement_holders(known_min, missing_max, newcomers)
         )
 
@@ -155,7 +156,7 @@ def _may_be_mass_loss(state: State, scope: str, evidence: _Evidence) -> bool:
     # all holders whose arrival is recorded.
     if not may_engage_given_newcomers(len(state.arrivals)):
         return False
-    return may_engage_given_newcomers(departures.count_newcomers(state, list(evidence.lost)))
+    return may_engage_given_newcomers(replacements.count_newcomers(state, list(evidence.lost)))
 
 
 def _count_missing_and_known_holders(state: State, evidence: _Evidence) -> MassLoss:
@@ -175,7 +176,7 @@ def _count_missing_and_known_holders(state: State, evidence: _Evidence) -> MassL
     unrelated_with_leases = sum(holder in state.renewed_leases[name] for name, holder in unrelated_silent)
     counted_twice = sum(_count_lost_holders_with_leases(state, name) for name in names)
     known = len(lost) + max(0, evidence.with_leases - unrelated_with_leases - counted_twice)
-    known = subtract_replacement_holders(known, missing, departures.count_newcomers(state, names))
+    known = subtract_replacement_holders(known, missing, replacements.count_newcomers(state, names))
     return MassLoss(lost, unheard, evidence.estimated, known)
 
 
@@ -203,7 +204,7 @@ def _is_mass_exit(state: State, scope: str, busy: MassLoss) -> bool:
     exited = sum(departures.has_exited(state, key) for key in busy.holders)
     if exited == len(busy.holders):
         exited += busy.estimated
-    return are_too_many_holders_missing(brake_scopes.get_brake_settings(state, scope), exited, busy.known)
+    return brake_scopes.are_too_many_holders_missing(brake_scopes.get_brake_settings(state, scope), exited, busy.known)
 
 
 def _count_holders(holders: ByNamespace) -> int:
@@ -281,7 +282,7 @@ def _find_unheard_holders(state: State, name: str) -> Collection[str]:
         return overdue
     sessions = [each for each in state.sessions_in(name) if each.id in state.leases_by_session]
     heard = {each.holder for each in sessions if not has_missed_two_heartbeats(state, each)}
-    not_exited = {each.holder for each in sessions if not departures.is_stream_closed(state, each)}
+    not_exited = {each.holder for each in sessions if not streams.is_stream_closed(state, each)}
     return (not_exited - heard).union(overdue)
 
 

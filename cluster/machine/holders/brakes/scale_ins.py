@@ -27,7 +27,8 @@ from itertools import islice
 from msgspec.structs import replace
 
 from garbagetruck.base.kinds import HEARTBEAT, TIMER, kind_after_renewal
-from garbagetruck.cluster.machine.holders.brakes import brake_scopes, cuts, departures
+from garbagetruck.cluster.machine.holders import streams
+from garbagetruck.cluster.machine.holders.brakes import brake_scopes, cuts, departures, replacements
 from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
 from garbagetruck.cluster.machine.records import LIVE, ORPHANED, BrakeReview, HolderKey, Lapse, Lease, Resource, Session
 from garbagetruck.cluster.machine.state import State, kinds
@@ -242,7 +243,7 @@ def _confirm_reachable_namespaces(
         unconfirmed |= _namespaces_with_missing_holders(state, scope)
     unconfirmed -= confirmed
     may_be_replaced = any(renewing.get(name) for name in unconfirmed)
-    if may_be_replaced and departures.are_missing_holders_replaced(state, scope, since_ms):
+    if may_be_replaced and replacements.are_missing_holders_replaced(state, scope, since_ms):
         confirmed |= unconfirmed
         unconfirmed.clear()
     return replace(
@@ -349,7 +350,7 @@ def sample_renewing_holders(state: State, name: str) -> dict[str, int]:
     """
     latest_ms: dict[str, int] = {}
     renewed: list[Session | Lease] = [
-        each for each in _sample_open_sessions(state, name) if departures.is_connected(state, each)
+        each for each in _sample_open_sessions(state, name) if streams.is_connected(state, each)
     ]
     renewed += _sample_leases_without_session(state, name)
     for each in renewed:
@@ -360,9 +361,7 @@ def sample_renewing_holders(state: State, name: str) -> dict[str, int]:
 
 def _sample_open_sessions(state: State, name: str) -> Iterator[Session]:
     """Yield those of the namespace's oldest `SAMPLED_MAX` sessions whose stream has not been closed."""
-    return (
-        each for each in islice(state.sessions_in(name), SAMPLED_MAX) if not departures.is_stream_closed(state, each)
-    )
+    return (each for each in islice(state.sessions_in(name), SAMPLED_MAX) if not streams.is_stream_closed(state, each))
 
 
 def _sample_leases_without_session(state: State, name: str) -> Iterator[Lease]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine import sweep
+from garbagetruck.cluster.machine import eviction
 from tests.support.history import Recorded, row
 from tests.unit.api.erasing.site import ERASED, HOST, INDEX, WAITING, list_locations
 
@@ -40,7 +40,7 @@ async def test_name_and_path_of_different_things_are_refused(site, standing):
 
 @pytest.fixture
 def without_recent_keeps(monkeypatch):
-    monkeypatch.setattr(sweep, "RECENT_KEEPS_BYTES_MAX", 0)
+    monkeypatch.setattr(eviction, "RECENT_KEEPS_BYTES_MAX", 0)
 
 
 async def test_recently_kept_name_needs_no_history(site):
