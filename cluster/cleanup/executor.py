@@ -54,7 +54,7 @@ from garbagetruck.cluster.cleanup.workers.roster import Roster
 from garbagetruck.cluster.config.executor import ExecutorSettings
 from garbagetruck.cluster.handlers.file.floor import is_below_free_space_minimum
 from garbagetruck.cluster.handlers.settings import SLOTS_MAX
-from garbagetruck.cluster.machine.reads import round_robin
+from garbagetruck.cluster.machine.cleaning import round_robin
 from garbagetruck.cluster.machine.records import Resource, ResourceKey
 from garbagetruck.cluster.machine.records.operations import OpenBreaker
 

@@ -8,7 +8,7 @@ Invariants:
 The machine does not depend on Raft, networks, disks or wall clocks.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, get_args
 
 import msgspec
@@ -21,7 +21,6 @@ from garbagetruck.cluster.machine import (
     erasing,
     eviction,
     holders,
-    keeping,
     leasing,
     lost_writes,
     membership,
@@ -34,7 +33,6 @@ from garbagetruck.cluster.machine import (
     sweep,
     targets,
 )
-from garbagetruck.cluster.machine.erasing import ErasureQueries
 from garbagetruck.cluster.machine.holders import brakes
 from garbagetruck.cluster.machine.reads import Queries
 from garbagetruck.cluster.machine.records import (
@@ -42,7 +40,6 @@ from garbagetruck.cluster.machine.records import (
     EventType,
     Namespace,
     Resource,
-    Tombstone,
     codec,
     features,
     forms,
@@ -61,7 +58,6 @@ from garbagetruck.cluster.machine.records.operations import (
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Outcome, Reason, Refused
 from garbagetruck.cluster.machine.snapshots import Capture
 from garbagetruck.cluster.machine.state import State, record_wall_clock_time
-from garbagetruck.cluster.machine.state.indexes import parent_paths
 
 
 class Applied(msgspec.Struct, frozen=True):
@@ -84,7 +80,7 @@ SKIPPED_MAX = 64
 """How many skipped log entries `State.skipped` lists. The oldest are dropped first."""
 
 
-class Machine(Queries, ErasureQueries):
+class Machine(Queries):
     """The state machine of one replica. It is not thread-safe: apply entries and run queries on the same event loop.
 
     `level` is the highest feature level (version of the log's operations) that this node can read: see `features`.
@@ -128,79 +124,6 @@ class Machine(Queries, ErasureQueries):
         the log in a shorter encoding.
         """
         return verdict if self.features.all_verdicts else forms.to_short_verdict_form(verdict)
-
-    def find_similar_name(self, namespace: str, name: str, token: int = 0) -> str:
-        """Return the name of another resource that is easily confused with `name`, or "" if there is none.
-
-        If the resource `name` exists, a similar name is returned only for the lease that created the resource, whose
-        token must be passed as `token`.
-        """
-        other = self._state.resources.find_similar_name(namespace, name)
-        own = self._state.resources.get((namespace, name)) if other else None
-        return other if own is None or own.generation == token else ""
-
-    def is_name_kept(self, namespace: str, name: str) -> bool:
-        """Return True if the cluster remembers that a resource of this name was kept."""
-        return keeping.is_name_kept(self._state, namespace, name)
-
-    def find_name_of_keep(self, namespace: str, target: str) -> str:
-        """Return the name under which this target was kept, or "" if it is unknown. This scans the recent events."""
-        return keeping.find_name_of_keep(self._state, namespace, target)
-
-    def explain_obstacles(self, resource: Resource) -> list[cleaning.Obstacle]:
-        """Return the obstacles that `build_story` has, without its scans."""
-        state = self._state
-        return list(cleaning.explain_obstacles(state, resource, sweep_behind=backlog.blocks_all_claims(state)))
-
-    def has_keeps_at(self, target: str) -> bool:
-        """Return True if the target, or something within it, is kept, even if an erasure is about to end that."""
-        return keeping.is_kept(self._state, target) or keeping.contains_kept(self._state, target)
-
-    def find_keep_of_target_ms(self, namespace: str, target: str) -> int | None:
-        """Return when the namespace last kept exactly this target, in whole seconds, or None."""
-        return keeping.find_keep_of_target_ms(self._state, namespace, target)
-
-    def find_keep_of_name_ms(self, namespace: str, name: str) -> int | None:
-        """Return when a resource of this name was first kept, in whole seconds, or None."""
-        return keeping.oldest_keep_of_name_ms(self._state, namespace, name)
-
-    def select_targets_of_kept_name(self, namespace: str, name: str, guesses: Iterable[str]) -> list[str]:
-        """Return the guessed targets that are kept under this name, or [] unless all of its targets are among them."""
-        return keeping.select_targets_of_name(self._state, (namespace, name), guesses)
-
-    def deletions_of_target(self, namespace: str, target: str) -> list[Tombstone]:
-        """Return the namespace's finished cleanups of this target or of a folder above it, the latest first.
-
-        This scans the whole record of deletions.
-        """
-        targets = {target, *parent_paths(target)}
-        record = self._state.deletions.values()
-        found = [each for each in record if each.namespace == namespace and each.cleanup.target in targets]
-        return sorted(found, key=lambda each: each.number, reverse=True)
-
-    def is_comeback_attempt(self, namespace: str, name: str, generation: int, holder: str, session_id: str) -> bool:
-        """Return True if an acquire tries to get this generation of a resource back after its lease expired.
-
-        The result is also True if the acquire comes too late, because the generation is gone or its cleanup has begun.
-        """
-        state = self._state
-        key = (namespace, name)
-        holder = state.sessions[session_id].holder if session_id in state.sessions else holder
-        is_comeback = bool(leasing.find_expired_lease_id(state, key, generation, holder))
-        return is_comeback or leasing.is_too_late_to_reacquire(state, key, generation)
-
-    def ticket_admits(self, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:
-        """Return True if this ticket currently exempts a new lease on `resource` from alarms, quotas and rate limits.
-
-        If `resource` is None, check for a new session instead of a new lease.
-        """
-        return leasing.ticket_admits(self._state, namespace, ticket_id, resource, session_id)
-
-    def needs_session_for_comeback(self, namespace: str, holder: str) -> bool:
-        """Return True if the holder needs a new session to reacquire the resources that it lost when a session
-        expired.
-        """
-        return leasing.may_open_replacement_session(self._state, namespace, holder)
 
     def apply(self, payload: bytes) -> Applied:
         """Apply one log entry, and return its result.

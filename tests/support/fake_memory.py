@@ -1,7 +1,7 @@
 """A stand-in for a node's memory readings."""
 
 from garbagetruck.base.units import MIB
-from garbagetruck.cluster.machine.reads.queries import Holdings
+from garbagetruck.cluster.machine.reads.totals import Holdings
 
 
 class Process:

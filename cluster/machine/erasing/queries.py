@@ -1,18 +1,18 @@
-"""The read-only queries about erasures, which `Machine` offers."""
+"""The queries of `erasing`, which `Machine` offers. Nothing here changes the state."""
 
 from collections.abc import Iterator
 
-from garbagetruck.cluster.machine import erasure_marks, keeping, leasing
+from garbagetruck.cluster.machine import erasure_marks, keeping
 from garbagetruck.cluster.machine.cleaning import Obstacle
 from garbagetruck.cluster.machine.erasing import cancelling, checks
-from garbagetruck.cluster.machine.records import CleanupSpec, EndedErasure, Erasure, Resource, Tombstone
+from garbagetruck.cluster.machine.records import EndedErasure, Erasure, Resource
 from garbagetruck.cluster.machine.records.operations import CancelErasure, EraseResource
-from garbagetruck.cluster.machine.records.outcomes import Outcome, Refused
-from garbagetruck.cluster.machine.state import State
+from garbagetruck.cluster.machine.records.outcomes import Refused
+from garbagetruck.cluster.machine.state.reader import StateReader
 
 
-class ErasureQueries:
-    _state: State
+class ErasureQueries(StateReader):
+    """The questions about erasures, and about what one would do."""
 
     def erasure(self, resource: Resource) -> Erasure | None:
         """Return the erasure for which the resource is marked, if there is one."""
@@ -55,20 +55,3 @@ class ErasureQueries:
     def foresee_erasure(self, operation: EraseResource) -> list[Obstacle]:
         """Return what an erasure that `check_erasure` accepts would wait for, as far as the state knows."""
         return checks.foresee_obstacles(self._state, operation)
-
-    def find_first_outcome(self, operation: EraseResource | CancelErasure) -> Outcome | None:
-        """Return the outcome of an earlier request with this namespace, actor, id, thing and reason, or None."""
-        return leasing.find_first_outcome(self._state, operation)
-
-    def guess_cleanups_of_kept_name(self, namespace: str, name: str) -> tuple[CleanupSpec, ...]:
-        """Return the cleanups with which this name was last kept, if that was recently. They may be out of date."""
-        recent = self._state.recent_keeps.get((namespace, name))
-        return () if recent is None else recent.cleanups
-
-    def keeps_other_targets(self, resource: Resource) -> bool:
-        """Return True if a target that is not one of the resource's is kept under its name."""
-        return keeping.has_other_targets(self._state, resource)
-
-    def list_latest_deletions(self, namespace: str) -> Iterator[Tombstone]:
-        """Iterate over the namespace's finished cleanups in the record of deletions, the latest first."""
-        return (each for each in reversed(self._state.deletions.rows.values()) if each.namespace == namespace)

@@ -11,7 +11,6 @@ from garbagetruck.cluster.machine.holders.lockouts import (
     remove_keep_refused_hold,
     remove_lease_lockout_records,
     session_key,
-    would_refusal_change_state,
 )
 from garbagetruck.cluster.machine.holders.overdue import (
     Silence,
@@ -26,27 +25,24 @@ from garbagetruck.cluster.machine.holders.overdue import (
     promised_remaining_ms,
     refuse_unless_silent,
     renew_by_stream,
-    stream_renewal_due_in_ms,
 )
+from garbagetruck.cluster.machine.holders.queries import HolderQueries
 from garbagetruck.cluster.machine.holders.streams import (
     ON_TIME_MS_MAX,
     record_if_heartbeat_late,
     record_session_end,
     record_stream_closed,
     record_stream_opened,
-    should_record_close,
 )
 from garbagetruck.cluster.machine.holders.witnesses import (
     PAUSE_MS_PER_LOCK,
     carry_over_wait_for_writes,
-    find_long_locked_orphans,
-    orphaned_for_ms,
     record_holder_death,
-    required_unchanged_ms,
 )
 
 __all__ = [
     "AUTHORITY_MISSING",
+    "HolderQueries",
     "ON_TIME_MS_MAX",
     "PAUSE_MS_PER_LOCK",
     "Silence",
@@ -55,13 +51,11 @@ __all__ = [
     "cap_deadlines_at_ttl",
     "carry_over_wait_for_writes",
     "extend_for_silence_wait",
-    "find_long_locked_orphans",
     "find_silence",
     "group_by_host",
     "hold_if_locked_out",
     "list_silences",
     "note_refusal",
-    "orphaned_for_ms",
     "place_awaited_hold",
     "place_hold_for_displaced_holder",
     "promised_deadline_ms",
@@ -77,9 +71,5 @@ __all__ = [
     "remove_keep_refused_hold",
     "remove_lease_lockout_records",
     "renew_by_stream",
-    "required_unchanged_ms",
     "session_key",
-    "should_record_close",
-    "stream_renewal_due_in_ms",
-    "would_refusal_change_state",
 ]

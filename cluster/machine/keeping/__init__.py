@@ -1,6 +1,6 @@
 """Keeps."""
 
-from garbagetruck.cluster.machine.keeping.budget import KEEPS_MIB_DEFAULT, KeepFacts, get_statistics, set_budget
+from garbagetruck.cluster.machine.keeping.budget import KEEPS_MIB_DEFAULT, set_budget
 from garbagetruck.cluster.machine.keeping.erased_keeps import (
     build_other_namespace_refusal,
     check_erasure,
@@ -18,24 +18,21 @@ from garbagetruck.cluster.machine.keeping.lookups import (
     are_targets_certainly_not_kept,
     blocks_cleanup,
     contains_kept,
-    find_keep_of_target_ms,
-    find_name_of_keep,
     get_kept_flags,
-    has_other_targets,
     is_kept,
     is_name_kept,
     kept_targets,
     namespaces_keeping,
     oldest_keep_of_name_ms,
-    select_targets_of_name,
     stays_kept,
     targets_contain_keeps,
 )
+from garbagetruck.cluster.machine.keeping.queries import KeepQueries
 from garbagetruck.cluster.machine.keeping.unkeeping import check_unkeep, has_sweep_work, record_reader, sweep, unkeep
 
 __all__ = [
     "KEEPS_MIB_DEFAULT",
-    "KeepFacts",
+    "KeepQueries",
     "add_targets_to_kept_name",
     "are_targets_certainly_not_kept",
     "blocks_cleanup",
@@ -43,11 +40,7 @@ __all__ = [
     "check_erasure",
     "check_unkeep",
     "contains_kept",
-    "find_keep_of_target_ms",
-    "find_name_of_keep",
     "get_kept_flags",
-    "get_statistics",
-    "has_other_targets",
     "has_sweep_work",
     "is_any_kept_under_name",
     "is_kept",
@@ -61,7 +54,6 @@ __all__ = [
     "remember_name",
     "remember_target",
     "remove_some_for_erasure",
-    "select_targets_of_name",
     "set_budget",
     "stays_kept",
     "sweep",

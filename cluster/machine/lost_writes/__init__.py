@@ -28,6 +28,7 @@ from garbagetruck.cluster.machine.lost_writes.quarantine import (
     wait_end_ms,
     wait_left_ms,
 )
+from garbagetruck.cluster.machine.lost_writes.queries import LostWriteQueries
 from garbagetruck.cluster.machine.lost_writes.reused_roots import (
     REUSED_ROOT_MESSAGE,
     is_blocked_by_reused_root,
@@ -37,6 +38,7 @@ from garbagetruck.cluster.machine.lost_writes.root_conflicts import record_root_
 
 __all__ = [
     "CLUSTER",
+    "LostWriteQueries",
     "REUSED_ROOT_MESSAGE",
     "Ttl",
     "approve_cleanup_if_in_doubt",

@@ -14,6 +14,7 @@ from garbagetruck.cluster.machine import cleaning, holders, leasing, resources
 from garbagetruck.cluster.machine.cleaning import Obstacle
 from garbagetruck.cluster.machine.records import LIVE, LeaseEnds, Resource
 from garbagetruck.cluster.machine.state import State, kinds
+from garbagetruck.cluster.machine.state.reader import StateReader
 
 
 def expected_end(state: State, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
@@ -90,3 +91,19 @@ def copy_as_if_released(resource: Resource) -> Resource:
     Use the copy to compute the grace period, which can be shorter for a temporary file that its creator has released.
     """
     return replace(resource, leases=(), ends=resource.ends or LeaseEnds(""))
+
+
+class ExpectationQueries(StateReader):
+    """The questions of when a resource will be cleaned."""
+
+    def expected_end(self, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
+        """Return the reason for waiting (`Obstacle`) that decides when the resource will be cleaned.
+
+        The result assumes that nobody touches the resource again. `of_node` is an additional reason that only this node
+        knows about, such as a missing worker.
+        """
+        return expected_end(self._state, resource, of_node)
+
+    def expected_end_from_leases(self, resource: Resource) -> Obstacle:
+        """Return a reason for waiting (`Obstacle`) that lasts until a live resource's last lease and grace end."""
+        return expected_end_from_leases(self._state, resource)

@@ -22,6 +22,7 @@ from garbagetruck.cluster.machine.holders.brakes import FLEET
 from garbagetruck.cluster.machine.records import CLAIMED, FleetBrake, Resource
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import TimerKind
+from garbagetruck.cluster.machine.state.reader import StateReader
 
 CLAIMS_SAMPLED_MAX = 8
 """How many running cleanups of each namespace are examined to find the one that has been due the longest.
@@ -214,3 +215,34 @@ def _effective_wait_reason(state: State, resource: Resource, own_reason: Wait, m
     if handler_reason := missing.get(handler):
         return handler_reason
     return Wait.BREAKER if handler in state.breakers else own_reason
+
+
+class LatenessQueries(StateReader):
+    """The questions of how long cleanups have been waiting."""
+
+    def due_since_ms(
+        self, missing: Mapping[str, Wait], blocked_places: tuple[str, ...] = ()
+    ) -> dict[tuple[str, Wait], int]:
+        """Return when the oldest unfinished cleanup first fell due, by (namespace, reason for the delay).
+
+        `missing` maps each handler that cannot run to the reason. `blocked_places` has the targets of the places in
+        which the leader cleans nothing.
+        """
+        return oldest_due_times(self._state, missing, blocked_places)
+
+    def stuck_since_ms(
+        self, missing: Mapping[str, Wait], discarding: Container[str] | None, blocked_places: tuple[str, ...] = ()
+    ) -> dict[tuple[str, Wait], int]:
+        """Return since when the oldest stuck cleanup has been waiting, by (namespace, reason for the delay).
+
+        A cleanup is stuck if its delay is not intended, and will not end by itself. See `lateness` for the parameters.
+        """
+        return oldest_stuck_times(self._state, missing, discarding, blocked_places)
+
+    def oldest_claimable_age_ms(self, clock_ms: int) -> int:
+        """Return how long the oldest cleanup that could be claimed now has been due, or 0 if there is none.
+
+        Cleanups that need the worker of a specific host are ignored.
+        """
+        since_ms = oldest_claimable_ms(self._state)
+        return 0 if since_ms is None else max(0, clock_ms - since_ms)

@@ -11,8 +11,10 @@ from garbagetruck.cluster.machine.references.places import (
     rename_place,
     trust_tables,
 )
+from garbagetruck.cluster.machine.references.queries import PlaceQueries
 
 __all__ = [
+    "PlaceQueries",
     "end_place",
     "finish_keep_after_claim",
     "forget_referenced",

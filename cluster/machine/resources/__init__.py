@@ -15,15 +15,16 @@ from garbagetruck.cluster.machine.resources.protections import (
     find_protecting_owner,
     forget_if_unused,
     has_guests,
-    list_guests,
     list_holding,
     make_guests_of_other_owners,
     may_still_be_read,
     may_take_back,
 )
+from garbagetruck.cluster.machine.resources.queries import ResourceQueries
 from garbagetruck.cluster.machine.resources.removal import finished_step_outcomes, forget, forget_kept_resource
 
 __all__ = [
+    "ResourceQueries",
     "apply_new_minimum_grace",
     "attach_lease",
     "being_cleaned_refusal",
@@ -40,7 +41,6 @@ __all__ = [
     "grace_ends_ms",
     "has_guests",
     "is_deleting_in_batches",
-    "list_guests",
     "list_holding",
     "make_guests_of_other_owners",
     "make_orphan_due",

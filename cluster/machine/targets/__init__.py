@@ -17,7 +17,8 @@ from garbagetruck.cluster.machine.targets.owners import (
     check_targets_available,
     find_overlapping_owners,
 )
-from garbagetruck.cluster.machine.targets.standings import Ownership, Standing, classify_targets, find_ownership
+from garbagetruck.cluster.machine.targets.queries import TargetQueries
+from garbagetruck.cluster.machine.targets.standings import Ownership, Standing, find_ownership
 from garbagetruck.cluster.machine.targets.stores import (
     record_earlier_handler_uses,
     record_handler_use,
@@ -28,11 +29,11 @@ from garbagetruck.cluster.machine.targets.stores import (
 __all__ = [
     "Ownership",
     "Standing",
+    "TargetQueries",
     "check_name_embargo",
     "check_target_available",
     "check_target_unowned",
     "check_targets_available",
-    "classify_targets",
     "extend_embargo",
     "extend_embargo_for_late_attempts",
     "find_overlapping_owners",

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing_extensions import override
 
 from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
-from garbagetruck.cluster.machine.reads.queries import Page
+from garbagetruck.cluster.machine.reads.pages import Page
 from garbagetruck.cluster.machine.records import (
     AbsentHost,
     BatchProgress,

@@ -9,7 +9,7 @@ from pathlib import Path
 import tomlkit
 
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads.lease_lists import LeaseFilter
 from garbagetruck.cluster.node.running import ServerNode
 from garbagetruck.storage.embedded.server import EmbeddedPostgres
 from garbagetruck.storage.postgres.settings import PostgresSettings

@@ -6,7 +6,7 @@ import garbagetruck
 from garbagetruck.client.errors import FeatureNotBuilt
 from garbagetruck.client.records import ResourceState
 from garbagetruck.cluster.api import server
-from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.reads import pages
 from garbagetruck.v1 import lease_pb2, resource_pb2
 from tests.unit.api.stand import stand
 
@@ -38,17 +38,17 @@ async def test_matches_name_label_or_holder_ignoring_case(api):
 
 
 async def test_leases_count_toward_page_scan_limit(api, monkeypatch):
-    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 3)
+    monkeypatch.setattr(pages, "SCANNED_ROWS_MAX", 3)
     for number in range(9):
         await lease(api, "shared", f"reader-{number}")
     for name in "abcd":
         await lease(api, name)
-    request, pages = resource_pb2.ListResourcesRequest(search="reader-8", with_leases=True), []
-    while request.page_token or not pages:
-        pages.append(await api.resources.ListResources(request))
-        request.page_token = pages[-1].next_page_token
-    assert [(each.searched, len(each.resources)) for each in pages] == [(1, 1), (3, 0), (1, 0)]
-    assert [each.holder for each in pages[0].resources[0].leases] == ["reader-8", "reader-0", "reader-1"]
+    request, listed = resource_pb2.ListResourcesRequest(search="reader-8", with_leases=True), []
+    while request.page_token or not listed:
+        listed.append(await api.resources.ListResources(request))
+        request.page_token = listed[-1].next_page_token
+    assert [(each.searched, len(each.resources)) for each in listed] == [(1, 1), (3, 0), (1, 0)]
+    assert [each.holder for each in listed[0].resources[0].leases] == ["reader-8", "reader-0", "reader-1"]
 
 
 async def test_client_detects_node_that_ignores_search(monkeypatch):

@@ -5,7 +5,7 @@ import base64
 import pytest
 
 from garbagetruck.cluster.api import history
-from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.reads import pages
 from tests.support.history import Recorded, row
 from tests.unit.api.callers import Caller, file, grant
 from tests.unit.api.stand import closed, stand
@@ -20,7 +20,7 @@ GRANTS = (
 
 @pytest.fixture
 async def api(tmp_path, monkeypatch):
-    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 3)
+    monkeypatch.setattr(pages, "SCANNED_ROWS_MAX", 3)
     async with stand(access=closed(tmp_path, GRANTS)) as built:
         yield built
 

@@ -9,7 +9,7 @@ from prometheus_client import generate_latest
 
 from garbagetruck.base.moments import parse_moment
 from garbagetruck.client import Verdict, connect
-from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.reads import pages
 from garbagetruck.cluster.machine.records import Bounds, CleanupSpec, ReportResult
 from garbagetruck.cluster.machine.records.operations import (
     AcquireLease,
@@ -238,7 +238,7 @@ async def test_history_limit_cannot_go_below_default(api):
 
 
 async def test_done_list_scans_bounded_rows_per_call(api, monkeypatch):
-    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 2)
+    monkeypatch.setattr(pages, "SCANNED_ROWS_MAX", 2)
     for name in "abcde":
         await attempted(api, name, ReportResult.DONE)
     request = cleanup_pb2.ListCleanupsRequest(states=[resource_pb2.RESOURCE_STATE_CLEANED], resource="e")

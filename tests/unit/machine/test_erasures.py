@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.base.waits import Wait
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads.lease_lists import LeaseFilter
 from garbagetruck.cluster.machine.records import (
     AnswerKind,
     Cause,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.reads.queries import EventsGone
+from garbagetruck.cluster.machine.reads.events import EventsGone
 from garbagetruck.cluster.machine.records import Bounds, EventType
 from tests.support import integrity
 from tests.support.machine_driver import MachineDriver, file

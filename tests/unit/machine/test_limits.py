@@ -5,8 +5,9 @@ import random
 import pytest
 
 from garbagetruck.cluster.machine import eviction
-from garbagetruck.cluster.machine.reads import queries
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter, ResourceFilter
+from garbagetruck.cluster.machine.reads import pages
+from garbagetruck.cluster.machine.reads.lease_lists import LeaseFilter
+from garbagetruck.cluster.machine.reads.resource_lists import ResourceFilter
 from garbagetruck.cluster.machine.records import BrakeSettings, ResourceState
 from garbagetruck.cluster.machine.records.operations import DeleteNamespace, SetLimits
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason
@@ -71,7 +72,7 @@ def test_large_history_is_evicted_deterministically(log, monkeypatch):
 
 @pytest.mark.parametrize("load", [lambda machine: machine, integrity.restored])
 def test_filtered_list_scans_only_matching_rows(log, monkeypatch, load):
-    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 5)
+    monkeypatch.setattr(pages, "SCANNED_ROWS_MAX", 5)
     log.settings("small")
     for few in ("z", "b", "", "c", "a"):
         log.namespace = "default"

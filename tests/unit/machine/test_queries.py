@@ -4,8 +4,9 @@ import sys
 
 import pytest
 
-from garbagetruck.cluster.machine.reads import queries
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter, ResourceFilter
+from garbagetruck.cluster.machine.reads import pages
+from garbagetruck.cluster.machine.reads.lease_lists import LeaseFilter
+from garbagetruck.cluster.machine.reads.resource_lists import ResourceFilter
 from garbagetruck.cluster.machine.records import Bounds, CleanupSpec, Resource, ResourceKey, ResourceState
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted
 from garbagetruck.cluster.machine.state.tables import ResourceTable
@@ -48,7 +49,7 @@ def test_sparse_matches_come_in_short_pages(
     log: MachineDriver, holder: str, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """One call looks at a bounded number of rows: filtering a million leases must not stop a node's loop."""
-    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 4)
+    monkeypatch.setattr(pages, "SCANNED_ROWS_MAX", 4)
     for number in range(30):
         log.lease(f"r{number}", f"h{number % 3}", cleanup=file(f"f{number}"))
     log.release(*(f"lease-{number}" for number in (3, 4, 5, 20)))

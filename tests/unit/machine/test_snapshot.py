@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.machine import Machine
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads.lease_lists import LeaseFilter
 from garbagetruck.cluster.machine.records import Bounds, BrakeSettings, CleanupSettings, ReportResult, Resource
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST

@@ -2,7 +2,7 @@
 
 import pytest
 
-from garbagetruck.cluster.machine.reads.queries import Story
+from garbagetruck.cluster.machine.reads.stories import Story
 from garbagetruck.cluster.machine.records import (
     Bounds,
     BrakeSettings,

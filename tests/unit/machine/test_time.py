@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from garbagetruck.cluster.machine.reads.queries import LeaseFilter
+from garbagetruck.cluster.machine.reads.lease_lists import LeaseFilter
 from garbagetruck.cluster.machine.records import Bounds, CleanupSettings, EventType, ResourceState, codec
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.records.operations import Batch, EnterEpoch, Operation

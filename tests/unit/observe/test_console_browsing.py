@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from garbagetruck.cluster.machine.reads import queries
+from garbagetruck.cluster.machine.reads import pages
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import AcquireLease, BoundStories, OpenBreaker, ReportCleanup
 from garbagetruck.cluster.observe.console import browsing, visit
@@ -54,7 +54,7 @@ async def test_search_marks_matches_across_namespaces(site):
 
 
 async def test_partial_search_is_labelled_and_resumable(site, monkeypatch):
-    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 5)
+    monkeypatch.setattr(pages, "SCANNED_ROWS_MAX", 5)
     monkeypatch.setattr(browsing, "SEARCH_S_MAX", 0)
     monkeypatch.setattr(visit, "LIST_ROWS_MAX", 1)
     fill(site, 10)
@@ -65,7 +65,7 @@ async def test_partial_search_is_labelled_and_resumable(site, monkeypatch):
 
 
 async def test_rate_limited_search_keeps_partial_results(tmp_path, monkeypatch):
-    monkeypatch.setattr(queries, "SCANNED_ROWS_MAX", 1)
+    monkeypatch.setattr(pages, "SCANNED_ROWS_MAX", 1)
     grants = GRANTS.replace('role = "viewer"', 'role = "viewer"\nrequests_per_second = 10')
     async with served(closed(tmp_path, grants)) as site:
         fill(site, 500)

@@ -8,7 +8,7 @@ import pytest
 
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import DAY_MS
-from garbagetruck.cluster.machine.reads.queries import HOLDER_SAMPLE_MAX
+from garbagetruck.cluster.machine.reads.lease_lists import HOLDER_SAMPLE_MAX
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import OpenBreaker, PauseCleanups, ReportCleanup
 from garbagetruck.cluster.observe.console import actions

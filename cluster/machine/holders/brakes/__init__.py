@@ -2,7 +2,6 @@
 
 from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
 from garbagetruck.cluster.machine.holders.brakes.brake_status import (
-    Missing,
     count_disconnected_holders,
     count_missing,
     needs_operator,
@@ -26,11 +25,7 @@ from garbagetruck.cluster.machine.holders.brakes.engaging import (
     set_fleet_brake,
 )
 from garbagetruck.cluster.machine.holders.brakes.fleet import migrate_loss_records, skip_fleet_release_delay
-from garbagetruck.cluster.machine.holders.brakes.idle_holders import (
-    awaited_silent_holders,
-    awaited_until_ms,
-    record_session_expiry,
-)
+from garbagetruck.cluster.machine.holders.brakes.idle_holders import record_session_expiry
 from garbagetruck.cluster.machine.holders.brakes.missing_holders import (
     forget_namespace,
     is_timer,
@@ -40,6 +35,7 @@ from garbagetruck.cluster.machine.holders.brakes.missing_holders import (
     record_lease_expiry,
     record_overdue_session,
 )
+from garbagetruck.cluster.machine.holders.brakes.queries import BrakeQueries
 from garbagetruck.cluster.machine.holders.brakes.releasing import (
     RETURN_MS_MAX,
     release,
@@ -49,17 +45,14 @@ from garbagetruck.cluster.machine.holders.brakes.releasing import (
 from garbagetruck.cluster.machine.holders.brakes.scale_ins import (
     check_for_scale_in_if_due,
     copy_with_expiry_recorded,
-    get_scale_in_review,
     is_unrelated_to_missing_holders,
 )
 
 __all__ = [
+    "BrakeQueries",
     "FLEET",
-    "Missing",
     "RETURN_MS_MAX",
     "applies_to_orphan",
-    "awaited_silent_holders",
-    "awaited_until_ms",
     "check_for_scale_in_if_due",
     "copy_with_expiry_recorded",
     "count_disconnected_holders",
@@ -72,7 +65,6 @@ __all__ = [
     "evaluate_session_silence",
     "fleet_delays_cleanups",
     "forget_namespace",
-    "get_scale_in_review",
     "is_timer",
     "is_unrelated_to_missing_holders",
     "is_waiting_for_holders",
