@@ -32,7 +32,7 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.commands import PROGRAM, argument_words, format_inline
 from garbagetruck.base.object_stores import OBJECT_STORES, ObjectStore
 from garbagetruck.base.printing import truncate_message
-from garbagetruck.base.reasons import WarningReason, attach_warning_reason, get_warning_reason
+from garbagetruck.base.reasons import WarningReason
 from garbagetruck.base.targets import TARGET_BYTES_MAX, TARGET_SEGMENTS_MAX
 from garbagetruck.cluster.cleanup.store_description import build_store_records, hash_handler_configuration
 from garbagetruck.cluster.cleanup.workers.handler import WorkerHandler
@@ -44,6 +44,7 @@ from garbagetruck.cluster.handlers.file import Markers, make_file_handler_factor
 from garbagetruck.cluster.handlers.grpc import make_grpc_handler_factory
 from garbagetruck.cluster.handlers.interface import ERROR_CHARACTERS_MAX, Handler, InvalidParametersError, Store
 from garbagetruck.cluster.handlers.kubernetes import make_kubernetes_handler_factory
+from garbagetruck.cluster.handlers.problems import HandlerProblem, HandlerProblemError
 from garbagetruck.cluster.handlers.settings import EMBARGO_MS, UNFENCED, HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
 from garbagetruck.cluster.handlers.sql.advice import SHARE_THE_NAME
@@ -79,6 +80,7 @@ One cancellation may not be enough: a store's client library may ignore it, or h
 """
 STORE_TEXT_BYTES_MAX = 4_096
 NOT_STARTED = "it has not started yet"
+_STARTING = HandlerProblem(NOT_STARTED)
 
 YIELDING_KINDS = ("worker", "kubernetes", *(each.kind for each in OBJECT_STORES if each.came_later))
 """The kinds of built-in handler that give way to an installed plug-in of the same name.
@@ -117,6 +119,15 @@ class HandlerFaultError(Exception):
     def __init__(self, handler: str, problem: str) -> None:
         super().__init__(f"handler {handler!r} broke its contract: {problem}")
         self.handler = handler
+
+
+class WorseReplacementError(HandlerSettingsError):
+    """A handler does not work with its new settings, so its running instance stays."""
+
+    def __init__(self, handler: str, cause: HandlerProblem) -> None:
+        problem = f"the handler does not work with the new settings: {cause.text}"
+        super().__init__(handler, "", problem, "fix that problem; the node retries automatically")
+        self.reason = cause.reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +203,7 @@ class HandlerRegistry:
         """The handlers that have started, keyed by `id(handler)`, in the order in which they started."""
         self._polled_stores: dict[int, _PolledStores] = {}
         """The result of the latest poll of each started handler's stores, keyed by `id(handler)`."""
-        self._unreachable: dict[str, str] = {}
+        self._unreachable: dict[str, HandlerProblem] = {}
         """For each handler that has not started or cannot reach its stores, the reason why. The key is its name."""
         self._comparisons: Mapping[str, Comparison] = {}
         self._undecided: Container[str] = ()
@@ -254,9 +265,8 @@ class HandlerRegistry:
     @property
     def disabled_reasons(self) -> Mapping[str, WarningReason]:
         """The `WarningReason` for each disabled handler."""
-        return {
-            name: get_warning_reason(text) or WarningReason.HANDLER_DISABLED for name, text in self._disabled.items()
-        }
+        known = {name: each.reason for name, each in self._unreachable.items()}
+        return {name: known.get(name) or WarningReason.HANDLER_DISABLED for name in self._disabled}
 
     def may_start_cleanup(self, name: str) -> bool:
         """Return True if a cleanup of this handler may start now.
@@ -302,7 +312,7 @@ class HandlerRegistry:
         if name in self._recorded:
             self._check_stores_are_current(registered)
         elif name in self._unreachable and not self._has_started(registered):
-            raise HandlerDisabledError(name, self._unreachable[name])
+            raise HandlerDisabledError(name, self._unreachable[name].text)
         try:
             target = registered.handler.canonical_target(parameters)
         except InvalidParametersError:
@@ -310,7 +320,7 @@ class HandlerRegistry:
         except Exception as error:  # a plug-in's failure must not look like a bug in the API
             raise HandlerFaultError(name, f"canonical_target raised {error!r}") from error
         if name in self._unreachable and comparison.is_in_unidentified_store(target):
-            raise HandlerDisabledError(name, self._unreachable[name])
+            raise HandlerDisabledError(name, self._unreachable[name].text)
         target = comparison.to_stored_target(target)
         _validate_target(name, registered.handler, target)
         return target
@@ -325,11 +335,11 @@ class HandlerRegistry:
         polled = self._polled_stores.get(id(registered.handler))
         if polled is None:
             if not registered.built_in:
-                raise HandlerDisabledError(name, self._unreachable[name])
+                raise HandlerDisabledError(name, self._unreachable[name].text)
         elif registered.list_stores() != polled.listed:
             polled.poll_now.set()
             reason = "one of its stores has just changed, and has not been checked yet"
-            self._record_reachability(name, reason)
+            self._record_reachability(name, HandlerProblem(reason))
             raise HandlerDisabledError(name, reason)
 
     def normalize_search_target(self, text: str) -> str:
@@ -386,7 +396,7 @@ class HandlerRegistry:
 
     def _start_handler_in_background(self, name: str, backoff: Backoff | None = None) -> None:
         if backoff is None:
-            self._record_reachability(name, NOT_STARTED)
+            self._record_reachability(name, _STARTING)
         self._start_tasks[name] = self._spawn_task(self._start_handler_or_retry(self._handlers[name], backoff))
 
     def _spawn_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
@@ -403,16 +413,16 @@ class HandlerRegistry:
         name = registered.settings.name
         if backoff is not None:
             await asyncio.sleep(backoff.next_s())
-        reason = await self._start_and_probe_handler(registered)
-        self._record_reachability(name, reason)
-        if reason:
+        problem = await self._start_and_probe_handler(registered)
+        self._record_reachability(name, problem)
+        if problem:
             self._start_handler_in_background(name, backoff or Backoff(RETRY_S_MIN, RETRY_S_MAX))
         else:
             del self._start_tasks[name]
             self._poll_tasks[name] = self._spawn_task(self._poll_stores_forever(registered))
 
-    async def _start_and_probe_handler(self, registered: Registered) -> str:
-        """Start the handler if needed, probe it, and poll its stores once. Return the reason for a failure, or ""."""
+    async def _start_and_probe_handler(self, registered: Registered) -> HandlerProblem | None:
+        """Start the handler if needed, probe it, and poll its stores once. Return its problem, if it has one."""
 
         async def start_and_probe() -> None:
             if not self._has_started(registered):
@@ -534,15 +544,12 @@ class HandlerRegistry:
                     await polled.poll_now.wait()
             polled.poll_now.clear()
             before = polled.stores
-            reason = await self._poll_stores(registered)
-            if polled.stores != before or reason != self._unreachable.get(name, ""):
-                self._record_reachability(name, reason)
+            problem = await self._poll_stores(registered)
+            if polled.stores != before or problem != self._unreachable.get(name):
+                self._record_reachability(name, problem)
 
-    async def _poll_stores(self, registered: Registered) -> str:
-        """Query the handler for the ids of its stores, and update the stores.
-
-        Return the reason for a failure, or "".
-        """
+    async def _poll_stores(self, registered: Registered) -> HandlerProblem | None:
+        """Query the handler for the ids of its stores, and update the stores. Return its problem, if it has one."""
 
         async def identify_stores() -> None:
             ids = {each.name: each.id for each in self.get_stores(registered)}
@@ -568,19 +575,20 @@ class HandlerRegistry:
             polled.listed = listed
             polled.stores = stores
 
-    def _record_reachability(self, name: str, unreachable: str) -> None:
-        """Record the result of starting or polling a handler. `unreachable` is the reason for a failure, or ""."""
+    def _record_reachability(self, name: str, problem: HandlerProblem | None) -> None:
+        """Record the result of starting or polling a handler."""
         self._unreachable.pop(name, None)
-        if unreachable:
-            self._unreachable[name] = unreachable
+        if problem:
+            self._unreachable[name] = problem
         self.on_seen()
         self._update_disabled_handlers()
 
     def _update_disabled_handlers(self) -> None:
         """Recompute which handlers are disabled, and log each change."""
         differing = {name: each.problem for name, each in self._comparisons.items() if each.problem}
+        unreachable = {name: each.text for name, each in self._unreachable.items()}
         before = self._disabled
-        self._disabled = {**self._root_problems, **differing, **self._unreachable}
+        self._disabled = {**self._root_problems, **differing, **unreachable}
         for name in self._handlers:
             was = before.get(name, NOT_STARTED)
             reason = self._disabled.get(name)
@@ -614,15 +622,15 @@ class HandlerRegistry:
         renewed = self._find_handlers_to_recreate(wanted, renew)
         successors = [each for name, each in renewed.items() if name in self._handlers]
         try:
-            reasons = {each.settings.name: await self._start_and_probe_handler(each) for each in successors}
+            problems = {each.settings.name: await self._start_and_probe_handler(each) for each in successors}
             for each in successors:
-                self._reject_worse_replacement(each, reasons[each.settings.name])
+                self._reject_worse_replacement(each, problems[each.settings.name])
             await check()
         except BaseException:
             for each in successors:
                 _ = self._spawn_task(self._stop_handler(each))
             raise
-        self._swap_handlers(wanted, renewed, serving={name for name, reason in reasons.items() if not reason})
+        self._swap_handlers(wanted, renewed, serving={name for name, problem in problems.items() if not problem})
 
     def _find_handlers_to_recreate(self, wanted: "HandlerRegistry", renew: Collection[str]) -> dict[str, Registered]:
         """Return the handlers of `wanted` that need a new instance, by name.
@@ -639,18 +647,15 @@ class HandlerRegistry:
             if each.settings.name not in same or (has_file_change and each.settings.kind == "file")
         }
 
-    def _reject_worse_replacement(self, new: Registered, reason: str) -> None:
+    def _reject_worse_replacement(self, new: Registered, problem: HandlerProblem | None) -> None:
         """Raise `HandlerSettingsError` if a handler's new instance works worse than the instance that it would replace.
 
-        `reason` is why the new instance failed to start or to reach its stores, or "" if it did not fail.
+        `problem` is why the new instance failed to start or to reach its stores, or None if it did not fail.
         """
         name = new.settings.name
         stops_deriving = self._has_started(self._handlers[name]) and not self._has_started(new)
-        if reason and (name not in self._unreachable or stops_deriving):
-            problem = attach_warning_reason(
-                f"the handler does not work with the new settings: {reason}", get_warning_reason(reason)
-            )
-            raise HandlerSettingsError(name, "", problem, "fix that problem; the node retries automatically")
+        if problem and (name not in self._unreachable or stops_deriving):
+            raise WorseReplacementError(name, problem)
 
     def _swap_handlers(
         self, wanted: "HandlerRegistry", renewed: Mapping[str, Registered], serving: Container[str]
@@ -672,7 +677,7 @@ class HandlerRegistry:
                 if task is not None:
                     task.cancel()
                 _ = self._spawn_task(self._retire_handler(old, renewed.get(name), task))
-        self._unreachable |= {name: NOT_STARTED for name in renewed if name not in serving}
+        self._unreachable |= {name: _STARTING for name in renewed if name not in serving}
         for name, each in renewed.items():
             if name in serving:
                 self._poll_tasks[name] = self._spawn_task(self._poll_stores_forever(each))
@@ -708,22 +713,23 @@ def _format_duplicate_handler_advice(settings: HandlerSettings) -> str:
     return f"{risk}; {instead}, or run {accept}"
 
 
-async def _run_and_describe_failure(work: Awaitable[None], timeout_message: str) -> str:
-    """Await a handler's coroutine, and return its error message, or "" if it succeeds.
+async def _run_and_describe_failure(work: Awaitable[None], timeout_message: str) -> HandlerProblem | None:
+    """Await a handler's coroutine, and return its problem, or None if it succeeds.
 
     `timeout_message` is the message for a timeout that has no message of its own.
     """
-    reason = ""
+    problem = None
     try:
         await work
     except Exception as error:  # noqa: BLE001 - a failing plug-in must not affect the other handlers
         text = str(error)
         if not text:
             text = timeout_message if isinstance(error, TimeoutError) else repr(error)
-        reason = attach_warning_reason(truncate_message(text, ERROR_CHARACTERS_MAX), get_warning_reason(error))
+        reason = error.problem.reason if isinstance(error, HandlerProblemError) else None
+        problem = HandlerProblem(truncate_message(text, ERROR_CHARACTERS_MAX), reason)
     if (task := asyncio.current_task()) is not None and task.cancelling():
         raise asyncio.CancelledError  # this task was cancelled, but the handler suppressed the exception
-    return reason
+    return problem
 
 
 def build_registry(

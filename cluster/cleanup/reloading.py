@@ -29,9 +29,15 @@ from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.following import FilesVersion, fingerprint_files
 from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.base.printing import truncate_message
-from garbagetruck.base.reasons import WarningReason, get_warning_reason
+from garbagetruck.base.reasons import WarningReason
 from garbagetruck.cluster.cleanup.references.checks import find_place_problems
-from garbagetruck.cluster.cleanup.registry import RETRY_S_MAX, RETRY_S_MIN, HandlerRegistry, Registered
+from garbagetruck.cluster.cleanup.registry import (
+    RETRY_S_MAX,
+    RETRY_S_MIN,
+    HandlerRegistry,
+    Registered,
+    WorseReplacementError,
+)
 from garbagetruck.cluster.config.checks import SettingsError
 from garbagetruck.cluster.config.loading import LoadedSettings
 from garbagetruck.cluster.config.settings import NodeSettings
@@ -276,8 +282,8 @@ def _describe_reload_error(error: Exception) -> str:
 def _warning_reason_for_error(error: Exception) -> WarningReason:
     if isinstance(error, InUseError):
         return WarningReason.HANDLER_IN_USE
-    if isinstance(error, HandlerSettingsError) and (reason := get_warning_reason(error.problem)):
-        return reason
+    if isinstance(error, WorseReplacementError) and error.reason:
+        return error.reason
     return WarningReason.HANDLERS_NOT_TAKEN
 
 

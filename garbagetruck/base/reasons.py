@@ -53,27 +53,3 @@ class WarningDetail:
     reason: str
     """The warning's reason code, which is a value of `WarningReason`."""
     warning: str
-
-
-class _TaggedText(str):
-    __slots__ = ("reason",)
-    reason: WarningReason
-
-
-def attach_warning_reason(text: str, reason: WarningReason | None) -> str:
-    """Return the message as a `str` subclass that carries a reason code, or unchanged if `reason` is None.
-
-    The code is then passed along with the message, from a handler to the node's status.
-    """
-    if reason is None:
-        return text
-    tagged = _TaggedText(text)
-    tagged.reason = reason
-    return tagged
-
-
-def get_warning_reason(problem: object) -> WarningReason | None:
-    """Return the reason code that `attach_warning_reason` added to a message or to an exception's message, or None."""
-    if isinstance(problem, Exception) and problem.args:
-        problem = problem.args[0]
-    return problem.reason if isinstance(problem, _TaggedText) else None

@@ -42,9 +42,10 @@ from garbagetruck.base.in_use import UNSUPPORTED
 from garbagetruck.base.nfs import get_remote_fs_type, refresh_cached_name
 from garbagetruck.base.platforms import F_OFD_SETLK, fcntl
 from garbagetruck.base.privileged import open_regular_file, pin_folder
-from garbagetruck.base.reasons import WarningReason, attach_warning_reason
+from garbagetruck.base.reasons import WarningReason
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, AttemptError
-from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES, RootChangedError, closing
+from garbagetruck.cluster.handlers.file.walk import FINGERPRINT_BYTES, UnusableRootError, closing
+from garbagetruck.cluster.handlers.problems import HandlerProblem
 
 BUCKETS = 8_192
 ENTRIES_PER_BUCKET = 5
@@ -135,7 +136,7 @@ def require_unlocked(path: str) -> None:
                 "a node that is stopped or dead holds a lock; resume or kill its process. NFS 3 keeps the lock until "
                 f"a dead machine boots; if that machine is off, run {format_inline('rm', path)} as the nodes' user"
             )
-            raise RootChangedError(attach_warning_reason(problem, WarningReason.ROOT_LOCKED))
+            raise UnusableRootError(HandlerProblem(problem, WarningReason.ROOT_LOCKED))
 
 
 class FenceTable:

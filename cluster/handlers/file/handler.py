@@ -61,7 +61,13 @@ from garbagetruck.cluster.handlers.file.uses import (
     require_no_write_after_release,
     require_unused,
 )
-from garbagetruck.cluster.handlers.file.walk import Folders, RootChangedError, RootIdentity, is_file_identity
+from garbagetruck.cluster.handlers.file.walk import (
+    Folders,
+    RootChangedError,
+    RootIdentity,
+    UnusableRootError,
+    is_file_identity,
+)
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
@@ -75,6 +81,7 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
+from garbagetruck.cluster.handlers.problems import HandlerProblem, HandlerProblemError
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError, read_duration_ms, read_options
 from garbagetruck.cluster.handlers.witnesses import Witness
 
@@ -111,7 +118,12 @@ If a handler has many roots, each root is therefore checked less often.
 _TRANSIENT_ERRORS = (FenceBusyError, RootChangedError)
 """The transient errors after which a removal is retried within the same attempt."""
 
+_NOT_STARTED = HandlerProblem("the handler has not started")
 _log = structlog.get_logger(__name__)
+
+
+class RootStartError(HandlerProblemError, OSError):
+    """Raised when the handler cannot start, because one of its roots has a problem."""
 
 
 class FileOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -211,7 +223,7 @@ class FileHandler(BatchHandler, InspectingHandler):
         self._stores = _describe_stores(roots)
         self._ids: Mapping[str, str] | None = None
         """The id of each root, by root name, as `identify_stores` last returned it. None until that method has run."""
-        self._states = {root.name: RootState(root, problem="the handler has not started") for root in roots}
+        self._states = {root.name: RootState(root, problem=_NOT_STARTED) for root in roots}
         self._refreshing = {root.name: asyncio.Lock() for root in roots}
         self._run_start = OneAtATime(run_blocking)
         self._run_root_check = {root.name: OneAtATime(run_blocking) for root in roots}
@@ -602,7 +614,8 @@ class FileHandler(BatchHandler, InspectingHandler):
         """Return a root's state, or raise `RootChangedError` with the root's problem if it is unusable."""
         state = self._states[name]
         if state.identity is None:
-            raise RootChangedError(state.problem)
+            assert state.problem is not None, "an unusable root must have a problem"
+            raise UnusableRootError(state.problem)
         return state
 
     def _get_root_identity(self, name: str) -> RootIdentity:
@@ -629,9 +642,10 @@ class FileHandler(BatchHandler, InspectingHandler):
         Raises `OSError` if canonical targets cannot be computed safely for a root. `probe` reports other problems.
         """
         for root in self._roots:
-            problem = find_root_problem(root.configured) or spelling_problem(root.real)
-            if problem is not None:
-                raise OSError(problem)
+            if problem := find_root_problem(root.configured):
+                raise RootStartError(problem)
+            if misspelt := spelling_problem(root.real):
+                raise OSError(misspelt)
         return [self._examine(RootState(root)) for root in self._roots]
 
     async def _watch_root(self, name: str) -> None:
@@ -666,7 +680,8 @@ class FileHandler(BatchHandler, InspectingHandler):
             now = self._states[name]
             if now != before:
                 folders = {"was": before.root.real, "now": now.root.real}
-                _log.warning("file_root_changed", handler=self._name, root=name, **folders, problem=now.problem or None)
+                problem = now.problem.text if now.problem else None
+                _log.warning("file_root_changed", handler=self._name, root=name, **folders, problem=problem)
                 stale_keys = [key for key in self._fences if key[0] == name]
                 await self._close_fences([self._fences.pop(key) for key in stale_keys])
 
@@ -687,7 +702,7 @@ class FileHandler(BatchHandler, InspectingHandler):
         try:
             self._register_usable_roots()
         except HandlerSettingsError as error:
-            self._states[name] = RootState(state.root, problem=str(error))
+            self._states[name] = RootState(state.root, problem=HandlerProblem(str(error)))
             self._register_usable_roots()
             raise
 

@@ -32,7 +32,7 @@ from garbagetruck.base.in_use import lacks_file_lock_support
 from garbagetruck.base.mounts import MOUNTS, Mount, find_mount_of, read_table_rows
 from garbagetruck.base.nfs import get_remote_fs_type, refresh_cached_path
 from garbagetruck.base.platforms import O_PATH
-from garbagetruck.base.reasons import WarningReason, attach_warning_reason
+from garbagetruck.base.reasons import WarningReason
 from garbagetruck.base.roots import CLUSTER_FILE, ID_FILE
 from garbagetruck.cluster.handlers.file.markers import (
     MARKER_PREFIX,
@@ -61,6 +61,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     read_root_device_and_inode,
     rename_no_replace,
 )
+from garbagetruck.cluster.handlers.problems import HandlerProblem
 
 FSTAB = "/etc/fstab"
 SEEN_FOLDER = "roots"
@@ -149,15 +150,15 @@ class Markers:
         """
         return lstat_at(folder, f"{MARKER_PREFIX}{hash_root_path(real)}".encode(), refresh=False) is not None
 
-    def find_problem(self, real: str, folder: int) -> str | None:
+    def find_problem(self, real: str, folder: int) -> HandlerProblem | None:
         """Return why the open `folder` cannot be used as the root at the path `real`, or None if it can.
 
         This changes nothing on disk. Raises `OSError`.
         """
         if mark := next(find_host_files_above(real), None):
-            return format_overlap_error(real, mark)
-        if problem := self.find_rival_cluster(real):
-            return problem
+            return HandlerProblem(format_overlap_error(real, mark))
+        if rival := self.find_rival_cluster(real):
+            return HandlerProblem(rival)
         if self.is_marked(real, folder):
             return None
         digest = hash_root_path(real)
@@ -168,14 +169,16 @@ class Markers:
             f" If this is the right folder, confirm it with {command}, through `kubectl exec`",
         )
         if digest in self._seen or self._read_recorded_id(digest) is not None:
-            return f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
+            return HandlerProblem(
+                f"the root is another folder now: {real} has lost its marker; was it unmounted or replaced? {remedy}"
+            )
         if self._joined and _has_only_internal_files(real):
             problem = f"the root {real} is empty, and no other node has left its marker there. {remedy}"
-            return attach_warning_reason(problem, WarningReason.ROOT_NOT_MARKED)
+            return HandlerProblem(problem, WarningReason.ROOT_NOT_MARKED)
         # Search for workers' roots below this folder only while it has no marker. A worker that starts later finds
         # the marker, and detects the overlap itself.
         below = (each for each in find_root_markers_below(real, mount_points()) if each.name == HOST_FILE)
-        return next((format_overlap_error(real, each) for each in below), None)
+        return next((HandlerProblem(format_overlap_error(real, each)) for each in below), None)
 
     def find_rival_cluster(self, real: str) -> str | None:
         """Return an error message if another running cluster cleans this root or a folder above or below it, else None.
@@ -294,7 +297,7 @@ class RootState:
     root: Root
     identity: RootIdentity | None = None
     """The root folder's device and inode, or None while the root is unusable. `problem` then gives the reason."""
-    problem: str = ""
+    problem: HandlerProblem | None = None
     id: str = ""
     """The content of the root's id file, or "" while it has none."""
     owner: int | None = None
@@ -325,7 +328,7 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
     try:
         with _open_root(root.configured) as (real, folder):
             root = replace(root, real=real)
-            found = replace(before, root=root, identity=read_root_device_and_inode(folder), problem="")
+            found = replace(before, root=root, identity=read_root_device_and_inode(folder), problem=None)
             problem = None
             owner = before.owner
             if found != before:
@@ -335,8 +338,8 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
                 os.fstatvfs(folder)
                 problem = (
                     find_root_problem(real)
-                    or _check_nfs_lookup_cache(real, os.fstat(folder).st_dev)
-                    or markers.find_rival_cluster(real)
+                    or _as_problem(_check_nfs_lookup_cache(real, os.fstat(folder).st_dev))
+                    or _as_problem(markers.find_rival_cluster(real))
                 )
             elif markers.is_marked(real, folder) and owner is not None:
                 return before
@@ -346,9 +349,9 @@ def examine_root(before: RootState, markers: Markers, *, closely: bool = False, 
                 owner = owner_of_new_files(folder)
             return replace(found, id=markers.ensure_marked(real, folder), owner=owner, warning=find_mount_warning(real))
     except RootChangedError as error:
-        return RootState(root, problem=str(error))
+        return RootState(root, problem=HandlerProblem(str(error)))
     except OSError as error:
-        return RootState(root, problem=_format_unreachable(root.configured, error))
+        return RootState(root, problem=HandlerProblem(_format_unreachable(root.configured, error)))
 
 
 def check_root(configured: str, markers: Markers, *, with_trash: bool = False) -> str | None:
@@ -356,7 +359,7 @@ def check_root(configured: str, markers: Markers, *, with_trash: bool = False) -
     try:
         with _open_root(configured) as (real, folder):
             problem, _ = _check_root_fully(real, folder, markers, with_trash=with_trash)
-            return problem
+            return problem.text if problem else None
     except OSError as error:
         return _format_unreachable(configured, error)
 
@@ -387,7 +390,9 @@ def _advise_on_root(root: str, error: OSError | None = None) -> str:
     )
 
 
-def _check_root_fully(real: str, folder: int, markers: Markers, *, with_trash: bool) -> tuple[str | None, int | None]:
+def _check_root_fully(
+    real: str, folder: int, markers: Markers, *, with_trash: bool
+) -> tuple[HandlerProblem | None, int | None]:
     """Check a root in full, including a trial cleanup. Return its problem or None, and the owner of its new files.
 
     Nothing is written to a folder that fails the read-only checks, since it may not be the real root.
@@ -395,17 +400,21 @@ def _check_root_fully(real: str, folder: int, markers: Markers, *, with_trash: b
     if problem := _check_without_writing(real, folder, markers):
         return problem, None
     owner = owner_of_new_files(folder)
-    return run_trial_cleanup(real, folder, owner, with_trash=with_trash), owner
+    return _as_problem(run_trial_cleanup(real, folder, owner, with_trash=with_trash)), owner
 
 
-def _check_without_writing(real: str, folder: int, markers: Markers) -> str | None:
+def _check_without_writing(real: str, folder: int, markers: Markers) -> HandlerProblem | None:
     if real == "/":
-        return "a root is a symbolic link to /; point it to a folder other than /"
+        return HandlerProblem("a root is a symbolic link to /; point it to a folder other than /")
     return (
         find_root_problem(real)
-        or _check_nfs_lookup_cache(real, os.fstat(folder).st_dev)
+        or _as_problem(_check_nfs_lookup_cache(real, os.fstat(folder).st_dev))
         or markers.find_problem(real, folder)
     )
+
+
+def _as_problem(text: str | None) -> HandlerProblem | None:
+    return HandlerProblem(text) if text else None
 
 
 def _check_nfs_lookup_cache(real: str, device: int) -> str | None:
@@ -469,23 +478,25 @@ def find_mount_within(directory: str) -> str | None:
     return next((point for point in _read_mount_points(MOUNTS, 4) if _is_ancestor_or_same(directory, point)), None)
 
 
-def find_root_problem(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> str | None:
+def find_root_problem(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> HandlerProblem | None:
     """Return why a folder cannot be used as a root, or None if it can. This does not write to the folder."""
     try:
         is_folder = Path(root).is_dir()
     except OSError as error:
-        return _format_unreachable(root, error)
+        return HandlerProblem(_format_unreachable(root, error))
     if not is_folder:
-        return f"the root {root} is not a folder; {_advise_on_root(root)}"
+        return HandlerProblem(f"the root {root} is not a folder; {_advise_on_root(root)}")
     missing = _find_missing_mount(os.path.realpath(root), fstab, mounts)
     if missing is not None:
         remedy = pods.choose_remedy("mount it", in_pod="add a volume with that `mountPath` to `volumeMounts`")
-        return f"the root {root} is missing its disk: {fstab} names {missing}, where nothing is mounted; {remedy}"
+        return HandlerProblem(
+            f"the root {root} is missing its disk: {fstab} names {missing}, where nothing is mounted; {remedy}"
+        )
     if not os.access(root, os.W_OK | os.X_OK):
         remedy = "mount its disk if that is missing or read-only, and otherwise let this user write to it"
         if pods.is_in_pod():
             remedy = pods.advise_on_file_system(os.path.realpath(root)) or pods.advise_on_writing(root)
-        return attach_warning_reason(
+        return HandlerProblem(
             f"the root {root} cannot be written by this user; {remedy}", WarningReason.ROOT_NOT_WRITABLE
         )
     return None

@@ -35,6 +35,7 @@ from garbagetruck.base.roots import DRAWN_NAME
 from garbagetruck.cluster.handlers import RESERVED_PREFIX
 from garbagetruck.cluster.handlers.file.paths import Root
 from garbagetruck.cluster.handlers.interface import ObservationError
+from garbagetruck.cluster.handlers.problems import HandlerProblemError
 
 # -- System calls that Python lacks ------------------------------------------------------------------------------------
 # This section wraps `renameat2` with `RENAME_NOREPLACE` (Linux 3.15, glibc 2.28) and `openat2` with `RESOLVE_NO_XDEV`
@@ -242,6 +243,10 @@ class ForbiddenFolderError(ForbiddenError):
 
 class RootChangedError(ObservationError):
     """Raised when a root's path does not lead to the expected folder, or that folder cannot be used."""
+
+
+class UnusableRootError(HandlerProblemError, RootChangedError):
+    """Raised when a root has a known problem."""
 
 
 class StoppedError(Exception):

@@ -38,6 +38,7 @@ from garbagetruck.cluster.handlers.file.rehearsal import owner_of_new_files
 from garbagetruck.cluster.handlers.file.roots import Markers, find_root_problem, mount_points
 from garbagetruck.cluster.handlers.file.trash import TRASH
 from garbagetruck.cluster.handlers.file.walk import closing, read_descriptor_path
+from garbagetruck.cluster.handlers.problems import HandlerProblem
 
 _FILE_BYTES_MAX = 256
 _POLL_S = 0.2
@@ -87,7 +88,7 @@ class HostRoot(Markers):
         if self.real == "/":
             raise HostError("a worker's root cannot be /; choose another folder")
         if problem := find_root_problem(self.real):
-            raise HostError(problem)
+            raise HostError(problem.text)
         try:
             with pin_folder(self.real) as folder, closing(os.open(folder, O_PATH)) as descriptor:
                 owner = owner_of_new_files(descriptor)
@@ -237,13 +238,15 @@ class HostRoot(Markers):
         return self.real
 
     @override
-    def find_problem(self, real: str, folder: int) -> str | None:
+    def find_problem(self, real: str, folder: int) -> HandlerProblem | None:
         if real != self.real or read_descriptor_path(folder) != real:
-            return f"the root is another folder now: {self.real} leads through a symbolic link; start the worker again"
+            return HandlerProblem(
+                f"the root is another folder now: {self.real} leads through a symbolic link; start the worker again"
+            )
         try:
             self.verify()
         except HostError as error:
-            return str(error)
+            return HandlerProblem(str(error))
         return None
 
     @override

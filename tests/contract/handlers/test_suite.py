@@ -14,8 +14,10 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.cleanup.registry import build_registry
+from garbagetruck.cluster.handlers.batches import BatchHandler
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Handler, Keep, NotYet
+from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.testing.conformance import HandlerTests, Rig, cases
 from garbagetruck.testing.conformance.rules import Rule
@@ -323,6 +325,27 @@ def test_rig_that_loses_the_held_request_fails():
 
     rig.hold_deletion = lose_deletion
     assert "The rig's `hold_deletion` does not work" in run_case("late_request", rig)
+
+
+def test_subclass_of_a_built_in_handler_is_tested_with_its_own_observe():
+    class BuiltIn(InspectingHandler, BatchHandler, Correct):
+        async def inspect_target(self, call):
+            return Observation(await Correct.observe(self, call.parameters))
+
+        async def observe_all(self, calls, answer):
+            for position, call in enumerate(calls):
+                answer(position, await self.inspect_target(call), None)
+
+        async def clean_all(self, calls, answer):
+            for position, call in enumerate(calls):
+                answer(position, await self.clean(call), None)
+
+    class PlugIn(BuiltIn):
+        async def observe(self, parameters):
+            return [await super().observe(parameters)]
+
+    assert not run_case(CASES[0], MemoryRig(BuiltIn))
+    assert "`observe` returned [" in run_case(CASES[0], MemoryRig(PlugIn))
 
 
 def test_every_built_in_kind_has_a_rig():

@@ -35,7 +35,7 @@ def test_i1_root_of_a_running_cluster_is_refused(tmp_path, first, second):
     before = sorted(tmp_path.rglob("*"))
 
     assert "another cluster" in check_root(str(tmp_path / second), Markers(cluster_id="new"))
-    assert "another cluster" in started(tmp_path / second, Markers(cluster_id="new")).problem
+    assert "another cluster" in started(tmp_path / second, Markers(cluster_id="new")).problem.text
     assert sorted(tmp_path.rglob("*")) == before
 
 
@@ -43,12 +43,12 @@ def test_i1_root_of_a_running_cluster_is_refused(tmp_path, first, second):
 def test_root_of_a_stopped_cluster_is_taken_over(tmp_path, first, second):
     started(tmp_path / first, Markers(cluster_id="old"))
     let_a_minute_pass(tmp_path / first)
-    assert started(tmp_path / second, Markers(cluster_id="new")).problem == ""
+    assert started(tmp_path / second, Markers(cluster_id="new")).problem is None
 
 
 def test_own_cluster_and_neighbours_are_no_conflict(tmp_path):
     for name, cluster_id in [("uploads", "old"), ("uploads", "old"), ("uploads-2", "new")]:
-        assert started(tmp_path / name, Markers(cluster_id=cluster_id)).problem == ""
+        assert started(tmp_path / name, Markers(cluster_id=cluster_id)).problem is None
 
 
 @pytest.mark.parametrize(("first", "second"), OVERLAPS)
@@ -62,14 +62,14 @@ def test_i1_only_one_cleans_when_the_first_comes_back(tmp_path, first, second, r
     of_old = started(tmp_path / first, old) if restarts else examine_root(of_old, old, closely=True)
     of_new = examine_root(of_new, new, closely=True)
 
-    assert ["another cluster" in each.problem for each in (of_old, of_new)] == [True, False]
+    assert ("another cluster" in of_old.problem.text, of_new.problem) == (True, None)
 
 
 def test_cluster_may_run_in_a_temporary_folder_of_another(tmp_path):
     started(tmp_path, outer := Markers(cluster_id="old"))
-    assert started(tmp_path / "gt0abcdefghijklm/files", Markers(cluster_id="new")).problem == ""
+    assert started(tmp_path / "gt0abcdefghijklm/files", Markers(cluster_id="new")).problem is None
     let_a_minute_pass(tmp_path)
-    assert started(tmp_path, outer).problem == ""
+    assert started(tmp_path, outer).problem is None
 
 
 def test_file_that_cannot_be_touched_is_replaced(tmp_path, monkeypatch):

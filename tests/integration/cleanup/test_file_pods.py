@@ -242,7 +242,7 @@ def test_root_inside_a_closed_volume_names_the_security_context(root):
     (root / "uploads").mkdir()
     os.chown(root, ANN, GROUP)
     root.chmod(0o700)
-    said = evaluate_as_bob(root, "roots", "find_root_problem('/mnt/uploads')")
+    said = evaluate_as_bob(root, "roots", "find_root_problem('/mnt/uploads').text")
     assert f"set `securityContext.runAsUser: {ANN}`" in said
 
 

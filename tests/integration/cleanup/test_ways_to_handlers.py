@@ -21,7 +21,7 @@ from garbagetruck.cli.processes.worker_files import start_file_cleaner
 from garbagetruck.cluster.api.rights import EVERYTHING
 from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop, Retirable, retire
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory
+from garbagetruck.cluster.handlers.file import FileHandler, Markers, fence, make_file_handler_factory
 from garbagetruck.cluster.handlers.file.uses import STILL_WRITTEN, WRITTEN_AFTER_RELEASE
 from garbagetruck.cluster.handlers.file.walk import RootChangedError
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
@@ -54,6 +54,12 @@ class Wrapper(Handler):
 
     async def start(self):
         await self.inner.start()
+
+    async def probe(self):
+        await self.inner.probe()
+
+    async def identify_stores(self):
+        return await self.inner.identify_stores()
 
     async def stop(self):
         await self.inner.stop()
@@ -308,8 +314,7 @@ async def test_wrapper_gets_a_sized_identity(root):
 
 async def test_row_batches_are_reserved_through_a_wrapper():
     class WithoutDatabase(Wrapper):
-        async def start(self):
-            pass
+        start, probe, identify_stores = Handler.start, Handler.probe, Handler.identify_stores
 
         async def clean(self, call):
             reserved.append(call.tally.reserved)
@@ -324,3 +329,19 @@ async def test_row_batches_are_reserved_through_a_wrapper():
         leader.use(("sql", {"statement": "s"}))
         await leader.until_over()
     assert [proposed[0].batches] == reserved == [(2,)]
+
+
+@pytest.mark.parametrize("wrap", [Retirable, lambda handler: as_plug_in(Wrapper(handler))], ids=["built-in", "plug-in"])
+@pytest.mark.parametrize("reason", ["root_not_writable", "root_not_marked", "root_locked", "handler_disabled"])
+async def test_problem_of_a_root_keeps_its_reason(root, monkeypatch, wrap, reason):
+    markers = Markers(joined=reason == "root_not_marked")
+    folder = root / "missing" if reason == "handler_disabled" else root
+    handler = make_file_handler_factory(run_directly, markers)({"roots": {"a": str(folder)}}, "file")
+    if reason == "root_not_writable":
+        monkeypatch.setattr(os, "access", lambda *_, **__: False)
+    elif reason == "root_locked":
+        handler._held_locks["a"] = str(write(root, "lock"))
+        monkeypatch.setattr(fence, "try_lock", lambda *_: False)
+    async with leader_with(file=wrap(handler)) as leader:
+        assert leader.registry.disabled_reasons == {"file": reason}
+        assert type(leader.registry.disabled["file"]) is str

@@ -23,7 +23,7 @@ def test_i4_root_on_unmounted_disk_is_refused(tmp_path: Path, place: str) -> Non
     assert find_root_problem(str(root), str(fstab)) is None
     with fstab.open("a") as file:
         file.write(f"/dev/sdc1 {tmp_path}/my\\040disk/ xfs defaults 0 2\n")
-    assert "where nothing is mounted" in (find_root_problem(str(root), str(fstab)) or "")
+    assert "where nothing is mounted" in find_root_problem(str(root), str(fstab)).text
     mounts = tmp_path / "mounts"
     mounts.write_text(
         f"36 35 8:1 / / rw - ext4 /dev/sda1 rw\n98 36 8:1 /srv {tmp_path}/my\\040disk rw - ext4 /dev/sda1 rw\n"
