@@ -17,10 +17,10 @@ from garbagetruck.cli.output.render import print_note
 from garbagetruck.client import Task
 from garbagetruck.cluster.handlers.blocking import GatheredCalls
 from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_factory
-from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.copies import list_remnant_owners
 from garbagetruck.cluster.handlers.file.erasure import SEARCH_AGAIN_S, STILL_SEARCHING, find_traces, finish_erasure
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
+from garbagetruck.cluster.handlers.file.hops import Batch
 from garbagetruck.cluster.handlers.file.paths import Place, Root, locate
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
 from garbagetruck.cluster.handlers.file.trash_index import TrashIndex

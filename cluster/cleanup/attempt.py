@@ -66,8 +66,8 @@ from garbagetruck.cluster.cleanup.reports import (
 )
 from garbagetruck.cluster.cleanup.row_batches import BEFORE_BATCHES, add_batch_counts, count_batches_to_reserve
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
-from garbagetruck.cluster.handlers.batches import NOT_USED, NotStarted
 from garbagetruck.cluster.handlers.file.walk import is_folder_identity
+from garbagetruck.cluster.handlers.groups import NOT_USED, NotStarted
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,

@@ -35,7 +35,7 @@ from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.cleanup.references.gate import Gate, LaneKey
 from garbagetruck.cluster.cleanup.references.rulings import Claimed
 from garbagetruck.cluster.config.executor import BATCH_MAX
-from garbagetruck.cluster.handlers.batches import OnAnswer, clean_all, observe_all
+from garbagetruck.cluster.handlers.groups import OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.machine.state.indexes import parent_paths
 
 Batch = list[Attempt]

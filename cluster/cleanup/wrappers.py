@@ -27,8 +27,8 @@ from typing_extensions import override
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import AttemptError
-from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.handlers.erasing import TraceFinder
+from garbagetruck.cluster.handlers.groups import BatchHandler, OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Space, Store
 from garbagetruck.cluster.handlers.observations import ObserveCall
 

@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 from garbagetruck.cluster.cleanup.attempt import IDENTITY_CHARACTERS_MAX
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import is_valid_result
-from garbagetruck.cluster.handlers.batches import BatchHandler, NotStarted, OnAnswer, open_call_task_group
+from garbagetruck.cluster.handlers.groups import BatchHandler, NotStarted, OnAnswer, open_call_task_group
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,

@@ -15,8 +15,8 @@ from garbagetruck.cluster.cleanup.references import naming
 from garbagetruck.cluster.cleanup.references.locating import Site
 from garbagetruck.cluster.cleanup.references.places import Place
 from garbagetruck.cluster.cleanup.registry import HandlerDisabledError, HandlerFaultError, HandlerRegistry
-from garbagetruck.cluster.handlers.batches import observe_all
 from garbagetruck.cluster.handlers.file.walk import ForbiddenFolderError, is_folder_identity
+from garbagetruck.cluster.handlers.groups import observe_all
 from garbagetruck.cluster.handlers.interface import ABSENT, InvalidParametersError, NotYet, ObservationError
 from garbagetruck.cluster.handlers.observations import Observation, ObserveCall
 from garbagetruck.cluster.handlers.references import RowsUnknownError

@@ -23,7 +23,7 @@ from typing_extensions import override
 from garbagetruck.base.printing import truncate_message
 from garbagetruck.cluster.cleanup.reports import Unanswered
 from garbagetruck.cluster.cleanup.workers.roster import Roster, Worker, WorkerTask
-from garbagetruck.cluster.handlers.batches import NotStarted
+from garbagetruck.cluster.handlers.groups import NotStarted
 from garbagetruck.cluster.handlers.interface import (
     ERROR_CHARACTERS_MAX,
     NOT_OBSERVED,

@@ -26,14 +26,14 @@ from garbagetruck.cluster.handlers.azure.errors import AzureError
 from garbagetruck.cluster.handlers.azure.neighbours import Neighbours
 from garbagetruck.cluster.handlers.azure.options import parse_location
 from garbagetruck.cluster.handlers.azure.thread import LoopThread
-from garbagetruck.cluster.handlers.batches import (
+from garbagetruck.cluster.handlers.buckets import Buckets, Location, list_roots
+from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
+from garbagetruck.cluster.handlers.groups import (
     BatchHandler,
     OnAnswer,
     clean_if_permitted,
     run_in_two_phases,
 )
-from garbagetruck.cluster.handlers.buckets import Buckets, Location, list_roots
-from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from garbagetruck.base.commands import PROGRAM, format_inline
-from garbagetruck.cluster.handlers.file.batch import Batch
+from garbagetruck.cluster.handlers.file.hops import Batch
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_trash_permission_advice
 from garbagetruck.cluster.handlers.file.remnants import Spot, find_spots

@@ -15,9 +15,9 @@ from pathlib import Path
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import STOPPED
-from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.copies import CopyPurge, count_copies
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
+from garbagetruck.cluster.handlers.file.hops import Batch
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.trash_index import RunInRoot, TrashContents, TrashIndex

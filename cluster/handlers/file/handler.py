@@ -33,7 +33,6 @@ from garbagetruck.base.pacing import sleep_in_step
 from garbagetruck.base.printing import printable
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.traces import Traces
-from garbagetruck.cluster.handlers.batches import BatchHandler, OnAnswer, open_call_task_group
 from garbagetruck.cluster.handlers.blocking import (
     CALLS_PER_HOP_MAX,
     GatheredCalls,
@@ -42,10 +41,10 @@ from garbagetruck.cluster.handlers.blocking import (
     ResultT,
     RunBlocking,
 )
-from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.erasure import find_traces, finish_erasure
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, LockHeldError, require_unlocked
 from garbagetruck.cluster.handlers.file.floor import Floor, parse_free_space_minimum
+from garbagetruck.cluster.handlers.file.hops import Batch
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
@@ -68,6 +67,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     UnusableRootError,
     is_file_identity,
 )
+from garbagetruck.cluster.handlers.groups import BatchHandler, OnAnswer, open_call_task_group
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,

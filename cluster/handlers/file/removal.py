@@ -33,7 +33,7 @@ without a trash. If there is no room even for the tombstone's name, the target i
 only under the lock. Only a writer without a lease can then lose a file, by replacing it between two system calls.
 
 Except on NFS, the disk blocks of a removed file are freed after the lock is released, so that a huge file delays
-nobody. An attempt that has removed a file passes the lock on to the next attempt of its batch (batch.py), unless step 6
+nobody. An attempt that has removed a file passes the lock on to the next attempt of its batch (hops.py), unless step 6
 applies. Any other attempt releases it.
 
 `may_proceed` is checked before the rename and before each removal. All functions block, so they must run where blocking
@@ -56,7 +56,6 @@ from garbagetruck.base.nfs import is_nfs, refresh_cached_name
 from garbagetruck.base.platforms import O_PATH
 from garbagetruck.base.xattrs import getxattr, listxattr
 from garbagetruck.cluster.handlers import RESERVED_PREFIX, STOPPED, AttemptError, build_identity_changed_error
-from garbagetruck.cluster.handlers.file.batch import Batch
 from garbagetruck.cluster.handlers.file.fence import (
     Fence,
     FenceBusyError,
@@ -64,6 +63,7 @@ from garbagetruck.cluster.handlers.file.fence import (
     FenceUnusableError,
     OvertakenError,
 )
+from garbagetruck.cluster.handlers.file.hops import Batch
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice

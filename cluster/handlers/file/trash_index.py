@@ -22,7 +22,7 @@ from typing import Protocol
 
 from garbagetruck.base.nfs import get_remote_fs_type
 from garbagetruck.cluster.handlers.blocking import ResultT
-from garbagetruck.cluster.handlers.file.batch import Batch
+from garbagetruck.cluster.handlers.file.hops import Batch
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
     PURGING,

@@ -12,7 +12,7 @@ from itertools import chain, islice
 from garbagetruck.base.in_use import is_local, is_locked
 from garbagetruck.base.nfs import is_nfs
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.handlers.file.batch import Batch
+from garbagetruck.cluster.handlers.file.hops import Batch
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, walk_statuses
 from garbagetruck.cluster.handlers.file.walk import lstat_at

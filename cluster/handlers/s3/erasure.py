@@ -31,7 +31,7 @@ from garbagetruck.cluster.handlers.interface import (
     Verdict,
 )
 from garbagetruck.cluster.handlers.observations import Observation
-from garbagetruck.cluster.handlers.s3.batches import Batches
+from garbagetruck.cluster.handlers.s3.batch_requests import Batches
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
 from garbagetruck.cluster.handlers.s3.generations import GenerationStore

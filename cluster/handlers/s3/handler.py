@@ -35,7 +35,10 @@ from typing_extensions import override
 from garbagetruck.base.object_stores import S3
 from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.cluster.handlers import build_identity_changed_error, interface
-from garbagetruck.cluster.handlers.batches import (
+from garbagetruck.cluster.handlers.buckets import list_roots, to_key_prefix
+from garbagetruck.cluster.handlers.erasing import Traces
+from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
+from garbagetruck.cluster.handlers.groups import (
     NOT_USED,
     BatchHandler,
     NotStarted,
@@ -43,9 +46,6 @@ from garbagetruck.cluster.handlers.batches import (
     open_call_task_group,
     run_in_two_phases,
 )
-from garbagetruck.cluster.handlers.buckets import list_roots, to_key_prefix
-from garbagetruck.cluster.handlers.erasing import Traces
-from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, NotYet, ObservationError, Verdict
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection

@@ -27,7 +27,7 @@ from typing import Any
 
 from garbagetruck.base.targets import common_prefix
 from garbagetruck.cluster.handlers.interface import ABSENT, InvalidParametersError
-from garbagetruck.cluster.handlers.s3.batches import PAUSE_S
+from garbagetruck.cluster.handlers.s3.batch_requests import PAUSE_S
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.options import Place, S3Options, parse_location
 from garbagetruck.cluster.handlers.s3.removal import Contents

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 from garbagetruck.cluster.handlers.buckets import OBJECTS_REMAIN
 from garbagetruck.cluster.handlers.interface import CleanupCall
-from garbagetruck.cluster.handlers.s3.batches import PAUSE_S
+from garbagetruck.cluster.handlers.s3.batch_requests import PAUSE_S
 from garbagetruck.cluster.handlers.s3.errors import StoreError
 from garbagetruck.cluster.handlers.s3.options import Fence, Place
 from garbagetruck.cluster.handlers.s3.removal import RESERVE_SHARE

@@ -20,7 +20,7 @@ from typing import TypeVar
 from garbagetruck.base.batching import batched
 from garbagetruck.cluster.handlers import STOPPED
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
-from garbagetruck.cluster.handlers.s3.batches import OBJECTS_MAX, Batches, can_delete_in_batch
+from garbagetruck.cluster.handlers.s3.batch_requests import OBJECTS_MAX, Batches, can_delete_in_batch
 from garbagetruck.cluster.handlers.s3.errors import Lock, StoreError
 from garbagetruck.cluster.handlers.s3.locks import LockedContents, Locks
 from garbagetruck.cluster.handlers.s3.options import Place

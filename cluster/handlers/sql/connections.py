@@ -28,7 +28,7 @@ import asyncpg
 from garbagetruck.base.durations import parse_duration_ms
 from garbagetruck.base.printing import HIDDEN, redact_secrets
 from garbagetruck.cluster.handlers import AttemptError
-from garbagetruck.cluster.handlers.batches import NotStarted
+from garbagetruck.cluster.handlers.groups import NotStarted
 from garbagetruck.cluster.handlers.interface import Keep, NotYet, WrongStore
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError

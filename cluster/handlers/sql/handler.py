@@ -1,4 +1,4 @@
-"""The `sql` handler. An attempt runs the operator's SQL in one transaction, or in several batches (see batching.py).
+"""The `sql` handler. An attempt runs the operator's SQL in one transaction, or in several batches (row_batches.py).
 
 These mechanisms keep a late attempt from deleting newer rows (I1, I5):
 
@@ -45,7 +45,6 @@ from garbagetruck.cluster.handlers.observations import InspectingHandler, Observ
 from garbagetruck.cluster.handlers.references import RowDatabase, RowsUnknownError
 from garbagetruck.cluster.handlers.settings import HandlerSettingsError
 from garbagetruck.cluster.handlers.sql import advice, queries
-from garbagetruck.cluster.handlers.sql.batching import BatchedAttempt
 from garbagetruck.cluster.handlers.sql.errors import CommitUnknownError, LeftoverError, copy_error_with_advice
 from garbagetruck.cluster.handlers.sql.options import (
     SCHEME,
@@ -57,6 +56,7 @@ from garbagetruck.cluster.handlers.sql.options import (
 )
 from garbagetruck.cluster.handlers.sql.references import verification
 from garbagetruck.cluster.handlers.sql.references.database import SqlRowDatabase
+from garbagetruck.cluster.handlers.sql.row_batches import BatchedAttempt
 from garbagetruck.cluster.handlers.sql.steps import run_steps
 from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
 

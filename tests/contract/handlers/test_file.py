@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.handlers.file import Markers
-from garbagetruck.cluster.handlers.file.batch import Batch
+from garbagetruck.cluster.handlers.file.hops import Batch
 from garbagetruck.testing.conformance import HandlerTests
 from tests.contract.handlers.rigs import BuiltInRig, Gate
 from tests.support.users import ANN

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.cleanup.registry import build_registry
-from garbagetruck.cluster.handlers.batches import BatchHandler
 from garbagetruck.cluster.handlers.blocking import run_directly
+from garbagetruck.cluster.handlers.groups import BatchHandler
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Handler, Keep, NotYet
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError

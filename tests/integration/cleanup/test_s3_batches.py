@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 
 from garbagetruck.cluster.handlers.interface import CleanupResult, Verdict
-from garbagetruck.cluster.handlers.s3 import batches, removal, store
+from garbagetruck.cluster.handlers.s3 import batch_requests, removal, store
 from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store
 from tests.integration.cleanup.calls import call_of
 from tests.integration.cleanup.crooked_store import LISTED, crooked_store
@@ -19,7 +19,7 @@ DONE = CleanupResult.done()
 
 @pytest.fixture(autouse=True)
 def patient_sharing(monkeypatch):
-    for module in (batches, store):
+    for module in (batch_requests, store):
         monkeypatch.setattr(module, "SHARED_WAIT_S", 30.0)
 
 
@@ -50,7 +50,7 @@ async def test_objects_are_deleted_in_bounded_batches(fence):
 
 
 def test_attempts_share_batch_concurrency_limit():
-    sending = batches.Batches(None, None)
+    sending = batch_requests.Batches(None, None)
     for _ in range(2):
         with (
             sending.reserve_request_slots(0),
@@ -84,7 +84,7 @@ async def test_refused_batching_is_retried_after_pause(fence, monkeypatch):
     vendor.intercept = answering("POST", 403, "AccessDenied")
     async with vendor.served() as bucket, bucket.handler(fence) as handler:
         for pause_s, posts in ((0.0, 1), (1_000.0, 2), (1_000.0, 2)):
-            monkeypatch.setattr(batches, "PAUSE_S", pause_s)
+            monkeypatch.setattr(batch_requests, "PAUSE_S", pause_s)
             vendor.objects = dict.fromkeys(JOB, 1)
             assert await attempt(handler, BELOW) == DONE
             assert (vendor.objects, vendor.asked.count("POST /bucket")) == ({}, posts)
@@ -95,12 +95,12 @@ async def test_refused_batching_is_retried_after_pause(fence, monkeypatch):
     ["a\rb", "a\nb", "a\x00", "a\x85b", "a\ufffe", "a\udc80", "a ", "a/", "a//b", "../a", "./a", "a\\b", "%41", "a+b"],
 )
 def test_i1_ambiguous_key_is_not_batched(name):
-    assert not batches.can_delete_in_batch(ObjectVersion(f"tmp/{name}", '"e"', 1, ""))
+    assert not batch_requests.can_delete_in_batch(ObjectVersion(f"tmp/{name}", '"e"', 1, ""))
 
 
 def test_i5_object_without_etag_is_not_batched():
-    assert batches.can_delete_in_batch(ObjectVersion("tmp/.a/ü <&>..b", '"e"', 1, ""))
-    assert not batches.can_delete_in_batch(ObjectVersion("tmp/a", "", 1, ""))
+    assert batch_requests.can_delete_in_batch(ObjectVersion("tmp/.a/ü <&>..b", '"e"', 1, ""))
+    assert not batch_requests.can_delete_in_batch(ObjectVersion("tmp/a", "", 1, ""))
 
 
 async def test_full_page_needs_no_second_listing(monkeypatch):
@@ -128,7 +128,7 @@ async def test_i13_refused_or_omitted_key_is_not_deleted(code):
 
 
 async def test_i13_bad_batch_response_confirms_no_deletion(monkeypatch):
-    monkeypatch.setattr(batches, "PAUSE_S", 0.0)
+    monkeypatch.setattr(batch_requests, "PAUSE_S", 0.0)
     both = "".join(f"<Deleted><Key>{key}</Key></Deleted><Error><Key>{key}</Key></Error>" for key in JOB)
     denied = "".join(f"<Error><Key>{key}</Key><Code>AccessDenied</Code></Error>" for key in JOB)
     answers = [
@@ -284,7 +284,7 @@ async def test_hanging_shared_request_blocks_one_attempt(hanging, monkeypatch):
         return await request(*arguments)
 
     monkeypatch.setattr(Store, hanging, hang_once)
-    for module in (batches, store):
+    for module in (batch_requests, store):
         monkeypatch.setattr(module, "SHARED_WAIT_S", 0.05)
     async with vendor.served() as bucket, bucket.handler("none" if hanging == "delete_batch" else "version") as handler:
         tasks = await start_together(handler, monkeypatch)

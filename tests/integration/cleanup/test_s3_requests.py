@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 from aiohttp import web
 
-from garbagetruck.cluster.handlers.batches import NotStarted
+from garbagetruck.cluster.handlers.groups import NotStarted
 from garbagetruck.cluster.handlers.interface import InvalidParametersError, NotYet, Verdict
 from garbagetruck.cluster.handlers.observations import Observation
 from garbagetruck.cluster.handlers.s3 import handler as handler_module

@@ -7,7 +7,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.interface import Verdict
 from garbagetruck.cluster.handlers.settings import Rate
-from garbagetruck.cluster.handlers.sql import batching
+from garbagetruck.cluster.handlers.sql import row_batches
 from garbagetruck.cluster.handlers.sql.warnings import find_statement_warnings
 from garbagetruck.cluster.machine.records import EventType, ResourceState, features
 from garbagetruck.cluster.machine.records.operations import OperatorVerdict
@@ -38,7 +38,7 @@ DEAD_LETTER = ResourceState.DEAD_LETTER
 @pytest.fixture(autouse=True)
 def patient_turns(monkeypatch):
     """On a busy host, the time would decide how many batches share a claim."""
-    monkeypatch.setattr(batching, "TURN_S_MAX", 60)
+    monkeypatch.setattr(row_batches, "TURN_S_MAX", 60)
 
 
 @pytest.mark.parametrize(("batches_max", "claims"), [(500, 1), (40, 3), (5, 6)])

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import asyncpg
 import pytest
 
-from garbagetruck.cluster.handlers.sql.references.batch import Batch
+from garbagetruck.cluster.handlers.sql.references.value_queries import Batch
 from tests.integration.rows.place import LEVELS, after_step
 from tests.support.references import APPLICATION
 from tests.support.waiting import eventually

@@ -11,7 +11,7 @@ from garbagetruck.base.references import UNDO_WINDOW_MS, Holding
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.handlers.references import Answer, RowsUnknownError
 from garbagetruck.cluster.handlers.sql.references import decisions
-from garbagetruck.cluster.handlers.sql.references.batch import Batch
+from garbagetruck.cluster.handlers.sql.references.value_queries import Batch
 from garbagetruck.storage.embedded.server import USER
 from tests.integration.rows.place import LEVELS, after_step, name_values, open_place, start_handler
 from tests.support.references import PASSWORD, TABLES

@@ -9,7 +9,7 @@ from garbagetruck.base.references import UNDO_WINDOW_MS
 from garbagetruck.base.units import DAY_MS
 from garbagetruck.cluster.handlers.references import RowsUnknownError
 from garbagetruck.cluster.handlers.sql import make_sql_handler_factory
-from garbagetruck.cluster.handlers.sql.references import batch, decisions
+from garbagetruck.cluster.handlers.sql.references import decisions, value_queries
 from tests.integration.rows.place import LEVELS, name_values, open_place, start_handler
 from tests.support.references import HANDLER, PHOTOS, TABLES, application_database
 from tests.support.waiting import eventually
@@ -110,7 +110,7 @@ async def test_a_row_that_holds_one_file_is_not_deleted_with_another(server):
 
 
 async def test_a_row_that_is_saved_and_set_back_during_its_deletion_stays(place, monkeypatch):
-    monkeypatch.setattr(batch, "ROW_LOCK_MS_MAX", 60_000)
+    monkeypatch.setattr(value_queries, "ROW_LOCK_MS_MAX", 60_000)
     is_waiting = "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)"
     await place.run(ADD_DRAFT)
     await place.run(f"BEGIN; {SAVE}; {SET_BACK}")

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.handlers.sql.references import guards, tables
-from garbagetruck.cluster.handlers.sql.references.batch import Batch
 from garbagetruck.cluster.handlers.sql.references.decisions import Question
+from garbagetruck.cluster.handlers.sql.references.value_queries import Batch
 from garbagetruck.storage.postgres.pool import Pool
 from tests.integration.cleanup.pooler import pooler_of
 from tests.integration.rows import races

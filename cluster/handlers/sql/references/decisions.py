@@ -22,8 +22,8 @@ from typing import NamedTuple
 from garbagetruck.base.references import Declaration, Holding
 from garbagetruck.cluster.handlers.references import Answer, Decision
 from garbagetruck.cluster.handlers.sql.references import spellings
-from garbagetruck.cluster.handlers.sql.references.batch import STATEMENT_MS_MAX, Batch
 from garbagetruck.cluster.handlers.sql.references.transactions import Verified, describe_failure
+from garbagetruck.cluster.handlers.sql.references.value_queries import STATEMENT_MS_MAX, Batch
 
 LOCKS_MAX = 512
 """The number of values that one transaction locks. Further files are left to the next transaction."""

@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from garbagetruck.cluster.handlers.file import batch, removal, walk
+from garbagetruck.cluster.handlers.file import hops, removal, walk
 from garbagetruck.cluster.handlers.interface import CleanupResult, InvalidParametersError
 from tests.integration.cleanup.calls import (
     DELETED,
@@ -25,7 +25,7 @@ from tests.integration.cleanup.calls import (
 
 @pytest.fixture
 def root(tmp_path, monkeypatch):
-    monkeypatch.setattr(batch, "HOLD_S_MAX", 3_600)
+    monkeypatch.setattr(hops, "HOLD_S_MAX", 3_600)
     return tmp_path
 
 
@@ -66,7 +66,7 @@ def is_locked(root):
 
 @pytest.mark.parametrize(("limit", "value", "holds"), [("FILES_PER_HOLD_MAX", 5, 2), ("HOLD_S_MAX", 0, 10)])
 async def test_files_share_lock_within_batch_limits(root, monkeypatch, limit, value, holds):
-    monkeypatch.setattr(batch, limit, value)
+    monkeypatch.setattr(hops, limit, value)
     async with file_handler(root) as handler:
         await clean(handler, "none")
         calls, made = await calls_for(handler, root, [str(number) for number in range(10)]), Counter()
@@ -98,10 +98,10 @@ async def test_removed_files_are_freed_outside_lock(root, monkeypatch):
             queued.extend(socket.recv_fds(self._sockets[1], 1, 5)[1])
         sockets.extend(self._sockets)
 
-    monkeypatch.setattr(batch, "FILES_PER_HOLD_MAX", 2)
+    monkeypatch.setattr(hops, "FILES_PER_HOLD_MAX", 2)
     async with file_handler(root) as handler:
         calls, queued, sockets = await calls_for(handler, root, list("abcde")), [], []
-        watch(monkeypatch, batch.Batch, "free_disk_blocks", take_from_the_queue)
+        watch(monkeypatch, hops.Batch, "free_disk_blocks", take_from_the_queue)
         assert await answers_of(handler.clean_all, calls) == [DELETED] * 5
     assert [os.fstat(each).st_nlink for each in queued] == [0] * 5
     assert [each.fileno() for each in sockets] == [-1, -1]

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.handlers import AttemptError
-from garbagetruck.cluster.handlers.batches import NotStarted
+from garbagetruck.cluster.handlers.groups import NotStarted
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Keep, NotYet, WrongStore
 from garbagetruck.cluster.handlers.row_batches import Batch, BatchedCall, Tally
 from garbagetruck.cluster.handlers.sql import advice
