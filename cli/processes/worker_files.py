@@ -20,7 +20,7 @@ from garbagetruck.cluster.handlers.file import FileHandler, make_file_handler_fa
 from garbagetruck.cluster.handlers.file.copies import list_remnant_owners
 from garbagetruck.cluster.handlers.file.erasure import SEARCH_AGAIN_S, STILL_SEARCHING, find_traces, finish_erasure
 from garbagetruck.cluster.handlers.file.handler import PURGE_FAILED
-from garbagetruck.cluster.handlers.file.hops import Batch
+from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.paths import Place, Root, locate
 from garbagetruck.cluster.handlers.file.purging import BYPASSED, PURGED_EARLY
 from garbagetruck.cluster.handlers.file.trash_index import TrashIndex
@@ -146,10 +146,10 @@ def postpone_if_in_use(root: HostRoot, task: Task) -> str:
             with suppress(OSError, InvalidParametersError, ForbiddenError, RootChangedError):
                 place = locate({"path": task.path}, [Root("", root.real, root.real)])
                 status = Path(root.real).stat()
-                with Batch(Folders(place.root, (status.st_dev, status.st_ino))) as batch:
-                    require_unused(batch, place, status.st_dev, root.ID_NAME, task.quiet_ms)
+                with HopState(Folders(place.root, (status.st_dev, status.st_ino))) as hop:
+                    require_unused(hop, place, status.st_dev, root.ID_NAME, task.quiet_ms)
                     if task.orphaned_for_ms:
-                        require_no_write_after_release(batch, place, status.st_dev, task.orphaned_for_ms / 1_000)
+                        require_no_write_after_release(hop, place, status.st_dev, task.orphaned_for_ms / 1_000)
     except NotYet as answer:
         _postpone_task(task, answer)
     if task.is_final:
@@ -213,16 +213,16 @@ class LeftoverTrash:
         except InvalidParametersError:
             return None  # No file can have had this path.
 
-        def may_have_copies(batch: Batch) -> bool:
+        def may_have_copies(hop: HopState) -> bool:
             # The command may reach what this process cannot. No earlier cleanup has left anything there either.
             with suppress(OSError):
-                return batch.has_trash() or bool(list_remnant_owners(batch.folders.root(), place, task.namespace))
+                return hop.has_trash() or bool(list_remnant_owners(hop.folders.root(), place, task.namespace))
             return False
 
         return place if await self._run(may_have_copies) else None
 
-    def _open_root(self) -> Batch:
-        return Batch(Folders(self._root, read_root_device_and_inode(self._root.real)))
+    def _open_root(self) -> HopState:
+        return HopState(Folders(self._root, read_root_device_and_inode(self._root.real)))
 
 
 def _is_absent(path: Path) -> bool:

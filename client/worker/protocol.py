@@ -54,7 +54,7 @@ ResultT = TypeVar("ResultT")
 
 CONCURRENCY_DEFAULT = 8
 CONCURRENCY_MAX = 100
-BATCH_TASKS_MAX = 1_000
+GROUP_TASKS_MAX = 1_000
 NAME_BYTES_MAX = 128
 NOT_OBSERVED = "not-observed"
 """The value that a worker without an `observe` function reports as the identity (version) of every target."""
@@ -78,9 +78,9 @@ After a reboot, the leader may still list the host's previous worker. That worke
 UNLOGGED_OUTAGE_S_MAX = 3.0
 """How long Polls may go unanswered before a warning is logged, so that a failover is not logged."""
 GATHER_S = 0.02
-"""How long the results of finished tasks are collected into one batch, if further tasks are waiting to run.
+"""How long the results of finished tasks are collected into one group, if further tasks are waiting to run.
 
-Each batch costs the cluster two log entries.
+Each group costs the cluster two log entries.
 """
 WAIT_S_MAX = 0.5
 """The longest time that a task waits to run while the worker is already running `concurrency` functions."""
@@ -143,11 +143,11 @@ def _stop_before_client_closes(client: Connection, stopping: asyncio.Event) -> I
         ended.set_result(None)
 
 
-class _Batcher(Generic[ItemT, ResultT]):
-    """Sends items in batches, one batch at a time.
+class _GroupSender(Generic[ItemT, ResultT]):
+    """Sends items in groups, one group at a time.
 
-    An item is sent immediately if no batch is in flight, and otherwise with the next batch. While `expects_more`
-    returns True, the first item of a batch waits `GATHER_S` for further items.
+    An item is sent immediately if no group is in flight, and otherwise with the next group. While `expects_more`
+    returns True, the first item of a group waits `GATHER_S` for further items.
     """
 
     def __init__(
@@ -158,21 +158,21 @@ class _Batcher(Generic[ItemT, ResultT]):
         self._waiting: asyncio.Queue[tuple[ItemT, asyncio.Future[ResultT]]] = asyncio.Queue()
 
     async def send(self, item: ItemT) -> ResultT:
-        """Queue an item for the next batch, and return the item's result."""
+        """Queue an item for the next group, and return the item's result."""
         result: asyncio.Future[ResultT] = asyncio.get_running_loop().create_future()
         self._waiting.put_nowait((item, result))
         return await result
 
     async def run(self) -> None:
-        """Send the queued items in batches, until this task is cancelled."""
+        """Send the queued items in groups, until this task is cancelled."""
         while True:
-            batch = [await self._waiting.get()]
+            group = [await self._waiting.get()]
             if self._expects_more():
                 await asyncio.sleep(GATHER_S)
-            more_count = min(self._waiting.qsize(), BATCH_TASKS_MAX - 1)
-            batch += [self._waiting.get_nowait() for _ in range(more_count)]
-            results = await self._send([item for item, _ in batch])
-            for (_, waiter), result in zip(batch, results, strict=True):
+            more_count = min(self._waiting.qsize(), GROUP_TASKS_MAX - 1)
+            group += [self._waiting.get_nowait() for _ in range(more_count)]
+            results = await self._send([item for item, _ in group])
+            for (_, waiter), result in zip(group, results, strict=True):
                 if not waiter.done():
                     waiter.set_result(result)
 
@@ -283,10 +283,10 @@ class _Worker:
         self._host = ""
         self._machine = ""
         self._threads = Threads()
-        self._begins = _Batcher(self._request_permission_to_begin)
+        self._begins = _GroupSender(self._request_permission_to_begin)
         self._slots = _Slots(offer.concurrency)
-        self._answers = _Batcher(self._send_task_results, self._slots.has_waiters)
-        self._root_checks = _Batcher(self._stop_if_host_id_changed)
+        self._answers = _GroupSender(self._send_task_results, self._slots.has_waiters)
+        self._root_checks = _GroupSender(self._stop_if_host_id_changed)
         self._held: dict[str, asyncio.Task[None]] = {}
         self._last_deadline_ns = 0
         self._error: BaseException | None = None
@@ -378,7 +378,7 @@ class _Worker:
             handler=self._offer.handler,
             name=self._offer.name or f"{socket.gethostname()}/{os.getpid()}"[-NAME_BYTES_MAX:],
             concurrency=concurrency,
-            held=list(self._held)[-BATCH_TASKS_MAX:],
+            held=list(self._held)[-GROUP_TASKS_MAX:],
             host=self._host,
             machine=self._machine,
             fences=self._offer.fences,
@@ -540,7 +540,7 @@ class _Worker:
         return [answer.sent_ns + each * NS_PER_MS if each > 0 else 0 for each in granted]
 
     async def _send_task_results(self, answers: list[TaskAnswer]) -> list[bool]:
-        """Send a batch of task results to the leader. Return a flag for each result, which is False if it must be sent
+        """Send a group of task results to the leader. Return a flag for each result, which is False if it must be sent
         again.
         """
         request = worker_pb2.AnswerRequest(worker_id=self._id, answers=answers)

@@ -370,11 +370,11 @@ class NodeLedger(Ledger, ApplyListener):
         return bool(self._machine.reused_roots())
 
     @override
-    def batch_progress(self, resource: Resource) -> BatchProgress | None:
+    def row_batch_progress(self, resource: Resource) -> BatchProgress | None:
         return self._machine.batch_progress(resource)
 
     @override
-    def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
+    def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
         return self._machine.may_commit_row_batch(key, token)
 
     @override

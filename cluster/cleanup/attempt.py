@@ -23,7 +23,7 @@ Invariants:
 - A handler's result is valid only for the stores that it had when the attempt began (I16). Once the stores have changed
   or the handler is disabled, nothing is claimed or started, and a failure does not count towards the circuit breaker.
 
-This module does not deal with the event loop, or with the other attempts that run in the same batch.
+This module does not deal with the event loop, or with the other attempts that run in the same group.
 """
 
 import asyncio
@@ -64,7 +64,11 @@ from garbagetruck.cluster.cleanup.reports import (
     strip_trash_expiry,
     valid_size_or_none,
 )
-from garbagetruck.cluster.cleanup.row_batches import BEFORE_BATCHES, add_batch_counts, count_batches_to_reserve
+from garbagetruck.cluster.cleanup.row_batches import (
+    BEFORE_ROW_BATCHES,
+    add_row_batch_counts,
+    count_row_batches_to_reserve,
+)
 from garbagetruck.cluster.config.executor import MARGIN_MS, ExecutorSettings
 from garbagetruck.cluster.handlers.file.walk import is_folder_identity
 from garbagetruck.cluster.handlers.groups import NOT_USED, NotStarted
@@ -79,7 +83,7 @@ from garbagetruck.cluster.handlers.interface import (
     WrongStore,
 )
 from garbagetruck.cluster.handlers.observations import Observation, ObserveCall
-from garbagetruck.cluster.handlers.row_batches import BatchedCall, Tally
+from garbagetruck.cluster.handlers.row_batches import RowBatchCall, Tally
 from garbagetruck.cluster.handlers.sparing import SparingCall
 from garbagetruck.cluster.handlers.witnesses import CACHED_MS_MAX, Locked, TimedWait, Witness
 from garbagetruck.cluster.machine.cleaning import GONE_OUTCOMES
@@ -183,8 +187,8 @@ class Attempt:
         self._witness: Witness | None = None
         if (quiet_ms := context.ledger.quiet_ms(resource)) is not None:
             self._witness = Witness(quiet_ms, context.ledger.orphaned_for_ms(resource))
-        self.batch_key = (resource.namespace, id(registered.settings))
-        """The batching key: only attempts with equal keys share a batch.
+        self.group_key = (resource.namespace, id(registered.settings))
+        """Only attempts with equal keys share a group.
 
         The key includes the namespace, because the queue of writes to the log serves one namespace at a time, in turn.
         """
@@ -208,9 +212,9 @@ class Attempt:
         self._is_fenced = False
         """True if the observation has shown that this deletion is fenced, even if the handler's others are not."""
         self._tally: Tally | None = None
-        """Counts the batches of rows that this attempt has committed, and holds the number that its claim allows.
+        """Counts the row batches that this attempt has committed, and holds the number that its claim allows.
 
-        None unless the cleanup deletes rows in batches.
+        None unless the cleanup deletes in row batches.
         """
         self._claim: CleanupClaimed | None = None
         self._claimed_ns = 0
@@ -262,7 +266,7 @@ class Attempt:
         ledger = self._context.ledger
         match error:
             case None if isinstance(found, Observation) and found.row_batches_max:
-                self._prepare_batched_claim(found)
+                self._prepare_row_batch_claim(found)
             case None if isinstance(found, Observation) and _is_valid_identity(found.identity):
                 self._is_cached = found.is_cached
                 self._is_fenced = found.is_fenced
@@ -297,20 +301,20 @@ class Attempt:
                 self._choose_claim_skip_or_postpone(CleanupResult.failed(f"not observed: {error!r}"))
         return True
 
-    def _prepare_batched_claim(self, found: Observation) -> None:
-        """Prepare the claim for a cleanup that deletes database rows in batches, with the number of batches it may run.
+    def _prepare_row_batch_claim(self, found: Observation) -> None:
+        """Prepare the claim for a cleanup with row batches, and reserve some of them.
 
-        Postpone the cleanup instead if the cluster's version does not support such batches yet.
+        Postpone the cleanup instead if the cluster's version does not support them yet.
         """
         ledger = self._context.ledger
         if not ledger.features().row_batches:
-            self._postpone_cleanup(NotYet(BEFORE_BATCHES))
+            self._postpone_cleanup(NotYet(BEFORE_ROW_BATCHES))
             return
         has_rate = self._registered.settings.rate is not None
-        reserved = count_batches_to_reserve(
-            found.row_batches_max, ledger.batch_progress(self._resource), has_rate=has_rate
+        reserved = count_row_batches_to_reserve(
+            found.row_batches_max, ledger.row_batch_progress(self._resource), has_rate=has_rate
         )
-        self._tally = Tally(reserved, self._must_stop_batches)
+        self._tally = Tally(reserved, self._must_stop_row_batches)
         self._choose_claim_skip_or_postpone(found.identity)
 
     def _choose_claim_skip_or_postpone(self, found: str | CleanupResult) -> None:
@@ -408,8 +412,8 @@ class Attempt:
             embargo_ms = max(embargo_ms, CACHED_MS_MAX)
         is_embargoed = embargo_ms and self._context.ledger.readable_features().embargoes
         claimed_embargo_ms = embargo_ms if is_embargoed else None
-        batches = () if self._tally is None else self._tally.reserved
-        return ClaimCleanup(*common, duration_ms, found, claimed_embargo_ms, self._size_bytes, batches)
+        row_batches = () if self._tally is None else self._tally.reserved
+        return ClaimCleanup(*common, duration_ms, found, claimed_embargo_ms, self._size_bytes, row_batches)
 
     def record_failed_claim(self, reason: str) -> None:
         """Count a claim that was refused, or whose outcome is unknown, in the metrics.
@@ -503,7 +507,7 @@ class Attempt:
         within_kept = target.removesuffix(spec.target.removeprefix(kept)) if kept else ""
         make_call: Callable[..., CleanupCall] = CleanupCall
         if self._tally is not None:
-            make_call = partial(BatchedCall, tally=self._tally)
+            make_call = partial(RowBatchCall, tally=self._tally)
         elif count_removable and (removable := count_removable(spec.target.rpartition("/")[0])) is not None:
             make_call = partial(SparingCall, folders_removable=removable)
         return make_call(
@@ -535,8 +539,8 @@ class Attempt:
         """
         return self._may_delete and self._context.leads() and self.is_handler_unchanged()
 
-    def _must_stop_batches(self) -> bool:
-        return not self._context.ledger.may_delete_another_batch(self._key, self._granted_claim.token)
+    def _must_stop_row_batches(self) -> bool:
+        return not self._context.ledger.may_commit_row_batch(self._key, self._granted_claim.token)
 
     def handle_clean_result(self, result: object, error: BaseException | None) -> None:
         """Build the report for what the handler's `clean` returned or raised, and store it in `self.operation`."""
@@ -561,7 +565,7 @@ class Attempt:
             waits = CleanupResult.accepted(describe_unsupported_keep(error), put_off=True, untouched=True)
             report = build_report(key, token, waits)
         if self._tally is not None:
-            report = add_batch_counts(report, self._tally)
+            report = add_row_batch_counts(report, self._tally)
         self._log_and_store_report(report)
 
     def _add_size_and_embargo_to_report(self, report: ReportCleanup, result: CleanupResult) -> ReportCleanup:

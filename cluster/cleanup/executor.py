@@ -62,7 +62,7 @@ BUSY_POLL_S = 0.002
 PACED_KINDS = ("file", *(each.kind for each in OBJECT_STORES))
 """The kinds of built-in handler whose speed is measured."""
 QUICK_S = 1.0
-"""A handler of `PACED_KINDS` counts as fast if it finishes and reports a batch of cleanups within this time.
+"""A handler of `PACED_KINDS` counts as fast if it finishes and reports a group of cleanups within this time.
 
 A fast handler may run more concurrent attempts than its normal limit.
 """
@@ -90,8 +90,8 @@ class _Leadership:
     loops: set[asyncio.Task[None]] = field(default_factory=set)
     opening: set[str] = field(default_factory=set)
     """The handlers whose circuit breaker this leader has proposed to open, while the proposal is still pending."""
-    batches: set[asyncio.Task[None]] = field(default_factory=set)
-    """The tasks that each run one batch of cleanup attempts. Every running attempt belongs to one of these tasks."""
+    groups: set[asyncio.Task[None]] = field(default_factory=set)
+    """The tasks that each run one group of cleanup attempts. Every running attempt belongs to one of these tasks."""
     backlogs: dict[str, Backlog] = field(default_factory=dict)
     """The throttling state of each handler that has more than `SMALL_STEP` cleanups waiting."""
 
@@ -211,13 +211,13 @@ class CleanupExecutor:
                 busy=self._busy,
                 on_end=partial(self._free_resource, leadership),
                 wake=self._wake_dispatch_loop,
-                spawn=partial(self._spawn_task, leadership.batches),
+                spawn=partial(self._spawn_task, leadership.groups),
                 monotonic_ns=self._monotonic_ns,
             )
         leadership.pipeline = Pipeline(
             leadership.context,
             random=self._random,
-            spawn=partial(self._spawn_task, leadership.batches),
+            spawn=partial(self._spawn_task, leadership.groups),
             on_end=partial(self._on_attempt_ended, leadership),
             gate=leadership.gate,
             loans=SlotLoans(self._lend_slots_if_quick, self._lend_slots, self._take_back_slots),
@@ -244,7 +244,7 @@ class CleanupExecutor:
         self._wake_for_next_round(leadership, None)
         self.roster.close()
         self._dispatcher.reset()
-        for task in (*leadership.loops, *leadership.batches):
+        for task in (*leadership.loops, *leadership.groups):
             task.cancel()
             self._ending.add(task)
             task.add_done_callback(self._ending.discard)
@@ -264,9 +264,9 @@ class CleanupExecutor:
         leadership.draining = True
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while leadership.batches:
-                    await asyncio.wait(leadership.batches)
-        return not leadership.batches
+                while leadership.groups:
+                    await asyncio.wait(leadership.groups)
+        return not leadership.groups
 
     async def run_until_idle(self) -> None:
         """Start every cleanup that can start now, and return when no attempt is running or waiting before a retry."""
@@ -278,8 +278,8 @@ class CleanupExecutor:
             if not self._busy and not leadership.opening:
                 await self.absences.scan_resources(pause_s=0)
                 return
-            if leadership.batches:
-                await asyncio.wait(leadership.batches)
+            if leadership.groups:
+                await asyncio.wait(leadership.groups)
             else:
                 await asyncio.sleep(BUSY_POLL_S)
 
@@ -391,7 +391,7 @@ class CleanupExecutor:
     def _start_rounds(self, leadership: _Leadership, waiting: Mapping[str, int]) -> None:
         """Start the due cleanups of each handler whose next round may begin, and set a timer for the others."""
         # A handler starts attempts only while it is below its normal concurrency limit, even if it may exceed that.
-        # New attempts therefore start together in one batch, instead of staying scattered over small batches.
+        # New attempts therefore start together in one group, instead of staying scattered over small groups.
         delays_s = {
             each: self._seconds_until_round(leadership, each, waiting[each])
             for each in self._registry.names
@@ -435,9 +435,9 @@ class CleanupExecutor:
 
     def _start_local_attempts(self, leadership: _Leadership, handlers: Iterable[str]) -> None:
         now_s = self._monotonic_ns() / NS_PER_S
-        batch_max = self._settings.file_attempts_max
+        group_max = self._settings.file_attempts_max
         ahead = Counter(
-            {handler: pace.extra_attempts_allowed(batch_max, now_s) for handler, pace in self._paces.items()}
+            {handler: pace.extra_attempts_allowed(group_max, now_s) for handler, pace in self._paces.items()}
         )
 
         def iter_startable_resources(handler: str) -> Iterator[Resource]:
@@ -541,18 +541,18 @@ class CleanupExecutor:
             self._rounds.record_work_left(each)
         self._free_resource(leadership, key, then)
 
-    def _lend_slots_if_quick(self, batch: Sequence[Attempt]) -> None:
-        """Let a handler that has earned extra attempts prepare its next batch while the gate decides about this one."""
-        handler = self._started[batch[0]].handler
-        batch_max = self._settings.file_attempts_max
+    def _lend_slots_if_quick(self, group: Sequence[Attempt]) -> None:
+        """Let a handler that has earned extra attempts prepare its next group while the gate decides about this one."""
+        handler = self._started[group[0]].handler
+        group_max = self._settings.file_attempts_max
         pace = self._paces.get(handler)
-        is_quick = pace is not None and pace.extra_attempts_allowed(batch_max, self._monotonic_ns() / NS_PER_S) > 0
-        if is_quick and self._running[handler] <= batch_max:
-            self._lend_slots(batch)
+        is_quick = pace is not None and pace.extra_attempts_allowed(group_max, self._monotonic_ns() / NS_PER_S) > 0
+        if is_quick and self._running[handler] <= group_max:
+            self._lend_slots(group)
 
-    def _lend_slots(self, batch: Sequence[Attempt]) -> None:
+    def _lend_slots(self, group: Sequence[Attempt]) -> None:
         """Let other cleanups have the slots of these attempts. An attempt that a worker runs keeps that worker."""
-        for attempt in batch:
+        for attempt in group:
             started = self._started[attempt]
             registered = self._registry.find(started.handler)
             if started.lent_ns is None and registered and not isinstance(registered.handler, WorkerHandler):
@@ -562,9 +562,9 @@ class CleanupExecutor:
                 self._adjust_running_count(started.handler, -1)
         self._wake_dispatch_loop()
 
-    def _take_back_slots(self, batch: Sequence[Attempt]) -> None:
+    def _take_back_slots(self, group: Sequence[Attempt]) -> None:
         """Count these attempts as running again. The time in between says nothing about their handler's speed."""
-        for attempt in batch:
+        for attempt in group:
             started = self._started[attempt]
             if started.lent_ns is not None:
                 at_ns = started.at_ns + self._monotonic_ns() - started.lent_ns

@@ -141,13 +141,11 @@ class Ledger(Protocol):
         Return 0 if that check is not needed. See `machine/holders/witnesses.py`.
         """
 
-    def batch_progress(self, resource: Resource) -> BatchProgress | None:
-        """Return how many batches of database rows the resource's cleanup has worked through. See
-        `machine/cleaning/row_batches.py`.
-        """
+    def row_batch_progress(self, resource: Resource) -> BatchProgress | None:
+        """Return how many row batches the resource's cleanup has worked through."""
 
-    def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
-        """Return True if the cleanup that was claimed with `token` may delete another batch of database rows.
+    def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
+        """Return True if the cleanup that was claimed with `token` may delete another row batch.
 
         A pause of cleanups, a hold or an operator's decision on the cleanup makes the result False.
         """

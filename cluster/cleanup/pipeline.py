@@ -1,13 +1,13 @@
-"""Runs cleanup attempts in batches through four steps: observe, claim, clean, report.
+"""Runs cleanup attempts in groups through four steps: observe, claim, clean, report.
 
 The attempts of one handler and namespace that become ready for a step in the same iteration of the event loop form a
-batch, which runs in one task. They share one Raft proposal, one timeout and, if the handler supports it, one handler
-call. No attempt is delayed to fill a batch. An attempt leaves its batch as soon as its result arrives, so an attempt
+group, which runs in one task. They share one Raft proposal, one timeout and, if the handler supports it, one handler
+call. No attempt is delayed to fill a group. An attempt leaves its group as soon as its result arrives, so an attempt
 that hangs does not delay the others.
 
 Invariants:
 
-- Each attempt is in one batch at a time, and ends exactly once, even if its batch is cancelled.
+- Each attempt is in one group at a time, and ends exactly once, even if its group is cancelled.
 - An attempt has stopped before the next leader may claim the cleanup (I1, I5, I8). The attempt's time limit starts when
   its claim is *proposed*, and is measured on a local clock that includes suspended time. The claim starts at the time
   of its log entry, which is never earlier, and lasts `MARGIN_MS` longer than that limit.
@@ -34,20 +34,20 @@ from garbagetruck.cluster.cleanup.attempt import TIMED_OUT, Attempt, AttemptCont
 from garbagetruck.cluster.cleanup.ledger import ProposalError
 from garbagetruck.cluster.cleanup.references.gate import Gate, LaneKey
 from garbagetruck.cluster.cleanup.references.rulings import Claimed
-from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.config.executor import GROUP_MAX
 from garbagetruck.cluster.handlers.groups import OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.machine.state.indexes import parent_paths
 
-Batch = list[Attempt]
-Step = Callable[[Batch], Coroutine[None, None, None]]
+Group = list[Attempt]
+Step = Callable[[Group], Coroutine[None, None, None]]
 
 
 class SlotLoans(NamedTuple):
     """How attempts that wait for the gate's decision let other cleanups use their slots. Each call is idempotent."""
 
-    lend_if_quick: Callable[[Batch], None]
-    lend: Callable[[Batch], None]
-    take_back: Callable[[Batch], None]
+    lend_if_quick: Callable[[Group], None]
+    lend: Callable[[Group], None]
+    take_back: Callable[[Group], None]
 
 
 class Pipeline:
@@ -73,20 +73,20 @@ class Pipeline:
         self._random = random
         self._spawn = spawn
         self._on_end = on_end
-        self._forming: dict[tuple[Step, object], Batch] = {}
-        """The batches of cleanup attempts that more attempts can still join, because their task has not started.
+        self._forming: dict[tuple[Step, object], Group] = {}
+        """The groups of cleanup attempts that more attempts can still join, because their task has not started.
 
-        The key is the batch's step and its `Attempt.batch_key`.
+        The key is the group's step and its `Attempt.group_key`.
         """
-        self._batches: dict[Attempt, Batch] = {}
-        """The batch that each running attempt is currently in."""
+        self._groups: dict[Attempt, Group] = {}
+        """The group that each running attempt is currently in."""
 
     def start(self, attempt: Attempt) -> None:
         self._enqueue_for_step(attempt, self._observe)
 
     # -- the steps --------------------------------------------------------------------------------------------
 
-    async def _observe(self, batch: Batch) -> None:
+    async def _observe(self, group: Group) -> None:
         """Let the handler inspect each attempt's target in the store, and move the attempts on to the claim step."""
 
         def on_observed(attempt: Attempt, result: object, error: BaseException | None) -> None:
@@ -95,8 +95,8 @@ class Pipeline:
             else:
                 self._end_attempt(attempt, Next.REST)
 
-        to_call: Batch = []
-        for attempt in batch:
+        to_call: Group = []
+        for attempt in group:
             if attempt.needs_observing():
                 to_call.append(attempt)
             else:
@@ -106,27 +106,27 @@ class Pipeline:
         )
         await self._call_handler(to_call, call_handler, self._context.settings.observe_timeout_ms / 1_000, on_observed)
 
-    async def _claim(self, batch: Batch) -> None:
+    async def _claim(self, group: Group) -> None:
         """Propose each attempt's next operation: a claim, a postponement or a keep. Run the cleanups whose claims
         succeed.
         """
         leads = self._context.leads()
-        for attempt in batch:
+        for attempt in group:
             if not (leads and attempt.is_handler_unchanged()):
                 self._end_attempt(attempt, Next.REST)
-        batch = [each for each in batch if each in self._batches]
-        if not batch:
+        group = [each for each in group if each in self._groups]
+        if not group:
             return
-        until_ns = self._context.monotonic_ns() + batch[0].timeout_ms * NS_PER_MS
+        until_ns = self._context.monotonic_ns() + group[0].timeout_ms * NS_PER_MS
         try:
-            outcomes = await self._context.ledger.propose([each.operation for each in batch])
+            outcomes = await self._context.ledger.propose([each.operation for each in group])
         except ProposalError as error:
-            for attempt in batch:
+            for attempt in group:
                 attempt.record_failed_claim(type(error).__name__)
                 self._end_attempt(attempt, Next.REST)
             return
-        claimed: Batch = []
-        for attempt, outcome in zip(batch, outcomes, strict=True):
+        claimed: Group = []
+        for attempt, outcome in zip(group, outcomes, strict=True):
             if (then := attempt.handle_claim_outcome(outcome, until_ns)) is None:
                 claimed.append(attempt)
             else:
@@ -135,11 +135,11 @@ class Pipeline:
             claimed = self._send_to_gate(self._gate, claimed, until_ns)
         await self._clean(claimed, until_ns)
 
-    def _send_to_gate(self, gate: Gate, batch: Batch, until_ns: int) -> Batch:
+    def _send_to_gate(self, gate: Gate, group: Group, until_ns: int) -> Group:
         """Move the attempts in or around a place on to the gate's decision, and return the others."""
-        others: Batch = []
+        others: Group = []
         lanes: dict[LaneKey, dict[Attempt, Claimed]] = {}
-        for attempt in batch:
+        for attempt in group:
             claimed = attempt.describe_for_gate()
             if claimed is not None and (lane := gate.find_lane(claimed.resource)):
                 lanes.setdefault(lane, {})[attempt] = claimed
@@ -152,15 +152,15 @@ class Pipeline:
         return others
 
     async def _decide(
-        self, gate: Gate, lane: LaneKey, described: Mapping[Attempt, Claimed], until_ns: int, batch: Batch
+        self, gate: Gate, lane: LaneKey, described: Mapping[Attempt, Claimed], until_ns: int, group: Group
     ) -> None:
         """Let the gate decide whether rows hold the claimed targets, and clean those that it lets pass."""
-        self._loans.lend_if_quick(batch)
-        claimed = [described[each] for each in batch]
+        self._loans.lend_if_quick(group)
+        claimed = [described[each] for each in group]
         remaining_s = partial(self._remaining_s, until_ns)
-        rulings = await gate.decide(lane, claimed, remaining_s, on_slow=partial(self._loans.lend, batch))
-        passed: Batch = []
-        for attempt, ruling in zip(batch, rulings, strict=True):
+        rulings = await gate.decide(lane, claimed, remaining_s, on_slow=partial(self._loans.lend, group))
+        passed: Group = []
+        for attempt, ruling in zip(group, rulings, strict=True):
             if attempt.handle_ruling(ruling):
                 passed.append(attempt)
             else:
@@ -169,7 +169,7 @@ class Pipeline:
         self._loans.take_back(passed)
         await self._clean(passed, until_ns)
 
-    async def _clean(self, batch: Batch, until_ns: int) -> None:
+    async def _clean(self, group: Group, until_ns: int) -> None:
         """Let the handler clean each claimed target before the deadline `until_ns`, and move the attempts on to
         reporting.
         """
@@ -180,8 +180,8 @@ class Pipeline:
 
         remaining_s = partial(self._remaining_s, until_ns)
         is_in_time = remaining_s() > 0 and self._context.leads()
-        to_call: Batch = []
-        for attempt in batch:
+        to_call: Group = []
+        for attempt in group:
             if attempt.needs_cleaning(is_in_time=is_in_time):
                 to_call.append(attempt)
             else:
@@ -190,7 +190,7 @@ class Pipeline:
         cluster_id = ledger.cluster_id()
         founded_ms = ledger.founded_ms()
         clock_ms = ledger.clock_ms()
-        nearest_kept = cache(self._find_nearest_kept_target)  # the targets of a batch often share their folder
+        nearest_kept = cache(self._find_nearest_kept_target)  # the targets of a group often share their folder
         gate = self._gate
         removable = cache(gate.count_removable_folders) if gate is not None and gate.has_places() else None
         calls = [
@@ -200,7 +200,7 @@ class Pipeline:
             to_call, partial(clean_all, [each.handler for each in to_call], calls), remaining_s(), on_cleaned
         )
 
-    async def _report(self, batch: Batch) -> None:
+    async def _report(self, group: Group) -> None:
         """Propose the result of each cleanup attempt to the Raft log, and retry until each proposal's outcome is known.
 
         An attempt stops retrying when its claim expires or this node stops being the leader.
@@ -211,34 +211,34 @@ class Pipeline:
         )
         while True:
             with contextlib.suppress(ProposalError):
-                outcomes = await self._context.ledger.propose([each.operation for each in batch])
+                outcomes = await self._context.ledger.propose([each.operation for each in group])
                 break
             delay_s = backoff.next_s()
-            for attempt in batch:
+            for attempt in group:
                 if self._context.is_over() or self._remaining_s(attempt.report_until_ns) <= delay_s:
                     self._end_attempt(attempt, attempt.handle_report_outcome(None, 0))
-            batch = [each for each in batch if each in self._batches]
-            if not batch:
+            group = [each for each in group if each in self._groups]
+            if not group:
                 return
             await asyncio.sleep(delay_s)
         clock_ms = self._context.ledger.clock_ms()
-        for attempt, outcome in zip(batch, outcomes, strict=True):
+        for attempt, outcome in zip(group, outcomes, strict=True):
             self._end_attempt(attempt, attempt.handle_report_outcome(outcome, clock_ms))
 
     async def _call_handler(
         self,
-        batch: Sequence[Attempt],
+        group: Sequence[Attempt],
         call_handler: Callable[[OnAnswer], Awaitable[None]],
         within_s: float,
         on_result: Callable[[Attempt, object, BaseException | None], None],
     ) -> None:
-        """Call the handler for a batch with a timeout, and pass each attempt's result or error to `on_result` once.
+        """Call the handler for a group with a timeout, and pass each attempt's result or error to `on_result` once.
 
         An attempt that has no result after `within_s` gets the error `TIMED_OUT`.
         """
-        if not batch:
+        if not group:
             return
-        unanswered = dict(enumerate(batch))
+        unanswered = dict(enumerate(group))
         limit = asyncio.timeout(within_s)
 
         def on_answer(position: int, result: object, error: BaseException | None) -> None:
@@ -270,34 +270,32 @@ class Pipeline:
     # -- between the steps ------------------------------------------------------------------------------------
 
     def _enqueue_for_step(self, attempt: Attempt, step: Step) -> None:
-        """Add the attempt to the batch that is forming for `step`, or start a new batch."""
+        """Add the attempt to the group that is forming for `step`, or start a new group."""
         if self._context.is_over():  # the leadership has ended, but the handler ignored its cancellation
             self._end_attempt(attempt, Next.FREE)
             return
-        key = (step, attempt.batch_key)
-        batch = self._forming.get(key)
-        if batch is None or len(batch) == BATCH_MAX:
-            batch = self._forming[key] = []
-            self._spawn(self._run_batch(key, batch)).add_done_callback(partial(self._end_remaining_attempts, batch))
-        batch.append(attempt)
-        self._batches[attempt] = batch
+        key = (step, attempt.group_key)
+        group = self._forming.get(key)
+        if group is None or len(group) == GROUP_MAX:
+            group = self._forming[key] = []
+            self._spawn(self._run_group(key, group)).add_done_callback(partial(self._end_remaining_attempts, group))
+        group.append(attempt)
+        self._groups[attempt] = group
 
-    async def _run_batch(self, key: tuple[Step, object], batch: Batch) -> None:
-        """Close the batch to further attempts, and run its step."""
-        if self._forming.get(key) is batch:
+    async def _run_group(self, key: tuple[Step, object], group: Group) -> None:
+        """Close the group to further attempts, and run its step."""
+        if self._forming.get(key) is group:
             del self._forming[key]
         step, _ = key
-        await step(batch)
+        await step(group)
 
-    def _end_remaining_attempts(self, batch: Batch, _task: asyncio.Task[None]) -> None:
-        """End the attempts that are still in the batch when its task is done, which happens if the task was
-        cancelled.
-        """
-        for attempt in batch:
-            if self._batches.get(attempt) is batch:
+    def _end_remaining_attempts(self, group: Group, _task: asyncio.Task[None]) -> None:
+        """End the attempts that are still in the group when its task is done, because it was cancelled."""
+        for attempt in group:
+            if self._groups.get(attempt) is group:
                 self._end_attempt(attempt, Next.FREE)
 
     def _end_attempt(self, attempt: Attempt, then: Next) -> None:
-        self._batches.pop(attempt, None)
+        self._groups.pop(attempt, None)
         attempt.end()
         self._on_end(attempt, then)

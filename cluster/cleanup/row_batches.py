@@ -1,7 +1,7 @@
-"""Pure functions for cleanups that delete database rows in batches.
+"""Pure functions for cleanups that delete in row batches.
 
-They decide how many batches a claim reserves (may run), and how those batches are reported. Committing a claim and its
-report takes about as long as one batch, so several batches share one claim. But if the report is lost, all reserved
+They decide how many row batches a claim reserves (may run), and how those are reported. Committing a claim and its
+report takes about as long as one row batch, so several share one claim. But if the report is lost, all reserved row
 batches count as used, towards the cleanup's limit `batches_max`. So a claim reserves only a small share of that limit.
 """
 
@@ -14,21 +14,21 @@ from garbagetruck.cluster.machine.records import BatchCounts, BatchProgress, Bat
 from garbagetruck.cluster.machine.records.operations import ReportCleanup
 
 RESERVED_SHARE = 20
-"""The divisor that sets how many batches of rows one claim reserves in advance for deletion.
+"""The divisor that sets how many row batches one claim reserves in advance for deletion.
 
-A claim reserves the cleanup's limit `batches_max` divided by this value, but at least one batch.
+A claim reserves the cleanup's limit `batches_max` divided by this value, but at least one row batch.
 """
-BEFORE_BATCHES = "a step with batches_max needs version 0.7 on every member; finish the upgrade"
+BEFORE_ROW_BATCHES = "a step with batches_max needs version 0.7 on every member; finish the upgrade"
 
 _TRIED_AGAIN = (ReportResult.FAILED, ReportResult.ACCEPTED, ReportResult.NOT_ATTEMPTED)
 
 
-def count_batches_to_reserve(
+def count_row_batches_to_reserve(
     batches_max: BatchCounts, progress: BatchProgress | None, *, has_rate: bool
 ) -> BatchCounts:
-    """Return how many batches of row deletions the next claim reserves for each step of the SQL cleanup.
+    """Return how many row batches the next claim reserves for each step of the SQL cleanup.
 
-    If the handler has a rate limit, a claim reserves at most one batch per step, so the limit covers batches too.
+    If the handler has a rate limit, a claim reserves at most one per step, so the limit covers row batches too.
     """
     used_so_far = chain(progress.used if progress else (), repeat(0))
     reserved = []
@@ -39,22 +39,22 @@ def count_batches_to_reserve(
     return tuple(reserved)
 
 
-def add_batch_counts(report: ReportCleanup, tally: Tally) -> ReportCleanup:
-    """Add the numbers of committed batches and deleted rows to an attempt's report.
+def add_row_batch_counts(report: ReportCleanup, tally: Tally) -> ReportCleanup:
+    """Add the numbers of committed row batches and deleted rows to an attempt's report.
 
-    An attempt that committed a batch has made progress, so it is not reported as a retryable failure. If the problem
-    persists, the next attempt reports it.
+    An attempt that committed a row batch has made progress, so it is not reported as a retryable failure. If the
+    problem persists, the next attempt reports it.
     """
-    batches = _build_batch_report(tally)
+    batches = _build_row_batch_report(tally)
     if batches.batches and report.result in _TRIED_AGAIN:
         report = ReportCleanup(report.namespace, report.resource, report.token, ReportResult.GOES_ON, report.error)
     return replace(report, batches=batches, untouched=batches.is_untouched)
 
 
-def _build_batch_report(tally: Tally) -> BatchReport:
+def _build_row_batch_report(tally: Tally) -> BatchReport:
     """Build a `BatchReport` from the count of row batches that an attempt has deleted.
 
-    A batch whose commit was not confirmed is reported as used too.
+    A row batch whose commit was not confirmed is reported as used too.
     """
     used = list(tally.committed)
     if tally.unconfirmed is not None and tally.unconfirmed.step is not None:

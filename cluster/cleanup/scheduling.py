@@ -180,7 +180,7 @@ MEAN_OF = 64
 
 @dataclass(slots=True)
 class Pace:
-    """Measures the speed of a worker or a batching handler, to decide how many extra attempts it gets beyond its limit.
+    """Measures the speed of a worker or a `GroupHandler`, to decide how many extra attempts it gets beyond its limit.
 
     Extra attempts help because committing the log entries for a claim and a report takes far longer than a fast
     deletion. Many attempts must therefore run at once and share those two entries.

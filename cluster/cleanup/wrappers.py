@@ -28,7 +28,7 @@ from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import AttemptError
 from garbagetruck.cluster.handlers.erasing import TraceFinder
-from garbagetruck.cluster.handlers.groups import BatchHandler, OnAnswer, clean_all, observe_all
+from garbagetruck.cluster.handlers.groups import GroupHandler, OnAnswer, clean_all, observe_all
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult, Handler, Space, Store
 from garbagetruck.cluster.handlers.observations import ObserveCall
 
@@ -309,7 +309,7 @@ async def retire(handler: Handler, successor: Handler | None) -> None:
         await handler.idle.wait()
 
 
-class Retirable(_Wrapper, BatchHandler):
+class Retirable(_Wrapper, GroupHandler):
     """A wrapper that counts a handler's running calls, so that `retire` can wait for them. Runs on the node's loop."""
 
     def __init__(self, inner: Handler) -> None:

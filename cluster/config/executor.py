@@ -5,8 +5,11 @@ from dataclasses import dataclass
 from garbagetruck.cluster.handlers.settings import ATTEMPT_TIMEOUT_MS_MAX
 from garbagetruck.cluster.machine.records import LONG_CLAIM_MS_MAX, Bounds
 
-BATCH_MAX = 256
-"""The most cleanups in one proposal. The commit queue would split a larger proposal into several batches."""
+GROUP_MAX = 256
+"""The most cleanups in one group, and so in one proposal.
+
+The commit queue would split a larger proposal into several batches.
+"""
 CALLED_WITHIN_MS = 1_000
 """How long the cluster counts as busy after an application's write.
 

@@ -23,7 +23,7 @@ _Answer = tuple[int, Any, Exception | None]
 CALLS_PER_HOP_MAX = 256
 """The maximum number of blocking calls that are sent to a thread as one job (a *hop*).
 
-It is enough for a whole batch of cleanups. The calls of one job return together, so their results can be reported in
+It is enough for a whole group of cleanups. The calls of one job return together, so their results can be reported in
 one Raft log entry.
 """
 HOPS_MAX = 4
@@ -121,7 +121,7 @@ class Inbox:
 
 
 class GatheredCalls(Generic[SharedT]):
-    """Runs short blocking calls in batches called *hops*. Each hop runs up to `calls_per_hop` calls on one thread.
+    """Runs short blocking calls in *hops*. Each hop runs up to `calls_per_hop` calls on one thread.
 
     For a call of a hundred microseconds, switching to a thread would cost more than the call, and a second thread would
     only compete for the GIL. So another hop starts only if all running hops are slow, up to `HOPS_MAX`. A slow hop
@@ -166,7 +166,7 @@ class GatheredCalls(Generic[SharedT]):
             asyncio.get_running_loop().call_soon(self._dispatch_waiting_calls)
 
     def _dispatch_waiting_calls(self) -> None:
-        """Send the waiting calls to threads, in batches called hops.
+        """Send the waiting calls to threads, in hops.
 
         No new hop starts while a running hop is making fast progress, or while `HOPS_MAX` hops are running.
         """
@@ -176,11 +176,11 @@ class GatheredCalls(Generic[SharedT]):
                 return
             hop = _Hop(self._waiting.popleft() for _ in range(min(len(self._waiting), self._calls_per_hop)))
             hop.is_slow = self._calls_per_hop == 1
-            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run_batch_in_thread(hop))
-            task.add_done_callback(partial(self._on_thread_batch_done, hop))
+            task = self._hops[hop] = asyncio.get_running_loop().create_task(self._run_hop_in_thread(hop))
+            task.add_done_callback(partial(self._on_hop_done, hop))
 
-    async def _run_batch_in_thread(self, hop: "_Hop[SharedT]") -> None:
-        """Run a hop (a batch of blocking calls) in a thread, and deliver the results.
+    async def _run_hop_in_thread(self, hop: "_Hop[SharedT]") -> None:
+        """Run a hop in a thread, and deliver the results.
 
         If the hop is slow, its calls that have not started are put back into the queue.
         """
@@ -209,7 +209,7 @@ class GatheredCalls(Generic[SharedT]):
             raise
         hop.deliver_results()
 
-    def _on_thread_batch_done(self, hop: "_Hop[SharedT]", task: asyncio.Task[None]) -> None:
+    def _on_hop_done(self, hop: "_Hop[SharedT]", task: asyncio.Task[None]) -> None:
         del self._hops[hop]
         if not task.cancelled():
             task.exception()  # Mark the exception as retrieved. Every waiting caller has already received an error.
@@ -230,9 +230,9 @@ class _Hop(Generic[SharedT]):
         """The calls whose outcomes have not been delivered yet, in order. Only the event loop uses this list."""
         self._unstarted = self.unanswered.copy()
         self._first = self._unstarted.popleft()
-        """The first call of this batch.
+        """The first call of this hop.
 
-        It is never put back into the queue, so the batch runs at least one call, however long it waits for a thread.
+        It is never put back into the queue, so the hop runs at least one call, however long it waits for a thread.
         """
         self._answers: deque[_Answer] = deque()
 

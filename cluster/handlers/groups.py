@@ -1,7 +1,7 @@
-"""Calls handlers for a batch of cleanups, and passes each result to a callback as soon as it is available.
+"""Calls handlers for a group of cleanups, and passes each result to a callback as soon as it is available.
 
-An ordinary `Handler` is called once per cleanup, each time in a separate task. A `BatchHandler` receives the whole
-batch in one call. In both cases, a call that hangs does not delay the other results.
+An ordinary `Handler` is called once per cleanup, each time in a separate task. A `GroupHandler` receives the whole
+group in one call. In both cases, a call that hangs does not delay the other results.
 
 This module does not deal with what happens to a result after the callback has received it.
 """
@@ -18,7 +18,7 @@ from garbagetruck.cluster.handlers.observations import ObserveCall, observe_one
 
 NOT_USED = "the claim could not be used: it was committed too late, or this node could not confirm its leadership"
 OnAnswer = Callable[[int, object, BaseException | None], None]
-"""A callback that receives a cleanup's position in its batch, the call's result, and its exception or None."""
+"""A callback that receives a cleanup's position in its group, the call's result, and its exception or None."""
 Call = Callable[[], Awaitable[object]]
 
 
@@ -26,8 +26,8 @@ class NotStarted(Exception):
     """Raised when the handler's work never began, so nothing was changed. This does not count as an attempt."""
 
 
-class BatchHandler(Handler):
-    """A built-in handler that processes whole batches, because one task per cleanup would cost more than the cleanup.
+class GroupHandler(Handler):
+    """A built-in handler that processes whole groups, because one task per cleanup would cost more than the cleanup.
 
     `observe_all` and `clean_all` call `answer` exactly once per item, unless they are cancelled. They pass errors to
     `answer`, and never raise them.
@@ -45,12 +45,16 @@ class BatchHandler(Handler):
         """Run each cleanup, as `Handler.clean` does, and pass its result or exception to the callback `answer`."""
 
 
+BatchHandler = GroupHandler
+"""The name under which earlier releases had this class."""
+
+
 async def observe_all(handlers: Sequence[Handler], calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
-    """Inspect the targets of a batch of cleanups, and pass each `Observation` or exception to the callback `answer`.
+    """Inspect the targets of a group of cleanups, and pass each `Observation` or exception to the callback `answer`.
 
     `handlers` has one entry per call. The entries are all the same handler, unless workers run the cleanups.
     """
-    if isinstance(handlers[0], BatchHandler):
+    if isinstance(handlers[0], GroupHandler):
         await handlers[0].observe_all(calls, answer)
         return
     async with open_call_task_group(answer) as start:
@@ -59,11 +63,11 @@ async def observe_all(handlers: Sequence[Handler], calls: Sequence[ObserveCall],
 
 
 async def clean_all(handlers: Sequence[Handler], calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
-    """Run a batch of cleanups, and pass each result or exception to the callback `answer`.
+    """Run a group of cleanups, and pass each result or exception to the callback `answer`.
 
     `handlers` has one entry per call. The entries are all the same handler, unless workers run the cleanups.
     """
-    if isinstance(handlers[0], BatchHandler):
+    if isinstance(handlers[0], GroupHandler):
         await handlers[0].clean_all(calls, answer)
         return
     async with open_call_task_group(answer) as start:
@@ -85,9 +89,9 @@ async def open_call_task_group(answer: OnAnswer) -> AsyncIterator[Callable[[int,
     Leaving the block waits for all started tasks.
     """
     tasks: list[asyncio.Task[None]] = []
-    async with asyncio.TaskGroup() as group:
+    async with asyncio.TaskGroup() as task_group:
         try:
-            yield lambda position, call: tasks.append(group.create_task(_call_and_report(call, position, answer)))
+            yield lambda position, call: tasks.append(task_group.create_task(_call_and_report(call, position, answer)))
             if tasks:
                 await asyncio.wait(tasks)
         except asyncio.CancelledError:
@@ -126,7 +130,7 @@ async def run_in_two_phases(
 async def _call_and_report(call: Call, position: int, answer: OnAnswer) -> None:
     """Await one handler call, and pass its result or exception to the callback `answer`.
 
-    If the call is cancelled, that is also reported immediately. Waiting for the rest of the batch could take forever,
+    If the call is cancelled, that is also reported immediately. Waiting for the rest of the group could take forever,
     because another call may ignore its cancellation.
     """
     try:

@@ -38,7 +38,7 @@ from garbagetruck.cluster.cleanup.root_watch import RootWatch
 from garbagetruck.cluster.cleanup.store_watch import StoreWatch
 from garbagetruck.cluster.cleanup.workers.calls import RELAYED_MAX, NodeWorkerCalls
 from garbagetruck.cluster.config.checks import api_tls_settings, raft_settings, retention_policy
-from garbagetruck.cluster.config.executor import BATCH_MAX, ExecutorSettings
+from garbagetruck.cluster.config.executor import GROUP_MAX, ExecutorSettings
 from garbagetruck.cluster.config.loading import LoadedSettings
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
 from garbagetruck.cluster.config.tables import MemberSettings
@@ -368,7 +368,7 @@ class NodeParts:
             registry=world.handlers,
             settings=ExecutorSettings(
                 slots_max=settings.cleanup.slots_max,
-                file_attempts_max=0 if settings.cleanup.slots else BATCH_MAX,
+                file_attempts_max=0 if settings.cleanup.slots else GROUP_MAX,
                 attempt_timeout_ms=settings.cleanup.attempt_timeout_ms,
                 observe_timeout_ms=tuning.observe_timeout_ms,
                 rest_ms=tuning.rest_ms,

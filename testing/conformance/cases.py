@@ -1,6 +1,6 @@
 """The conformance tests.
 
-Each test cleans several things at once, because a node sends its cleanups in batches. No test is ever skipped, and a
+Each test cleans several things at once, because a node sends its cleanups in groups. No test is ever skipped, and a
 test fails if its fault had no effect.
 """
 
@@ -56,7 +56,7 @@ class HandlerTests:
                 scene.check_last_result(thing, "in a repeated cleanup")
 
     def test_missing_target(self, rig: Rig) -> None:
-        """A holder has died before it wrote anything. The other cleanups of its batch have targets."""
+        """A holder has died before it wrote anything. The other cleanups of its group have targets."""
         with open_scene(rig) as scene:
             node = scene.start_node()
             missing = scene.lease(NAMES[0])
@@ -260,7 +260,7 @@ def _check_held_deletion_arrives(scene: Scene, node: Node) -> None:
 
 
 def _attempt_without_answer(scene: Scene, node: Node) -> list[Thing]:
-    """Hold back a deletion until its attempt has ended, and return the things of that batch."""
+    """Hold back a deletion until its attempt has ended, and return the things of that group."""
     timeout_s = FIRST_DEADLINE_S
     while True:
         things = scene.write(NAMES)

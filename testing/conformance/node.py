@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 from garbagetruck.cluster.cleanup.attempt import IDENTITY_CHARACTERS_MAX
 from garbagetruck.cluster.cleanup.registry import HandlerFaultError, HandlerRegistry, Registered
 from garbagetruck.cluster.cleanup.reports import is_valid_result
-from garbagetruck.cluster.handlers.groups import BatchHandler, NotStarted, OnAnswer, open_call_task_group
+from garbagetruck.cluster.handlers.groups import GroupHandler, NotStarted, OnAnswer, open_call_task_group
 from garbagetruck.cluster.handlers.interface import (
     CleanupCall,
     CleanupResult,
@@ -40,7 +40,7 @@ _SETTINGS = HandlerSettings(name="under-test", kind="any", options={})
 
 @dataclass(frozen=True, slots=True)
 class Running(Generic[T]):
-    """A batch of calls that has been started."""
+    """A group of calls that has been started."""
 
     method: str
     answers: Future[list[_Answer]]
@@ -92,15 +92,15 @@ class Node:
         """Return the identity of each target, or the result with which its attempt ends instead."""
         handler = self._handler
         # A plug-in's own `observe` is always called, also if the plug-in inherits from a built-in handler.
-        if isinstance(handler, BatchHandler) and type(handler).observe is InspectingHandler.observe:
+        if isinstance(handler, GroupHandler) and type(handler).observe is InspectingHandler.observe:
             work = partial(handler.observe_all, [ObserveCall(parameters=each, witness=None) for each in parameters])
         else:
             work = partial(_call_each, [partial(handler.observe, each) for each in parameters])
         return self._start("observe", work, len(parameters), self._patience_s, _interpret_observation).finish()
 
     def start_cleaning(self, calls: Sequence[CleanupCall], timeout_s: float) -> Running[CleanupResult]:
-        """Start a batch of cleanups, which is cancelled after `timeout_s`."""
-        if isinstance(self._handler, BatchHandler):
+        """Start a group of cleanups, which is cancelled after `timeout_s`."""
+        if isinstance(self._handler, GroupHandler):
             work = partial(self._handler.clean_all, calls)
         else:
             work = partial(_call_each, [partial(self._handler.clean, call) for call in calls])

@@ -44,7 +44,7 @@ from garbagetruck.chaos.simulator.world import Process, ProcessClock, World
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry, Registered
 from garbagetruck.cluster.config.checks import raft_settings
 from garbagetruck.cluster.config.settings import ClusterSection, NodeSection, NodeSettings
-from garbagetruck.cluster.handlers.groups import BatchHandler
+from garbagetruck.cluster.handlers.groups import GroupHandler
 from garbagetruck.cluster.handlers.interface import CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation, ObserveCall
 from garbagetruck.cluster.handlers.settings import HandlerSettings
@@ -131,7 +131,7 @@ class Work:
         return count
 
 
-class Bucket(BatchHandler, InspectingHandler):
+class Bucket(GroupHandler, InspectingHandler):
     """Finds every object, and deletes it at once."""
 
     scheme = SCHEME

@@ -24,7 +24,7 @@ from garbagetruck.cluster.handlers.sql.references.spellings import list_spelling
 from garbagetruck.cluster.machine.records import CleanupSpec
 
 INSPECTION_S_MAX = 10.0
-"""How long the store may take for one batch. The files that it has not answered for by then are `UNKNOWN`."""
+"""How long the store may take for one group. The files that it has not answered for by then are `UNKNOWN`."""
 AT_ONCE_MAX = 64
 """How many files the store is asked about at a time, so that running cleanups keep their share of it."""
 

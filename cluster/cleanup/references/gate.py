@@ -30,15 +30,15 @@ from garbagetruck.cluster.cleanup.references import questions
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey
 from garbagetruck.cluster.cleanup.references.rulings import Claimed, Course, Ruling
 from garbagetruck.cluster.cleanup.references.watch import Watches
-from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.config.executor import GROUP_MAX
 from garbagetruck.cluster.machine.records import Resource, ResourceKey
 from garbagetruck.cluster.machine.records.outcomes import Refused
 from garbagetruck.cluster.machine.state.indexes import parent_paths
 
-LANE_MAX = 4 * BATCH_MAX
+LANE_MAX = 4 * GROUP_MAX
 """The most resources that wait for their first question in one lane, and also the most that wait for a decision."""
 SLOW_S = 0.2
-"""A database is slow if it takes longer than this for a batch."""
+"""A database is slow if it takes longer than this for a group."""
 PATIENCE_S = 1.0
 """How long a database may stay slow before the files that do not fit into its lane are postponed.
 
@@ -175,13 +175,13 @@ class Gate:
         queue: deque[Resource],
         settle: Callable[[Sequence[Resource]], Coroutine[None, None, set[ResourceKey]]],
     ) -> None:
-        """Add the resource to a queue. A task passes the queue to `settle` in batches, as long as it is not empty."""
+        """Add the resource to a queue. A task passes the queue to `settle` in groups, as long as it is not empty."""
 
         async def work_off_queue() -> None:
             while queue:
-                batch = [queue[at] for at in range(min(len(queue), BATCH_MAX))]
-                failed = await settle(batch)
-                for _ in batch:
+                group = [queue[at] for at in range(min(len(queue), GROUP_MAX))]
+                failed = await settle(group)
+                for _ in group:
                     key = queue.popleft().key
                     self._on_end(key, Next.REST if key in failed else Next.FREE)
 
@@ -194,13 +194,13 @@ class Gate:
         queue.append(resource)
         self._busy.add(resource.key)
 
-    async def _ask(self, lane: _Lane, batch: Sequence[Resource]) -> set[ResourceKey]:
+    async def _ask(self, lane: _Lane, group: Sequence[Resource]) -> set[ResourceKey]:
         """Clear, forget or postpone each resource. Return those for which that has failed."""
         with self._timing(lane, lambda: None):
-            rulings = await questions.ask(batch, self._watches, self._ledger)
+            rulings = await questions.ask(group, self._watches, self._ledger)
         until_ns = self._monotonic_ns() + round(CLEARED_S * NS_PER_S)
         stopped = []
-        for resource, ruling in zip(batch, rulings, strict=True):
+        for resource, ruling in zip(group, rulings, strict=True):
             if ruling.course is not Course.CLEAN:
                 stopped.append((resource, ruling))
             elif self._ledger.has_guests(resource):
@@ -209,9 +209,9 @@ class Gate:
                 self._cleared[resource.generation, resource.revision] = until_ns
         return await self._propose(lane, stopped)
 
-    async def _turn_away(self, lane: _Lane, batch: Sequence[Resource]) -> set[ResourceKey]:
+    async def _turn_away(self, lane: _Lane, group: Sequence[Resource]) -> set[ResourceKey]:
         ruling = Ruling(Course.WAIT, f"rows decide about the file, but {TOO_SLOW}")
-        return await self._propose(lane, [(each, ruling) for each in batch])
+        return await self._propose(lane, [(each, ruling) for each in group])
 
     async def _propose(self, lane: _Lane, stopped: Sequence[tuple[Resource, Ruling]]) -> set[ResourceKey]:
         """Forget or postpone each resource, and return those for which that has failed."""
@@ -233,7 +233,7 @@ class Gate:
         return failed
 
     def _schedule(self, lane: _Lane, resource: Resource, ruling: Ruling) -> Ruling:
-        """Add to a ruling to wait when to ask again: at a whole second that has room, so that batches form."""
+        """Add to a ruling to wait when to ask again: at a whole second that has room, so that groups form."""
         if ruling.course is not Course.WAIT or ruling.again_in_s is not None:
             return ruling
         if resource.erasure_id:  # The machine chooses a shorter wait for it, and bounds that rate itself.

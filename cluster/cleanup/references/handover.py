@@ -26,7 +26,7 @@ from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles, 
 from garbagetruck.cluster.cleanup.references.questions import find_places
 from garbagetruck.cluster.cleanup.references.watch import REVIEW_S_MAX, Watch, call_database
 from garbagetruck.cluster.cleanup.registry import HandlerRegistry
-from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.config.executor import GROUP_MAX
 from garbagetruck.cluster.handlers.references import Answer, Drop, RowsUnknownError
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Cause, CleanupSpec, Resource, ResourceKey, ResourceState
@@ -34,7 +34,7 @@ from garbagetruck.cluster.machine.records.operations import OrphanDropped
 from garbagetruck.cluster.machine.records.outcomes import DroppedOrphaned, Refused
 from garbagetruck.cluster.machine.records.validation import RESOURCE_BYTES_MAX
 
-ROUND_MAX = 4 * BATCH_MAX
+ROUND_MAX = 4 * GROUP_MAX
 """The most entries of one round. Each round costs the database several transactions, whatever its size."""
 ORPHANS_MAX = 10_000
 """The most orphans of one place that wait for their cleanup before further entries are handed over."""
@@ -65,7 +65,7 @@ class Handover:
         self._had_room_ms = ledger.clock_ms()
 
     async def run_round(self) -> bool:
-        """Hand over one batch of entries, and return True if more may be due.
+        """Hand over one round of entries, and return True if more may be due.
 
         Raises `RowsUnknownError` or `ProposalError`.
         """
@@ -106,7 +106,7 @@ class Handover:
         return self.watch.is_usable() and not (is_paused or is_in_doubt)
 
     async def _count_room(self) -> int:
-        """Return how many orphans the next batch may make."""
+        """Return how many orphans the next round may make."""
         if self._orphans is None:
             self._orphans = await self._find_orphans()
         namespace = self._machine.namespace(self._declaration.namespace)
@@ -139,7 +139,7 @@ class Handover:
         found: set[ResourceKey] = set()
         after = 0
         while True:
-            page = self._machine.cleanups(self._declaration.namespace, _WAITING_STATES, after, BATCH_MAX)
+            page = self._machine.cleanups(self._declaration.namespace, _WAITING_STATES, after, GROUP_MAX)
             waiting = filter(self._is_waiting, page.items)
             found.update(each.key for each in waiting if find_places(each, [self.watch.place]))
             after = page.next_after
@@ -197,8 +197,8 @@ class Handover:
         namespace = self._declaration.namespace
         operations = [OrphanDropped(namespace, self._name_orphan(drop.value), each) for drop, each in cleanups.items()]
         outcomes: list[object] = []
-        for start in range(0, len(operations), BATCH_MAX):
-            outcomes += await self._ledger.propose(operations[start : start + BATCH_MAX])
+        for start in range(0, len(operations), GROUP_MAX):
+            outcomes += await self._ledger.propose(operations[start : start + GROUP_MAX])
         assert self._orphans is not None, "the room must have been counted"
         for operation, outcome in zip(operations, outcomes, strict=True):
             if isinstance(outcome, DroppedOrphaned):

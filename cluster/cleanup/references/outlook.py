@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from garbagetruck.base.references import Outlook
 from garbagetruck.cluster.cleanup.references.dropped_files import DroppedFiles, has_other_spellings
-from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.config.executor import GROUP_MAX
 from garbagetruck.cluster.handlers.references import RowDatabase
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import CleanupSpec
@@ -43,7 +43,7 @@ async def _select_unprotected(
         has_row = value in holdings and holdings[value].columns
         if cleanup is not None and not has_row and not _is_kept_or_held(machine, cleanup.target):
             cleanups[value] = cleanup
-        if count % BATCH_MAX == 0:
+        if count % GROUP_MAX == 0:
             await asyncio.sleep(0)
     return cleanups
 

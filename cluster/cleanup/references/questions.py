@@ -1,4 +1,4 @@
-"""Asks the databases about the files of a batch of resources, and turns their answers into rulings (I19).
+"""Asks the databases about the files of a group of resources, and turns their answers into rulings (I19).
 
 Invariants:
 

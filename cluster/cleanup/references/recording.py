@@ -17,7 +17,7 @@ import structlog
 from garbagetruck.cluster.cleanup.references.pauses import Pauses
 from garbagetruck.cluster.cleanup.references.places import Place, PlaceKey, Places
 from garbagetruck.cluster.cleanup.references.questions import find_places
-from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.config.executor import GROUP_MAX
 from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.gateway import Gateway
 from garbagetruck.cluster.machine.machine import Machine
@@ -112,7 +112,7 @@ class Holds:
         self._event_index = self._machine.event_index
         after = 0
         while True:
-            page = self._machine.cleanups(None, tuple(ResourceState), after, BATCH_MAX)
+            page = self._machine.cleanups(None, tuple(ResourceState), after, GROUP_MAX)
             self._unsettled.update(each.key for each in page.items if self._needs_change(place, each))
             after = page.next_after
             if not after:
@@ -131,11 +131,11 @@ class Holds:
     async def _change_holds(self, place: Place, resources: Iterable[Resource]) -> None:
         """Place or remove the holds of resources of one namespace."""
         left = [*resources]
-        for start in range(0, len(left), BATCH_MAX):
-            batch = left[start : start + BATCH_MAX]
-            operations = [self._build_operation(place, each) for each in batch]
+        for start in range(0, len(left), GROUP_MAX):
+            group = left[start : start + GROUP_MAX]
+            operations = [self._build_operation(place, each) for each in group]
             outcomes = await self._gateway.submit(operations, timeout_s=SUBMIT_TIMEOUT_S)
-            for resource, outcome in zip(batch, outcomes, strict=True):
+            for resource, outcome in zip(group, outcomes, strict=True):
                 self._unsettled.discard(resource.key)
                 if isinstance(outcome, Refused) and place.recorded is None:
                     _log.warning("place_not_held", place=place.label, resource=resource.name, error=outcome.message)

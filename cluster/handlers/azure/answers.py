@@ -1,6 +1,6 @@
-"""Reads Azure's answers to deletions, alone and in a batch. This module performs no I/O.
+"""Reads Azure's answers to deletions, alone and in a batch request. This module performs no I/O.
 
-Azure may answer the parts of a batch in any order. Its library matches them by position, so they are read here.
+Azure may answer the parts of a batch request in any order. Its library matches them by position, so they are read here.
 """
 
 import enum
@@ -31,9 +31,9 @@ def read_deleted(headers: Mapping[str, str]) -> Deleted:
 
 
 def read_batch_answer(content_type: str, body: bytes, count: int) -> list[Deleted | AzureError]:
-    """Return the outcome of each of a batch's `count` deletions. One that has no part of its own is unknown.
+    """Return the outcome of each of a batch request's `count` deletions. One that has no part of its own is unknown.
 
-    Raise `AzureError` if Azure has refused the batch as a whole, which it says in a single part without an id.
+    Raise `AzureError` if Azure has refused the batch request as a whole, which it says in a single part without an id.
     """
     boundary = _BOUNDARY.search(content_type)
     parts = body.decode("latin-1").split(f"--{boundary[1]}")[1:-1] if boundary else []

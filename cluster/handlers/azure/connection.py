@@ -213,7 +213,7 @@ def _build_condition(blob: Entry) -> dict[str, Any]:
 
 
 def _simplify_boundary(request: PipelineRequest[Any]) -> None:
-    """Replace each `=` in the boundary of a batch. MIME allows it there only within quotes, and Azurite refuses it."""
+    """Replace each `=` in the boundary of a batch request. MIME allows it only in quotes, and Azurite refuses it."""
     http = request.http_request
     start, _, boundary = http.headers["Content-Type"].partition("=")
     simple = boundary.replace("=", "_")

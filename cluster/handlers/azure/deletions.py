@@ -1,9 +1,9 @@
-"""Sends deletions, and gathers those of blobs into batches, also across cleanups.
+"""Sends deletions, and gathers those of blobs into batch requests, also across cleanups.
 
 Invariants:
 
 - `may_proceed` is asked immediately before each request (I8), and a cancelled deletion is never sent.
-- A deletion is sent again only after Azure has refused it in a batch, so that it is known not to have run.
+- A deletion is sent again only after Azure has refused it in a batch request, so that it is known not to have run.
 
 Its code runs on the connection's event loop.
 """
@@ -24,16 +24,16 @@ if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.azure.connection import Connection
 
 BATCH_MAX = 256
-"""Azure's limit for one batch."""
+"""Azure's limit for one batch request."""
 FIRST_BATCH_SIZE = 64
-"""The size with which batches begin. They grow from it while they are quick, and never shrink below it."""
+"""The size with which batch requests begin. They grow from it while they are quick, and never shrink below it."""
 BATCH_S = 1.0
 BATCH_MIN = 3
 """Fewer deletions are sent one by one."""
 GATHER_S = 0.005
 """How long a deletion waits for others that can share its request."""
 BATCH_PAUSE_S = 600.0
-"""How long no batch is sent to a container that has refused one, as it does for some shared access signatures."""
+"""How long no batch request is sent to a container that has refused one, as for some shared access signatures."""
 REQUESTS_MAX = 16
 """How many single deletions may be under way. The others wait here, where `may_proceed` can still stop them."""
 
@@ -98,7 +98,7 @@ class Deletions:
         return await waiting.outcome
 
     async def _send_gathered(self, container: str) -> None:
-        """Send one batch after the other, until no deletion waits."""
+        """Send one batch request after the other, until no deletion waits."""
         await asyncio.sleep(GATHER_S)
         waiting = self._waiting[container]
         while waiting:
@@ -121,7 +121,7 @@ class Deletions:
         return batch
 
     def _adapt_batch_size(self, sent: int, took_s: float) -> None:
-        """Aim at `BATCH_S` for a batch, because a store may answer nothing else while it works through one."""
+        """Aim at `BATCH_S` for a batch request, because a store may answer nothing else while it works through one."""
         if took_s > BATCH_S:
             self._batch_size = max(FIRST_BATCH_SIZE, sent // 2)
         elif took_s < BATCH_S / 2 and sent == self._batch_size:
@@ -141,6 +141,6 @@ class Deletions:
 
 
 def _may_work_alone(error: AzureError) -> bool:
-    """Return True if Azure has refused a deletion for a reason that may concern only batches, such as a signature."""
+    """Return True if Azure has refused a deletion for a reason that may concern only batch requests."""
     is_about_the_blob = error.of_target or error.code == BLOB_NOT_FOUND
     return error.is_refusal and not is_about_the_blob

@@ -29,7 +29,7 @@ from garbagetruck.cluster.handlers.azure.thread import LoopThread
 from garbagetruck.cluster.handlers.buckets import Buckets, Location, list_roots
 from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.groups import (
-    BatchHandler,
+    GroupHandler,
     OnAnswer,
     clean_if_permitted,
     run_in_two_phases,
@@ -49,14 +49,14 @@ if TYPE_CHECKING:
 REACH_EVERY_S = 10.0
 """How often each node checks that the account answers. Azure charges for each request."""
 OBSERVED_TOGETHER_S = 1.0
-"""How long an identity waits for the rest of its batch, so that they share a log entry and a request that deletes."""
+"""How long an identity waits for the rest of its group, so that they share a log entry and a request that deletes."""
 CLEANED_TOGETHER_S = 0.1
-"""How long a result waits for the rest of its batch, so that the next cleanups start as a batch, too."""
+"""How long a result waits for the rest of its group, so that the next cleanups start as a group, too."""
 
 ResultT = TypeVar("ResultT")
 
 
-class AzureHandler(BatchHandler, InspectingHandler, ExaminingHandler):
+class AzureHandler(GroupHandler, InspectingHandler, ExaminingHandler):
     """A cleanup handler that deletes blobs from the configured containers of one storage account."""
 
     scheme: ClassVar[str] = AZURE.scheme

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from garbagetruck.base.commands import PROGRAM, format_inline
-from garbagetruck.cluster.handlers.file.hops import Batch
+from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_trash_permission_advice
 from garbagetruck.cluster.handlers.file.remnants import Spot, find_spots
@@ -137,16 +137,16 @@ class CopyPurge:
     def has_work(self) -> bool:
         return bool(self._names) or self._are_remnants_due
 
-    def begin_round(self, contents: TrashContents, _batch: Batch) -> None:
+    def begin_round(self, contents: TrashContents, _hop: HopState) -> None:
         self._names = contents.find_related(self._place.path)
         self._are_remnants_due = True
         self.obstacle = _explain_gaps(contents, self._place)
         self.needs_another_round = False
 
-    def advance(self, batch: Batch) -> None:
+    def advance(self, hop: HopState) -> None:
         """Purge for one turn. Raises `FenceBusyError` or `RootChangedError`, after which it may be called again."""
         self._turn_ends_s = time.monotonic() + TURN_S_MAX
-        root = batch.folders.root()
+        root = hop.folders.root()
         while self._names:
             name = self._names[-1]
             self._descent = Descent()

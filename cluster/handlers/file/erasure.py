@@ -17,7 +17,7 @@ from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers import STOPPED
 from garbagetruck.cluster.handlers.file.copies import CopyPurge, count_copies
 from garbagetruck.cluster.handlers.file.fence import FenceBusyError
-from garbagetruck.cluster.handlers.file.hops import Batch
+from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
 from garbagetruck.cluster.handlers.file.trash_index import RunInRoot, TrashContents, TrashIndex
@@ -39,10 +39,10 @@ async def find_traces(place: Place, namespace: str, index: TrashIndex, run: RunI
     return await run(partial(_collect_traces, place, namespace, index.owner, contents))
 
 
-def _collect_traces(place: Place, namespace: str, owner: int | None, contents: TrashContents, batch: Batch) -> Traces:
-    copies = count_copies(batch.folders.root(), owner, contents, place, namespace)
+def _collect_traces(place: Place, namespace: str, owner: int | None, contents: TrashContents, hop: HopState) -> Traces:
+    copies = count_copies(hop.folders.root(), owner, contents, place, namespace)
     try:
-        status = _look_at_path(place, batch)
+        status = _look_at_path(place, hop)
     except ForbiddenError:
         parent = Path(place.root.real, place.path).parent
         if os.path.realpath(parent) == str(parent):
@@ -62,11 +62,11 @@ def _collect_traces(place: Place, namespace: str, owner: int | None, contents: T
     return traces
 
 
-def _look_at_path(place: Place, batch: Batch) -> os.stat_result | None:
+def _look_at_path(place: Place, hop: HopState) -> os.stat_result | None:
     """Return the status of whatever is at the path now. Blocks, and raises `ObservationError`."""
-    batch.reset()
+    hop.reset()
     try:
-        parent = batch.open_folder(place.parents)
+        parent = hop.open_folder(place.parents)
         return None if parent is None else lstat_at(parent, place.name)
     except OSError as error:
         problem = f"{place.target}: {error.strerror or error}"

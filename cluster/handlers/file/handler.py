@@ -44,7 +44,7 @@ from garbagetruck.cluster.handlers.blocking import (
 from garbagetruck.cluster.handlers.file.erasure import find_traces, finish_erasure
 from garbagetruck.cluster.handlers.file.fence import Fence, FenceBusyError, LockHeldError, require_unlocked
 from garbagetruck.cluster.handlers.file.floor import Floor, parse_free_space_minimum
-from garbagetruck.cluster.handlers.file.hops import Batch
+from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import SCHEME, Place, Root, locate
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
@@ -67,7 +67,7 @@ from garbagetruck.cluster.handlers.file.walk import (
     UnusableRootError,
     is_file_identity,
 )
-from garbagetruck.cluster.handlers.groups import BatchHandler, OnAnswer, open_call_task_group
+from garbagetruck.cluster.handlers.groups import GroupHandler, OnAnswer, open_call_task_group
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
     CleanupCall,
@@ -191,7 +191,7 @@ class RootTable:
         self._identities = entered
 
 
-class FileHandler(BatchHandler, InspectingHandler):
+class FileHandler(GroupHandler, InspectingHandler):
     """A handler that deletes files, and directories if allowed, below the configured roots."""
 
     scheme: ClassVar[str] = SCHEME
@@ -232,11 +232,11 @@ class FileHandler(BatchHandler, InspectingHandler):
         """The `Fence` (lock and token table) for each root name, cluster id and cluster founding time."""
         self._held_locks: dict[str, str] = {}
         """The path of a lock file that an attempt gave up waiting for, by root name."""
-        self._observations: dict[str, GatheredCalls[Batch]] = {}
-        self._removals: dict[str, GatheredCalls[Batch]] = {}
-        self._emptyings: dict[str, GatheredCalls[Batch]] = {}
-        self._erasures: dict[str, GatheredCalls[Batch]] = {}
-        self._walks: dict[str, GatheredCalls[Batch]] = {}
+        self._observations: dict[str, GatheredCalls[HopState]] = {}
+        self._removals: dict[str, GatheredCalls[HopState]] = {}
+        self._emptyings: dict[str, GatheredCalls[HopState]] = {}
+        self._erasures: dict[str, GatheredCalls[HopState]] = {}
+        self._walks: dict[str, GatheredCalls[HopState]] = {}
         """For each root name, the queue of calls that scan a folder for recent writes.
 
         A scan can take long, so each one gets a thread to itself, like a call that empties a directory. Quick calls,
@@ -348,7 +348,7 @@ class FileHandler(BatchHandler, InspectingHandler):
 
     @override
     async def observe_all(self, calls: Sequence[ObserveCall], answer: OnAnswer) -> None:
-        """Inspect a batch of targets before their claims, with several targets sharing each thread.
+        """Inspect a group of targets before their claims, with several targets sharing each thread.
 
         A target that needs more than a quick check is passed to the method `inspect_target` instead.
         """
@@ -371,7 +371,7 @@ class FileHandler(BatchHandler, InspectingHandler):
 
     @override
     async def clean_all(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
-        """Remove a batch of targets in shared threads.
+        """Remove a group of targets in shared threads.
 
         A removal that is slow, or that must be retried, continues in a separate task.
         """
@@ -446,7 +446,7 @@ class FileHandler(BatchHandler, InspectingHandler):
 
     def _make_observation_call(
         self, witness: Witness | None, place: Place, *, is_brief: bool = True
-    ) -> Callable[[Batch], Observation]:
+    ) -> Callable[[HopState], Observation]:
         """Return a blocking function that inspects the target.
 
         The inspection may have to check whether a folder was written to after its last lease ended. If `is_brief` is
@@ -455,17 +455,17 @@ class FileHandler(BatchHandler, InspectingHandler):
         device, _ = self._get_root_identity(place.root.name)
         queued_s = 0.0 if is_brief else time.monotonic()
 
-        def observe_in_thread(batch: Batch) -> Observation:
+        def observe_in_thread(hop: HopState) -> Observation:
             waited_s = 0.0 if is_brief else time.monotonic() - queued_s
             if waited_s > WALK_WAIT_S_MAX:
                 raise NotYet(WALKS_BUSY, again_in_s=WALK_WAIT_S_MAX)
             try:
-                found = observe(place, batch.folders, device, directories=self._options.directories)
+                found = observe(place, hop.folders, device, directories=self._options.directories)
                 if witness is not None:
-                    require_unused(batch, place, device, self._markers.ID_NAME, witness.quiet_ms)
+                    require_unused(hop, place, device, self._markers.ID_NAME, witness.quiet_ms)
                     if witness.orphaned_for_ms and found.identity != ABSENT and not is_file_identity(found.identity):
                         orphaned_for_s = witness.orphaned_for_ms / 1_000 + waited_s
-                        require_no_write_after_release(batch, place, device, orphaned_for_s, is_brief=is_brief)
+                        require_no_write_after_release(hop, place, device, orphaned_for_s, is_brief=is_brief)
             except OSError as error:
                 problem = f"{place.target}: {error}"
                 if isinstance(error, PermissionError):
@@ -474,7 +474,7 @@ class FileHandler(BatchHandler, InspectingHandler):
             # A file's size is reported only if the file has no other hard links.
             has_other_links = found.size_bytes is None and is_file_identity(found.identity)
             inode_survives = found.identity != ABSENT and (self._trash_ms > 0 or has_other_links)
-            if inode_survives and may_be_reused_from_nfs_cache(batch, place, device):
+            if inode_survives and may_be_reused_from_nfs_cache(hop, place, device):
                 return Observation(found.identity, found.size_bytes, is_cached=True)
             return found
 
@@ -546,29 +546,29 @@ class FileHandler(BatchHandler, InspectingHandler):
         if self._states[state.root.name] is not state:
             raise RootChangedError(f"the root {state.root.configured} changed during the attempt")
 
-    def _choose_observation_queue(self, root: Root, witness: Witness | None) -> GatheredCalls[Batch]:
+    def _choose_observation_queue(self, root: Root, witness: Witness | None) -> GatheredCalls[HopState]:
         if witness is not None and witness.quiet_ms:  # This may scan a large folder, which is slow.
             return self._get_or_create_queue(self._walks, root, 1)
         return self._get_or_create_queue(self._observations, root, CALLS_PER_HOP_MAX)
 
-    def _choose_removal_queue(self, removal: Removal) -> GatheredCalls[Batch]:
+    def _choose_removal_queue(self, removal: Removal) -> GatheredCalls[HopState]:
         if removal.expects_quick_removal():
             return self._get_or_create_queue(self._removals, removal.place.root, CALLS_PER_HOP_MAX)
         return self._get_or_create_queue(self._emptyings, removal.place.root, 1)
 
     def _get_or_create_queue(
-        self, queues: dict[str, GatheredCalls[Batch]], root: Root, calls_per_hop: int
-    ) -> GatheredCalls[Batch]:
+        self, queues: dict[str, GatheredCalls[HopState]], root: Root, calls_per_hop: int
+    ) -> GatheredCalls[HopState]:
         """Return the root's queue in `queues`, creating it if necessary."""
         if root.name not in queues:
             identity = self._get_root_identity(root.name)
             state = self._states[root.name]
 
-            def begin_batch() -> Batch:
+            def begin_hop() -> HopState:
                 confirm = None if self._ids is None else state.require_unchanged
-                return Batch(Folders(root, identity, confirm))
+                return HopState(Folders(root, identity, confirm))
 
-            queues[root.name] = GatheredCalls(self._run_blocking, begin_batch, calls_per_hop, Batch.free_disk_blocks)
+            queues[root.name] = GatheredCalls(self._run_blocking, begin_hop, calls_per_hop, HopState.free_disk_blocks)
         return queues[root.name]
 
     def _get_fence(self, root: Root, call: CleanupCall) -> Fence:

@@ -34,7 +34,7 @@ The limit is needed because a descriptor stays open for each removed file until 
 """
 
 
-class Batch:
+class HopState:
     """The open folder, lock and trash that consecutive removals in one thread share.
 
     Use it as a context manager, and call `free_disk_blocks` afterwards. Its methods raise the errors of `Folders` and

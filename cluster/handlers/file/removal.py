@@ -33,7 +33,7 @@ without a trash. If there is no room even for the tombstone's name, the target i
 only under the lock. Only a writer without a lease can then lose a file, by replacing it between two system calls.
 
 Except on NFS, the disk blocks of a removed file are freed after the lock is released, so that a huge file delays
-nobody. An attempt that has removed a file passes the lock on to the next attempt of its batch (hops.py), unless step 6
+nobody. An attempt that has removed a file passes the lock on to the next attempt of its hop (hops.py), unless step 6
 applies. Any other attempt releases it.
 
 `may_proceed` is checked before the rename and before each removal. All functions block, so they must run where blocking
@@ -63,7 +63,7 @@ from garbagetruck.cluster.handlers.file.fence import (
     FenceUnusableError,
     OvertakenError,
 )
-from garbagetruck.cluster.handlers.file.hops import Batch
+from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.links import OwnChanges
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.permissions import add_permission_advice
@@ -255,7 +255,7 @@ class Removal:
         expects_no_directory = is_file_identity(call.identity) or (call.identity == ABSENT and call.attempt == 1)
         return not self._directories or (expects_no_directory and not self._progressed)
 
-    def remove(self, batch: Batch) -> CleanupResult:
+    def remove(self, hop: HopState) -> CleanupResult:
         """Remove the target, or as much of a directory as fits into one time slice, and return the result.
 
         Raises `FenceBusyError`, `RootChangedError` and `Keep`. All other errors are returned as a failed result.
@@ -263,7 +263,7 @@ class Removal:
         self._turn_ends_s = None
         self._descent = None
         try:
-            self._run_time_slice(batch)
+            self._run_time_slice(hop)
         except AttemptError as error:
             return self._add_removed_bytes_to_result(error.result(untouched=self._untouched))
         except StoppedError:
@@ -333,63 +333,63 @@ class Removal:
         tombstone = Path(self._path).with_name(self._tombstone.decode())
         return f"what is left is at {tombstone}; {text}"
 
-    def _run_time_slice(self, batch: Batch) -> None:
+    def _run_time_slice(self, hop: HopState) -> None:
         """Remove the target and then its empty parent folders, and measure a directory that was moved to the trash."""
         try:
             if self.call.identity == ABSENT:
-                batch.reset()  # The cached parent folder may have moved, so reopen it to look for the target.
-            self._remove_target(batch)
-            if not self._removed and not batch.folders.fresh:
-                batch.reset()
-                self._remove_target(batch)
+                hop.reset()  # The cached parent folder may have moved, so reopen it to look for the target.
+            self._remove_target(hop)
+            if not self._removed and not hop.folders.fresh:
+                hop.reset()
+                self._remove_target(hop)
         finally:
             if self._remove_empty_folders or not (self._removed and self._is_file):
                 # If the root may be on NFS (major device number 0), close the deleted file now. While it is open, NFS
                 # keeps it under a name such as `.nfs0001`, which would prevent the removal of its folder.
-                batch.unlock(free_now=self._remove_empty_folders and os.major(self._device) == 0)
+                hop.unlock(free_now=self._remove_empty_folders and os.major(self._device) == 0)
         # An earlier attempt may have been interrupted after removing the target, but before removing its parents.
         if self._remove_empty_folders and (self._removed or self.call.attempt > 1):
-            self._remove_empty_parent_folders(batch.folders)
+            self._remove_empty_parent_folders(hop.folders)
         if self._trashed_folder:
             self._start_time_slice()
             self._trashed_bytes = measure_folder_bytes(self._trashed_folder, self._may_continue)
 
-    def _remove_target(self, batch: Batch) -> None:
-        parent = batch.open_folder(self.place.parents)
+    def _remove_target(self, hop: HopState) -> None:
+        parent = hop.open_folder(self.place.parents)
         if parent is None:
-            table = batch.lock(self._fence)
+            table = hop.lock(self._fence)
             table.admit_token(self.place.target, self.call.fencing_token)
-            self._is_in_trash(batch, None, table)
+            self._is_in_trash(hop, None, table)
         else:
             # Only a claimed directory is checked for mounts. If a file was claimed and a directory has replaced it,
             # the identity check rejects that directory.
             if self._directories and not is_file_identity(self.call.identity):
-                batch.unlock()
+                hop.unlock()
                 self._reject_nested_mounts(parent)
-            self._remove_from_folder(batch, parent)
+            self._remove_from_folder(hop, parent)
         if self._to_erase:
-            batch.unlock()
-            self._erase_from_trash(batch.folders.root())
+            hop.unlock()
+            self._erase_from_trash(hop.folders.root())
             if self.call.erase and self.call.identity != ABSENT:  # A new file may be at the path by now.
-                self._remove_target(batch)
+                self._remove_target(hop)
 
-    def _remove_from_folder(self, batch: Batch, parent: int) -> None:
+    def _remove_from_folder(self, hop: HopState, parent: int) -> None:
         try:
-            while (inode := self._run_locked_steps(batch, parent)) is not None:
-                self._unlock_and_update_label(batch, parent)
+            while (inode := self._run_locked_steps(hop, parent)) is not None:
+                self._unlock_and_update_label(hop, parent)
                 root = self.place.root.real
                 empty_tree(
                     parent, self._tombstone, inode, self._device, self._may_continue, self._record_progress, root
                 )
         except (AttemptError, StoppedError, OSError):
             if not self._untouched:
-                self._unlock_and_update_label(batch, parent)
+                self._unlock_and_update_label(hop, parent)
             raise
         if self._may_have_label:
-            self._unlock_and_update_label(batch, parent)
+            self._unlock_and_update_label(hop, parent)
 
-    def _unlock_and_update_label(self, batch: Batch, parent: int) -> None:
-        batch.unlock(free_now=True)
+    def _unlock_and_update_label(self, hop: HopState, parent: int) -> None:
+        hop.unlock(free_now=True)
         self._may_have_label = True
         Label.build(self.place.name, self.call.idempotency_key, self.call.namespace).update(parent)
 
@@ -451,13 +451,13 @@ class Removal:
                     with contextlib.suppress(FileNotFoundError):
                         os.rmdir(parents[depth], dir_fd=above)
 
-    def _run_locked_steps(self, batch: Batch, parent: int) -> int | None:
+    def _run_locked_steps(self, hop: HopState, parent: int) -> int | None:
         """Run the steps of the removal that need the root's lock.
 
         Returns the inode of a directory that must be emptied next, or None when finished. If the cached parent folder
         has been moved, the file in it is left alone, because that file may be in use at its new path.
         """
-        table = batch.lock(self._fence)
+        table = hop.lock(self._fence)
         noted = table.admit_token(self.place.target, self.call.fencing_token)
         if (left := lstat_at(parent, self._tombstone)) is not None:
             self._untouched = False
@@ -465,7 +465,7 @@ class Removal:
             table.flush()
             if (inode := self._finish_earlier_attempt(parent, left, table, noted)) is not None:
                 return inode
-        if self._renamed or self._is_in_trash(batch, parent, table):
+        if self._renamed or self._is_in_trash(hop, parent, table):
             return None
         if self._is_nfs:
             refresh_cached_name(self.place.name, parent)
@@ -473,13 +473,13 @@ class Removal:
             descriptor = os.open(self.place.name, O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
         except FileNotFoundError:
             return None
-        batch.close_after_unlock(descriptor)
-        if not batch.folders.fresh and (
+        hop.close_after_unlock(descriptor)
+        if not hop.folders.fresh and (
             read_descriptor_path(descriptor) != self._path or self._has_folder_moved_on_nfs(parent)
         ):
             return None  # The cached folder has moved. The caller retries with a reopened folder.
         status = os.fstat(descriptor)
-        inode = self._verify_and_remove(batch, parent, descriptor, status, table, noted)
+        inode = self._verify_and_remove(hop, parent, descriptor, status, table, noted)
         if self._is_file and status.st_nlink > 1:
             with contextlib.suppress(OSError):
                 self._own_changes.record(status, os.fstat(descriptor))
@@ -489,7 +489,13 @@ class Removal:
         return self._is_nfs and has_moved(parent, Path(self._path).parent)
 
     def _verify_and_remove(
-        self, batch: Batch, parent: int, descriptor: int, status: os.stat_result, table: FenceTable, noted: bytes | None
+        self,
+        hop: HopState,
+        parent: int,
+        descriptor: int,
+        status: os.stat_result,
+        table: FenceTable,
+        noted: bytes | None,
     ) -> int | None:
         """Check that the open target is the file that was claimed, and then remove it.
 
@@ -513,7 +519,7 @@ class Removal:
             self._untouched = False
         elif self._trash_ms:
             table.flush()
-            if self._move_to_trash(batch, parent, status):
+            if self._move_to_trash(hop, parent, status):
                 return None
         self._bypasses_trash = self._trash_ms > 0 and self._purger.floor is not None
         mark = self._build_partial_deletion_mark(status) if is_partial else fingerprint(status)
@@ -539,7 +545,7 @@ class Removal:
         if self._is_nfs and self._is_file and status.st_nlink == 1:
             # Close the file before deleting it. NFS keeps a deleted file under a name such as `.nfs0001` while it is
             # open, and that file would stay forever if this machine crashed.
-            batch.close_last_deferred_descriptor()
+            hop.close_last_deferred_descriptor()
         return self._delete_renamed_target(parent, moved)
 
     def _remove_in_place(self, parent: int, descriptor: int, status: os.stat_result, table: FenceTable) -> None:
@@ -652,7 +658,7 @@ class Removal:
 
     # -- the trash --------------------------------------------------------------------------------------------
 
-    def _move_to_trash(self, batch: Batch, parent: int, status: os.stat_result) -> bool:
+    def _move_to_trash(self, hop: HopState, parent: int, status: os.stat_result) -> bool:
         """Move the target to the trash, verify that the right file was moved, and return True.
 
         If the trash has no room and a minimum free space is configured, return False. The caller then deletes the
@@ -664,7 +670,7 @@ class Removal:
         key = self.call.idempotency_key
         note = None
         try:
-            trash = batch.open_trash(self._owner)
+            trash = hop.open_trash(self._owner)
             with trash.shard(key, create=True) as shard, shard.locked():
                 if not self.call.may_proceed():
                     raise StoppedError
@@ -732,7 +738,7 @@ class Removal:
             parents=tuple((stat.S_IMODE(each.st_mode), each.st_uid, each.st_gid) for each in above),
         )
 
-    def _is_in_trash(self, batch: Batch, parent: int | None, table: FenceTable) -> bool:
+    def _is_in_trash(self, hop: HopState, parent: int | None, table: FenceTable) -> bool:
         """Return True if an earlier attempt moved the target to the trash.
 
         If the target is in the trash, also prepare this attempt to report or to erase the trash entry. Raises `Keep` if
@@ -743,8 +749,8 @@ class Removal:
         again.
         """
         key = self.call.idempotency_key
-        folders = batch.folders
-        if not batch.has_trash() or self.call.is_final or not has_note(folders.root(), key, self._owner):
+        folders = hop.folders
+        if not hop.has_trash() or self.call.is_final or not has_note(folders.root(), key, self._owner):
             return False
         if not folders.fresh:
             # Return early, so that the caller reopens the parent folder and retries. The code below may move a wrongly

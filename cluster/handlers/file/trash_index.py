@@ -22,7 +22,7 @@ from typing import Protocol
 
 from garbagetruck.base.nfs import get_remote_fs_type
 from garbagetruck.cluster.handlers.blocking import ResultT
-from garbagetruck.cluster.handlers.file.hops import Batch
+from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.trash import (
     NAME,
     PURGING,
@@ -51,7 +51,7 @@ _Stamp = tuple[int, int, int]
 class RunInRoot(Protocol):
     """Runs a blocking call in a thread, and passes it the open root."""
 
-    def __call__(self, call: Callable[[Batch], ResultT], /) -> Awaitable[ResultT]: ...
+    def __call__(self, call: Callable[[HopState], ResultT], /) -> Awaitable[ResultT]: ...
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,8 +141,8 @@ class _Search:
         self._owner = owner
         self._shards_left: list[str] | None = None
 
-    def advance(self, batch: Batch) -> None:
-        root = batch.folders.root()
+    def advance(self, hop: HopState) -> None:
+        root = hop.folders.root()
         try:
             with open_trash(root, owner=self._owner) as trash:
                 self._read_shards(trash)

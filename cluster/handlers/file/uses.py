@@ -12,7 +12,7 @@ from itertools import chain, islice
 from garbagetruck.base.in_use import is_local, is_locked
 from garbagetruck.base.nfs import is_nfs
 from garbagetruck.base.roots import DRAWN_NAME
-from garbagetruck.cluster.handlers.file.hops import Batch
+from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.cluster.handlers.file.paths import Place
 from garbagetruck.cluster.handlers.file.sizes import ENTRIES_MAX, walk_statuses
 from garbagetruck.cluster.handlers.file.walk import lstat_at
@@ -32,9 +32,9 @@ PAUSE_SHARE = 0.1
 The resulting duration is clamped between `PAUSE_S_MIN` and `PAUSE_S_MAX`.
 """
 BRIEF_ENTRIES_MAX = 64
-"""The size, in entries, of the largest local folder that is scanned for recent writes as part of a batch.
+"""The size, in entries, of the largest local folder that is scanned for recent writes as part of a hop.
 
-The other cleanups in the batch have to wait for that scan, so a larger folder is scanned separately.
+The other cleanups in the hop have to wait for that scan, so a larger folder is scanned separately.
 """
 
 
@@ -42,7 +42,7 @@ class LongWalkError(Exception):
     """Raised when a quick check cannot tell whether a folder has changed, because it is large or on a network mount."""
 
 
-def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_ms: int) -> None:
+def require_unused(hop: HopState, place: Place, device: int, id_name: str, quiet_ms: int) -> None:
     """Raise `NotYet` if the target is locked by a client, or has changed within the last `quiet_ms`.
 
     `id_name` is the name of the root's id file, on which clients take their locks. Locks count only on a local disk. If
@@ -50,14 +50,14 @@ def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_
     """
     is_local_disk = is_local(place.root.real, device)
     if is_local_disk:
-        id_file = batch.open_id_file(id_name)
+        id_file = hop.open_id_file(id_name)
         if id_file is not None and is_locked(id_file, place.path):
             raise Locked
-    if quiet_ms and batch.has_nfs_clients(place.root.real, device):
+    if quiet_ms and hop.has_nfs_clients(place.root.real, device):
         quiet_ms += NFS_DELAY_MS
     if not quiet_ms:
         return
-    parent = batch.folders.open_folder(place.parents)
+    parent = hop.folders.open_folder(place.parents)
     if parent is None:
         return
     status = lstat_at(parent, place.name)
@@ -71,24 +71,24 @@ def require_unused(batch: Batch, place: Place, device: int, id_name: str, quiet_
 
 
 def require_no_write_after_release(
-    batch: Batch, place: Place, device: int, orphaned_for_s: float, *, is_brief: bool = False
+    hop: HopState, place: Place, device: int, orphaned_for_s: float, *, is_brief: bool = False
 ) -> None:
     """Raise `NotYet` if the target is a folder that was written recently, after its last lease had ended.
 
     The last lease ended `orphaned_for_s` seconds ago. With `is_brief`, raise `LongWalkError` instead of running a scan
-    that would delay the rest of the batch.
+    that would delay the rest of the hop.
     """
     is_local_disk = is_local(place.root.real, device)
     if is_brief and not is_local_disk:
         raise LongWalkError
-    parent = batch.folders.open_folder(place.parents)
+    parent = hop.folders.open_folder(place.parents)
     if parent is None:
         return
     status = lstat_at(parent, place.name)
     if status is None or not stat.S_ISDIR(status.st_mode):
         return
     pause_s = min(max(PAUSE_S_MIN, PAUSE_SHARE * orphaned_for_s), PAUSE_S_MAX)
-    if batch.has_nfs_clients(place.root.real, device):
+    if hop.has_nfs_clients(place.root.real, device):
         pause_s += NFS_DELAY_MS / 1_000
     now_s = time.time() if is_local_disk else _read_server_time(parent)
     since_s = now_s - min(pause_s, orphaned_for_s)
@@ -97,12 +97,12 @@ def require_no_write_after_release(
         raise TimedWait(WRITTEN_AFTER_RELEASE, again_in_s=pause_s - unchanged_for_s)
 
 
-def may_be_reused_from_nfs_cache(batch: Batch, place: Place, device: int) -> bool:
+def may_be_reused_from_nfs_cache(hop: HopState, place: Place, device: int) -> bool:
     """Return True if an NFS client that still has this file name in its cache might lease the same name again.
 
     This is never the case for a random temporary name, because such names are not reused.
     """
-    return batch.has_nfs_clients(place.root.real, device) and not DRAWN_NAME.search(os.fsdecode(place.name))
+    return hop.has_nfs_clients(place.root.real, device) and not DRAWN_NAME.search(os.fsdecode(place.name))
 
 
 def _read_server_time(folder: int) -> float:

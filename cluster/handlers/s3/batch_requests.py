@@ -1,16 +1,16 @@
-"""Deletes S3 objects in batches, with `DeleteObjects`.
+"""Deletes S3 objects in batch requests, with `DeleteObjects`.
 
-Cleanup attempts that delete in the same iteration of the event loop share a batch.
+Cleanup attempts that delete in the same iteration of the event loop share a *batch request*.
 
 Invariants:
 
-- No batch is sent to a bucket until a probe has shown that the bucket enforces the fence in batches (I5). The fence is
-  the condition, such as a version id or an ETag, that keeps a deletion from removing a newer object. With
-  `fence = "none"` there is nothing to probe.
-- A batch contains no key that a store could mistake for another key.
+- No batch request is sent to a bucket until a probe has shown that the bucket enforces the fence in batch requests
+  (I5). The fence is the condition, such as a version id or an ETag, that keeps a deletion from removing a newer object.
+  With `fence = "none"` there is nothing to probe.
+- A batch request contains no key that a store could mistake for another key.
 - An attempt's objects are sent only if that attempt may still proceed (I8).
-- After a batch or a probe has failed, the bucket gets no batch for `PAUSE_S`, and is then probed again. This does not
-  apply if the store was only throttling or unavailable.
+- After a batch request or a probe has failed, the bucket gets no batch request for `PAUSE_S`, and is then probed again.
+  This does not apply if the store was only throttling or unavailable.
 
 This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
 one event loop.
@@ -33,7 +33,7 @@ from garbagetruck.cluster.handlers.s3.store import SHARED_WAIT_S, Deletion, Obje
 OBJECTS_MAX = 125
 """The maximum number of objects in one `DeleteObjects` request.
 
-Stores accept 1,000, but may delete them sequentially, so several small batches are faster.
+Stores accept 1,000, but may delete them sequentially, so several small batch requests are faster.
 """
 EXTRA_BATCHES_MAX = 8
 """The maximum number of additional concurrent `DeleteObjects` requests, shared by all attempts.
@@ -42,12 +42,12 @@ Each attempt may always have one request in flight, which does not count towards
 make requests queue up in the store and time out.
 """
 PAUSE_S = 60.0
-"""How long to avoid batch deletions in a bucket after a batch, or the test of its support for batches, has failed."""
+"""How long to avoid batch requests in a bucket after one of them, or the test of its support for them, has failed."""
 
 _AMBIGUOUS = re.compile(r"(?:^|/)\.{0,2}(?:/|$)|^ | $|[%+\\]")
-"""Matches keys that a store might normalize, trim or URL-decode, and that must therefore stay out of batches.
+"""Matches keys that a store might normalize, trim or URL-decode, and must therefore stay out of batch requests.
 
-MinIO never responds to a batch in which two keys normalize to the same key.
+MinIO never responds to a batch request in which two keys normalize to the same key.
 """
 
 
@@ -62,7 +62,7 @@ def can_delete_in_batch(found: ObjectVersion) -> bool:
 
 @dataclass(slots=True)
 class _Part:
-    """The objects that one cleanup attempt adds to a shared batch, and their outcomes."""
+    """The objects that one cleanup attempt adds to a shared batch request, and their outcomes."""
 
     objects: Sequence[ObjectVersion]
     may_proceed: Callable[[], bool]
@@ -95,7 +95,7 @@ class _Bucket:
         self.probe_at_s = time.monotonic() + duration_s
 
 
-class Batches:
+class BatchRequests:
     """Combines the deletions of concurrent cleanup attempts into `DeleteObjects` requests to one store."""
 
     def __init__(self, store: Store, probes: Probes) -> None:
@@ -120,10 +120,10 @@ class Batches:
     async def delete(
         self, place: Place, objects: Sequence[ObjectVersion], may_proceed: Callable[[], bool], timeout_s: float
     ) -> dict[ObjectVersion, Deletion | StoreError]:
-        """Delete up to `OBJECTS_MAX` objects in one batch. Each object must pass `can_delete_in_batch`.
+        """Delete up to `OBJECTS_MAX` objects in one batch request. Each object must pass `can_delete_in_batch`.
 
         Return the outcome for each object, which may be an error. Return an empty dict if the objects were not sent,
-        for example because the batch has only one object or batching is disabled for the bucket.
+        for example because the batch request has only one object or batching is disabled for the bucket.
         """
         bucket = self._buckets[place.bucket]
         part = _Part(objects, may_proceed, timeout_s)
@@ -134,9 +134,9 @@ class Batches:
             try:
                 await part.ended.wait()
             finally:
-                part.ended.set()  # if this attempt was cancelled, this keeps its objects out of the batch
+                part.ended.set()  # if this attempt was cancelled, this keeps its objects out of the batch request
             return part.outcomes
-        parts = bucket.gathered = [part]  # this attempt starts a new batch, and is responsible for sending it
+        parts = bucket.gathered = [part]  # this attempt starts a new batch request, and is responsible for sending it
         try:
             try:
                 await asyncio.sleep(0)
@@ -155,7 +155,7 @@ class Batches:
         return part.outcomes
 
     async def _probe_if_due(self, place: Place, timeout_s: float) -> None:
-        """Test whether the bucket enforces deletion conditions in batches, unless it was tested already or is paused.
+        """Test whether the bucket enforces deletion conditions in batch requests, unless it was tested or is paused.
 
         Raise `StoreError` only if the store is throttling or unavailable. Any other failure pauses batching.
         """
@@ -172,7 +172,7 @@ class Batches:
             bucket.pause(PAUSE_S)
 
     async def _send_batch(self, name: str, gathered: Sequence[_Part]) -> None:
-        """Send one batch with the objects of all attempts that may still proceed, and record each object's outcome."""
+        """Send one batch request with the objects of all attempts that may still proceed, and record each outcome."""
         bucket = self._buckets[name]
         parts = [each for each in gathered if not each.ended.is_set() and each.may_proceed()]
         if not parts or not bucket.is_fenced:

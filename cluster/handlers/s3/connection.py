@@ -51,7 +51,7 @@ AWS closes an idle connection after 20 s, and a request that is sent at that mom
 REQUESTS_PER_TURN_MAX = 6
 """The maximum number of requests that are prepared in one iteration of the event loop.
 
-Preparing a request blocks the loop, and a batch of cleanups may need hundreds of requests.
+Preparing a request blocks the loop, and a group of cleanups may need hundreds of requests.
 """
 
 _OPERATIONS = {

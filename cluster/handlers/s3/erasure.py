@@ -31,7 +31,7 @@ from garbagetruck.cluster.handlers.interface import (
     Verdict,
 )
 from garbagetruck.cluster.handlers.observations import Observation
-from garbagetruck.cluster.handlers.s3.batch_requests import Batches
+from garbagetruck.cluster.handlers.s3.batch_requests import BatchRequests
 from garbagetruck.cluster.handlers.s3.connection import StoreConnection
 from garbagetruck.cluster.handlers.s3.errors import StoreError, UnfencedError
 from garbagetruck.cluster.handlers.s3.generations import GenerationStore
@@ -57,7 +57,7 @@ class Deleter:
     fence: Fence
     store: Store
     probes: Probes
-    batches: Batches
+    batch_requests: BatchRequests
     locks: Locks
     looks: Looks
 
@@ -65,7 +65,7 @@ class Deleter:
     def build(cls, connection: StoreConnection, store: Store, options: S3Options) -> Self:
         options = msgspec.structs.replace(options, fence=store.fence)
         probes = Probes(connection, store, options)
-        return cls(store.fence, store, probes, Batches(store, probes), Locks(store), Looks(store, options))
+        return cls(store.fence, store, probes, BatchRequests(store, probes), Locks(store), Looks(store, options))
 
 
 class Eraser:
@@ -130,7 +130,7 @@ class Eraser:
         needs_fence = listing.found and deleter is self._ordinary
         if needs_fence and (problem := await self._find_fence_problem(place)) is not None:
             return CleanupResult.failed(problem, untouched=True)
-        removal = Removal(deleter.store, deleter.batches, deleter.locks, place, call)
+        removal = Removal(deleter.store, deleter.batch_requests, deleter.locks, place, call)
         result = await removal.run(listing, by_version=deleter.fence == "version")
         if result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             result = await self._verify(listing) or self._add_note(deleter, result)

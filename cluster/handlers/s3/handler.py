@@ -40,7 +40,7 @@ from garbagetruck.cluster.handlers.erasing import Traces
 from garbagetruck.cluster.handlers.examining import ExaminingHandler, Findings
 from garbagetruck.cluster.handlers.groups import (
     NOT_USED,
-    BatchHandler,
+    GroupHandler,
     NotStarted,
     OnAnswer,
     open_call_task_group,
@@ -72,7 +72,7 @@ REACH_EVERY_S = 10.0
 """How long a successful reachability check of the endpoint is cached. Stores charge for each request."""
 PARTIAL_ATTEMPTS_REMEMBERED_MAX = 1_024
 DELETION_WAIT_S = 0.1
-"""How long a deletion waits for the other cleanups of its batch, so that they can share a request.
+"""How long a deletion waits for the other cleanups of its group, so that they can share a request.
 
 The wait is short, because an unconditional deletion must follow soon after the check that the object is unchanged.
 """
@@ -87,7 +87,7 @@ _MAY_IGNORE_CONDITIONS = (
 )
 
 
-class S3Handler(BatchHandler, InspectingHandler, ExaminingHandler):
+class S3Handler(GroupHandler, InspectingHandler, ExaminingHandler):
     """A cleanup handler that deletes objects and unfinished uploads from the configured buckets of one S3 store."""
 
     scheme: ClassVar[str] = SCHEME
@@ -103,7 +103,7 @@ class S3Handler(BatchHandler, InspectingHandler, ExaminingHandler):
         self._store = Store(self._connection, options.fence)
         ordinary = Deleter.build(self._connection, self._store, options)
         self._probes = ordinary.probes
-        self._batches = ordinary.batches
+        self._batch_requests = ordinary.batch_requests
         self._locks = ordinary.locks
         self._looks = ordinary.looks
         self._eraser = Eraser(self._connection, options, ordinary, self._find_fence_problem)
@@ -251,17 +251,17 @@ class S3Handler(BatchHandler, InspectingHandler, ExaminingHandler):
         return self._fail_without_progress(call, result) or result
 
     async def _observe_together(self, parameters: Sequence[Mapping[str, str]], answer: OnAnswer) -> None:
-        """Observe a batch of targets with shared listings, and pass each result to `answer`.
+        """Observe a group of targets with shared listings, and pass each result to `answer`.
 
-        The results are delivered together, so that the cleanups stay in one batch for their deletions.
+        The results are delivered together, so that the cleanups stay in one group for their deletions.
         """
-        shared = await self._looks.prefetch_batch(parameters, SHARED_WAIT_S, is_first=True)
+        shared = await self._looks.prefetch_group(parameters, SHARED_WAIT_S, is_first=True)
         listings = (self._looks.list_before_claim(each, shared) for each in parameters)
         await run_in_two_phases(listings, lambda at, seen: self._observe(parameters[at], seen), SHARED_WAIT_S, answer)
 
     async def _clean_together(self, calls: Sequence[CleanupCall], answer: OnAnswer) -> None:
         wait_s = min(SHARED_WAIT_S, calls[0].remaining_s() * RESERVE_SHARE)
-        shared = await self._looks.prefetch_batch((each.parameters for each in calls), wait_s, is_first=False)
+        shared = await self._looks.prefetch_group((each.parameters for each in calls), wait_s, is_first=False)
 
         async def list_before_deleting(call: CleanupCall) -> Contents:
             if not call.may_proceed():
@@ -310,7 +310,7 @@ class S3Handler(BatchHandler, InspectingHandler, ExaminingHandler):
                     return CleanupResult.failed(fence_problem, untouched=True)
         except StoreError as error:
             return error.to_untouched_result()
-        removal = Removal(self._store, self._batches, self._locks, listing.place, call)
+        removal = Removal(self._store, self._batch_requests, self._locks, listing.place, call)
         result = await removal.run(listing, by_version=self._options.fence == "version")
         if listing.place.is_prefix and result.verdict in (Verdict.DONE, Verdict.ALREADY_GONE):
             result = await self._verify_prefix_deleted(listing) or result
@@ -441,5 +441,5 @@ class S3Handler(BatchHandler, InspectingHandler, ExaminingHandler):
 
 
 def _renumber(answer: OnAnswer, positions: Sequence[int]) -> OnAnswer:
-    """Return the callback for a part of a batch, whose items have these positions in the whole batch."""
+    """Return the callback for a part of a group, whose items have these positions in the whole group."""
     return lambda at, result, error: answer(positions[at], result, error)

@@ -1,7 +1,7 @@
 """Finds the objects and uploads that a cleanup would delete, with as few listing requests as possible.
 
 Listings are the most expensive S3 requests. Each *place* (the object, prefix or upload that a cleanup names) is
-inspected twice: before the claim, and again before the deletion. Two optimizations save requests. The places of a batch
+inspected twice: before the claim, and again before the deletion. Two optimizations save requests. The places of a group
 share pages of objects and one listing of unfinished uploads. And the second inspection of a single object may be a
 `HEAD`. If an optimization gives no definite result, the place is listed separately.
 
@@ -9,7 +9,7 @@ Invariants:
 
 - The identity of a place's contents does not depend on which requests found them.
 - A shared page alone never proves an object absent (I13), and is not used for a place that may extend past its end.
-- Shared pages are requested after the batch has formed, and are never reused for another batch.
+- Shared pages are requested after the group has formed, and are never reused for another group.
 
 This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
 one event loop.
@@ -34,7 +34,7 @@ from garbagetruck.cluster.handlers.s3.removal import Contents
 from garbagetruck.cluster.handlers.s3.store import ObjectVersion, Store, Upload
 
 FIRST_ENTRIES_PER_PLACE = 4
-"""The page size, per target, of the first listing request that a batch of cleanups shares.
+"""The page size, per target, of the first listing request that a group of cleanups shares.
 
 It is large enough to cover all targets if their keys are adjacent in the bucket.
 """
@@ -45,7 +45,7 @@ When several targets share one page of a listing, the page saves some requests. 
 entries per saved request exceeds this value.
 """
 POOR_PAGES_MAX = 2
-"""How many wasteful pages a batch's shared listing may return before the remaining targets are listed separately.
+"""How many wasteful pages a group's shared listing may return before the remaining targets are listed separately.
 
 A page is wasteful if it consists mostly of unrelated keys (see `ENTRIES_PER_PLACE_MAX`).
 """
@@ -58,12 +58,12 @@ When the cache is full, the oldest object is evicted, and has to be listed again
 
 @dataclass(slots=True)
 class Prefetched:
-    """The objects and uploads that shared listings and `HEAD` requests have found for a batch of cleanups."""
+    """The objects and uploads that shared listings and `HEAD` requests have found for a group of cleanups."""
 
     found: dict[Place, list[ObjectVersion]] = field(default_factory=dict)
     uploads: dict[Place, list[Upload]] = field(default_factory=dict)
     put_off: StoreError | None = None
-    """The throttling error that a request of this batch received, if any. It postpones the whole batch."""
+    """The throttling error that a request of this group received, if any. It postpones the whole group."""
     began_s: float = field(default_factory=time.monotonic)
 
 
@@ -151,23 +151,23 @@ class Looks:
         is_complete = not more and not may_have_more_uploads
         return Contents(place, tuple(found), own_uploads, is_complete=is_complete)
 
-    async def prefetch_batch(self, batch: Iterable[Mapping[str, str]], wait_s: float, *, is_first: bool) -> Prefetched:
-        """List the targets of a batch of cleanups with shared requests, for at most `wait_s` seconds.
+    async def prefetch_group(self, group: Iterable[Mapping[str, str]], wait_s: float, *, is_first: bool) -> Prefetched:
+        """List the targets of a group of cleanups with shared requests, for at most `wait_s` seconds.
 
         The targets are grouped by configured prefix, because the account may not be allowed to list above those
         prefixes.
         """
         shared = Prefetched()
-        groups = defaultdict[tuple[str, str], list[Place]](list)
-        for parameters in batch:
+        by_prefix = defaultdict[tuple[str, str], list[Place]](list)
+        for parameters in group:
             with suppress(InvalidParametersError):  # the error is reported later, when this cleanup is listed
                 place = parse_location(parameters, self._options.buckets)
                 if not place.upload_id:
                     allowed = next(filter(place.key.startswith, self._options.buckets[place.bucket]), "")
-                    groups[place.bucket, allowed].append(place)
+                    by_prefix[place.bucket, allowed].append(place)
 
         lists = []
-        for (bucket, _), places in groups.items():
+        for (bucket, _), places in by_prefix.items():
             places.sort(key=lambda each: each.key)
             prefix = common_prefix([each.key for each in places])
             lists.append(self._try_optional_request(shared, self._prefetch_objects, bucket, prefix, places, shared))
@@ -231,7 +231,7 @@ class Looks:
         """Run an optional request that can save listings. Return its result, or None if it fails or is skipped.
 
         After a failure, that kind of request is skipped in this bucket for `PAUSE_S`. A throttling error postpones the
-        whole batch instead.
+        whole group instead.
         """
         if shared.put_off is None and time.monotonic() >= self._paused_until_s.get((shortcut, bucket), 0.0):
             try:

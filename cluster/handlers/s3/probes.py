@@ -46,9 +46,9 @@ class Probes:
     async def enforces_fence_in_batches(self, bucket: str, prefix: str) -> bool:
         """Return True if a test shows that the store enforces version ids or ETags in `DeleteObjects` requests.
 
-        Batches need a separate test, because a store may handle them with different code than single deletions. No test
-        is run for `fence = "none"`, which has no condition, or for `fence = "gcs"`, whose condition cannot be sent in a
-        batch.
+        Batch requests need a separate test, because a store may handle them with different code than single deletions.
+        No test is run for `fence = "none"`, which has no condition, or for `fence = "gcs"`, whose condition cannot be
+        sent in a batch request.
         """
         match self._options.fence:
             case "version":

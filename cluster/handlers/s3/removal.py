@@ -1,11 +1,12 @@
-"""Runs the S3 deletions of one cleanup attempt: orders them, batches them, and turns their outcomes into a result.
+"""Runs the S3 deletions of one cleanup attempt: orders them, sends them, and turns their outcomes into a result.
 
 Invariants:
 
 - `may_proceed` is checked before each request that deletes or aborts (I8).
 - A key's latest version is deleted only after the store has confirmed that the older versions are gone.
-- A batch is only an optimization. If it fails to delete an object, that object is retried in a request of its own,
-  whose response determines the outcome. There is no such retry after a throttling error, or one that reports a lock.
+- A batch request is only an optimization. If it fails to delete an object, that object is retried in a request of its
+  own, whose response determines the outcome. There is no such retry after a throttling error, or one that reports a
+  lock.
 - An attempt does not fail if object locks are its only obstacle. No request bypasses a lock.
 
 This module does not deal with botocore (the AWS library), or with how objects are listed.
@@ -20,7 +21,7 @@ from typing import TypeVar
 from garbagetruck.base.batching import batched
 from garbagetruck.cluster.handlers import STOPPED
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupCall, CleanupResult
-from garbagetruck.cluster.handlers.s3.batch_requests import OBJECTS_MAX, Batches, can_delete_in_batch
+from garbagetruck.cluster.handlers.s3.batch_requests import OBJECTS_MAX, BatchRequests, can_delete_in_batch
 from garbagetruck.cluster.handlers.s3.errors import Lock, StoreError
 from garbagetruck.cluster.handlers.s3.locks import LockedContents, Locks
 from garbagetruck.cluster.handlers.s3.options import Place
@@ -101,9 +102,11 @@ def fail_if_still_listed(
 class Removal:
     """Deletes the S3 objects and aborts the uploads of one cleanup attempt. Call `run` only once."""
 
-    def __init__(self, store: Store, batches: Batches, locks: Locks, place: Place, call: CleanupCall) -> None:
+    def __init__(
+        self, store: Store, batch_requests: BatchRequests, locks: Locks, place: Place, call: CleanupCall
+    ) -> None:
         self._store = store
-        self._batches = batches
+        self._batch_requests = batch_requests
         self._locks = locks
         self._place = place
         self._call = call
@@ -134,7 +137,7 @@ class Removal:
         return await self._build_result(listing)
 
     async def _delete_objects(self, objects: Sequence[ObjectVersion]) -> None:
-        """Delete the objects in batches where possible, and with single requests otherwise.
+        """Delete the objects in batch requests where possible, and with single requests otherwise.
 
         Each object ends up recorded as removed, missing or failed, unless the attempt has had to stop.
         """
@@ -143,7 +146,7 @@ class Removal:
 
         async def delete_batch(batch: Sequence[ObjectVersion]) -> None:
             timeout_s = self._call.remaining_s() * BATCH_SHARE
-            outcomes = await self._batches.delete(self._place, batch, self._may_proceed, timeout_s)
+            outcomes = await self._batch_requests.delete(self._place, batch, self._may_proceed, timeout_s)
             for found, outcome in outcomes.items():
                 if isinstance(outcome, Deletion) or outcome.put_off or outcome.lock:
                     self._record_outcome(found, outcome)
@@ -153,7 +156,7 @@ class Removal:
                     self._in_doubt.add(found)
 
         batches = list(batched(fitting, OBJECTS_MAX))
-        with self._batches.reserve_request_slots(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as concurrency:
+        with self._batch_requests.reserve_request_slots(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as concurrency:
             await self._run_concurrently(batches, delete_batch, concurrency)
         left = [each for each in objects if each not in settled]
         await self._run_concurrently(left, self._delete_single_object, REQUESTS_IN_FLIGHT_MAX)

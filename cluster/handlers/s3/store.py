@@ -701,7 +701,7 @@ class Store:
 def _parse_batch_outcomes(
     batch: Sequence[ObjectVersion], answer: Answer, *, by_version: bool
 ) -> dict[ObjectVersion, Deletion | StoreError]:
-    """Match the entries of a `DeleteObjects` response, which come in any order, to the objects of the batch.
+    """Match the entries of a `DeleteObjects` response, which come in any order, to the objects of the batch request.
 
     If an object has both an error entry and a deleted entry, the error takes precedence.
     """

@@ -1,4 +1,4 @@
-"""The `sql` handler. An attempt runs the operator's SQL in one transaction, or in several batches (row_batches.py).
+"""The `sql` handler. An attempt runs the operator's SQL in one transaction, or in several row batches (row_batches.py).
 
 These mechanisms keep a late attempt from deleting newer rows (I1, I5):
 
@@ -56,7 +56,7 @@ from garbagetruck.cluster.handlers.sql.options import (
 )
 from garbagetruck.cluster.handlers.sql.references import verification
 from garbagetruck.cluster.handlers.sql.references.database import SqlRowDatabase
-from garbagetruck.cluster.handlers.sql.row_batches import BatchedAttempt
+from garbagetruck.cluster.handlers.sql.row_batches import RowBatchAttempt
 from garbagetruck.cluster.handlers.sql.steps import run_steps
 from garbagetruck.cluster.handlers.sql.transactions import run_transaction_with_retries
 
@@ -171,7 +171,7 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
         """Run the statement that the cleanup names, and return the attempt's result.
 
         If the statement runs in several transactions, the result's `untouched` flag (nothing was deleted) covers only
-        the last one. The caller accounts for the earlier transactions through the call's count of committed batches.
+        the last one. The caller accounts for the earlier transactions through the call's `Tally`.
         """
         statement = self._catalogue.find_statement(call.parameters)
         try:
@@ -187,7 +187,7 @@ class SqlHandler(InspectingHandler, ExaminingHandler):
     async def _run_statement(self, statement: Statement, call: CleanupCall) -> CleanupResult:
         assert self._connections is not None, "the handler must be started first"
         if statement.batches_max:
-            return await BatchedAttempt(self._connections, statement, call).run()
+            return await RowBatchAttempt(self._connections, statement, call).run()
         result = await run_transaction_with_retries(
             self._connections, statement, partial(run_steps, statement, call), call
         )

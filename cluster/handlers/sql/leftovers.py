@@ -15,15 +15,15 @@ if TYPE_CHECKING:
     from garbagetruck.cluster.handlers.sql.connections import Touched, Transaction
 
 
-async def is_batch_stuck(step: Step, values: Mapping[str, str], transaction: Transaction) -> bool:
+async def is_row_batch_stuck(step: Step, values: Mapping[str, str], transaction: Transaction) -> bool:
     """Return True if a batched step still selects rows, although its last run changed none.
 
-    Such rows fill the step's LIMIT in every batch, so the rows after them would never be reached.
+    Such rows fill the step's LIMIT in every row batch, so the rows after them would never be reached.
     """
     trial = await transaction.run_and_roll_back(step.sql, values)
     if trial is None:
         return False
-    is_limit_full = len(step.limits) == 1 and trial.limited_rows >= step.full_batch_rows
+    is_limit_full = len(step.limits) == 1 and trial.limited_rows >= step.full_row_batch_size
     return is_limit_full or trial.removed_rows > 0
 
 

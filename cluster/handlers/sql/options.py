@@ -69,7 +69,7 @@ class StepOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     With more rows, the transaction is rolled back and the cleanup becomes a dead letter, which is not retried.
     """
     batches_max: int | None = None
-    """If set, the step is committed and repeated until it affects no rows, for at most this many batches."""
+    """If set, the step is committed and repeated until it affects no rows, for at most this many row batches."""
 
 
 class StatementOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -246,8 +246,8 @@ class Step:
         return [each for each in syntax.find_limits(self.sql) if each != 1]
 
     @cached_property
-    def full_batch_rows(self) -> int:
-        """The number of rows in a full batch: the step's smallest literal LIMIT, or else `rows_max`.
+    def full_row_batch_size(self) -> int:
+        """The number of rows in a full row batch: the step's smallest literal LIMIT, or else `rows_max`.
 
         The result is at least 2, because a step that changes a single row may only be updating a counter.
         """
@@ -308,8 +308,8 @@ class Statement:
     def is_fenced(self) -> bool:
         """True if a delayed attempt cannot delete rows that were created again in the meantime.
 
-        Either the `observe` query or fencing tokens can ensure this. If the statement deletes in batches, an `observe`
-        query that selects only a count is not sufficient.
+        Either the `observe` query or fencing tokens can ensure this. If the statement deletes in row batches, an
+        `observe` query that selects only a count is not sufficient.
         """
         if self.observe is None:
             return self.compares_tokens
@@ -440,7 +440,7 @@ class _StatementParser:
     def _check_step_order(self, statement: Statement) -> None:
         """Reject an unbatched step that changes rows and comes before a batched step.
 
-        Such a step would run again, and be committed, with every batch.
+        Such a step would run again, and be committed, with every row batch.
         """
         if not statement.batched_steps:
             return

@@ -13,7 +13,7 @@ from garbagetruck.cluster.handlers import AttemptError, build_identity_changed_e
 from garbagetruck.cluster.handlers.interface import ABSENT, NOT_OBSERVED, CleanupCall, CleanupResult
 from garbagetruck.cluster.handlers.sql import advice, queries, syntax
 from garbagetruck.cluster.handlers.sql.errors import LeftoverError
-from garbagetruck.cluster.handlers.sql.leftovers import Leftovers, is_batch_stuck
+from garbagetruck.cluster.handlers.sql.leftovers import Leftovers, is_row_batch_stuck
 from garbagetruck.cluster.handlers.sql.missing_parents import MissingParent, find_missing_parents, leaves_rows_of
 from garbagetruck.cluster.handlers.sql.options import Statement, Step
 from garbagetruck.cluster.handlers.sql.parameters import get_built_in_parameter_values
@@ -34,8 +34,8 @@ class Unfinished:
 async def run_steps(statement: Statement, call: CleanupCall, transaction: Transaction) -> CleanupResult | Unfinished:
     """Check that the target is unchanged since the claim, and run the statement's steps in order.
 
-    If a step that works in batches changes any rows, stop and return `Unfinished`. If all steps have run, return the
-    cleanup's result.
+    If a step that works in row batches changes any rows, stop and return `Unfinished`. If all steps have run, return
+    the cleanup's result.
     """
     values = {**statement.normalize_values(call.parameters), **get_built_in_parameter_values(call)}
     identity = await queries.observe_target(statement, values, transaction)
@@ -49,10 +49,10 @@ async def run_steps(statement: Statement, call: CleanupCall, transaction: Transa
         touched = await _run_step(statement, step, values, call, transaction)
         _check_row_bounds(statement, step, touched)
         if step.batches_max is not None:
-            if rows := _count_batch_rows(step, touched):
+            if rows := _count_rows_of_row_batch(step, touched):
                 return Unfinished(step, rows)
             if step is statement.batched_steps[-1]:
-                await _check_no_batch_is_stuck(statement, values, transaction)
+                await _check_no_row_batch_is_stuck(statement, values, transaction)
         ran[step] = touched
         await leftovers.record_step(step, touched)
     limited = await leftovers.find_incomplete_step()
@@ -97,20 +97,22 @@ async def _check_no_rows_are_left(
             )
 
 
-def _count_batch_rows(step: Step, touched: Touched) -> int:
+def _count_rows_of_row_batch(step: Step, touched: Touched) -> int:
     """Return the number of rows that one run of a batched step cleaned up. Zero means that the step is finished.
 
     If the step removed no rows, changed rows are counted instead, but only for the parts of its SQL that changed a full
-    batch. A part that changed fewer rows may just be updating a counter, which it would do even when nothing is left to
-    clean up.
+    row batch. A part that changed fewer rows may just be updating a counter, which it would do even when nothing is
+    left to clean up.
     """
-    return touched.removed_rows or sum(rows for _, rows in touched.parts if rows >= step.full_batch_rows)
+    return touched.removed_rows or sum(rows for _, rows in touched.parts if rows >= step.full_row_batch_size)
 
 
-async def _check_no_batch_is_stuck(statement: Statement, values: Mapping[str, str], transaction: Transaction) -> None:
+async def _check_no_row_batch_is_stuck(
+    statement: Statement, values: Mapping[str, str], transaction: Transaction
+) -> None:
     """Raise `AttemptError` if a batched step still selects rows that it fails to change."""
     for step in statement.batched_steps:
-        if await is_batch_stuck(step, values, transaction):
+        if await is_row_batch_stuck(step, values, transaction):
             message = f"{step.name} of {statement.name} selects rows, but a condition, trigger or rule keeps them"
             raise AttemptError(f"{message}; {_describe_rollback(statement)}; {advice.SELECT_WHAT_GOES}", of_target=True)
 

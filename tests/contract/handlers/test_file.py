@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from garbagetruck.cluster.handlers.file import Markers
-from garbagetruck.cluster.handlers.file.hops import Batch
+from garbagetruck.cluster.handlers.file.hops import HopState
 from garbagetruck.testing.conformance import HandlerTests
 from tests.contract.handlers.rigs import BuiltInRig, Gate
 from tests.support.users import ANN
@@ -63,14 +63,14 @@ class FileRig(BuiltInRig):
     @contextmanager
     def hold_deletion(self):
         """The handler is held before it takes the root's lock. After that, no other node could finish the cleanup."""
-        gate, lock = Gate(), Batch.lock
+        gate, lock = Gate(), HopState.lock
 
         def lock_later(batch, fence):
             gate.pass_through()
             return lock(batch, fence)
 
         with self._monkeypatch.context() as patch, gate.holding_next() as held:
-            patch.setattr(Batch, "lock", lock_later)
+            patch.setattr(HopState, "lock", lock_later)
             yield held
 
 

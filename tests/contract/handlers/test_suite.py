@@ -15,7 +15,7 @@ import pytest
 
 from garbagetruck.cluster.cleanup.registry import build_registry
 from garbagetruck.cluster.handlers.blocking import run_directly
-from garbagetruck.cluster.handlers.groups import BatchHandler
+from garbagetruck.cluster.handlers.groups import GroupHandler
 from garbagetruck.cluster.handlers.interface import ABSENT, CleanupResult, Handler, Keep, NotYet
 from garbagetruck.cluster.handlers.observations import InspectingHandler, Observation
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
@@ -328,7 +328,7 @@ def test_rig_that_loses_the_held_request_fails():
 
 
 def test_subclass_of_a_built_in_handler_is_tested_with_its_own_observe():
-    class BuiltIn(InspectingHandler, BatchHandler, Correct):
+    class BuiltIn(InspectingHandler, GroupHandler, Correct):
         async def inspect_target(self, call):
             return Observation(await Correct.observe(self, call.parameters))
 

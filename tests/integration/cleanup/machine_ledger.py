@@ -94,11 +94,11 @@ class MachineLedger(Ledger):
         return False
 
     @override
-    def batch_progress(self, resource: Resource) -> BatchProgress | None:
+    def row_batch_progress(self, resource: Resource) -> BatchProgress | None:
         return self.driver.machine.batch_progress(resource)
 
     @override
-    def may_delete_another_batch(self, key: ResourceKey, token: int) -> bool:
+    def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
         return self.driver.machine.may_commit_row_batch(key, token)
 
     @override

@@ -101,7 +101,7 @@ async def test_removed_files_are_freed_outside_lock(root, monkeypatch):
     monkeypatch.setattr(hops, "FILES_PER_HOLD_MAX", 2)
     async with file_handler(root) as handler:
         calls, queued, sockets = await calls_for(handler, root, list("abcde")), [], []
-        watch(monkeypatch, hops.Batch, "free_disk_blocks", take_from_the_queue)
+        watch(monkeypatch, hops.HopState, "free_disk_blocks", take_from_the_queue)
         assert await answers_of(handler.clean_all, calls) == [DELETED] * 5
     assert [os.fstat(each).st_nlink for each in queued] == [0] * 5
     assert [each.fileno() for each in sockets] == [-1, -1]

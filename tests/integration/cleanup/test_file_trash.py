@@ -51,7 +51,7 @@ def attempt_directly(root, call, *, trash_ms=7 * DAY_MS):
     """One attempt without an event loop, which would not survive a `Crash`."""
     place = removal.Place(walk.Root("root", str(root), str(root)), call.parameters["path"])
     fence, identity = removal.Fence(str(root), call.cluster_id), walk.read_root_device_and_inode(str(root))
-    batch = removal.Batch(walk.Folders(place.root, identity))
+    batch = removal.HopState(walk.Folders(place.root, identity))
     with contextlib.ExitStack() as stack, contextlib.closing(fence), batch:
         stack.callback(batch.free_disk_blocks)
         options = {"directories": True, "remove_empty_folders": True}

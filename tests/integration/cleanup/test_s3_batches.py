@@ -50,7 +50,7 @@ async def test_objects_are_deleted_in_bounded_batches(fence):
 
 
 def test_attempts_share_batch_concurrency_limit():
-    sending = batch_requests.Batches(None, None)
+    sending = batch_requests.BatchRequests(None, None)
     for _ in range(2):
         with (
             sending.reserve_request_slots(0),

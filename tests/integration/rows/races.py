@@ -19,7 +19,7 @@ from typing import NamedTuple
 import asyncpg
 import pytest
 
-from garbagetruck.cluster.handlers.sql.references.value_queries import Batch
+from garbagetruck.cluster.handlers.sql.references.value_queries import ValueQueries
 from tests.integration.rows.place import LEVELS, after_step
 from tests.support.references import APPLICATION
 from tests.support.waiting import eventually
@@ -159,7 +159,7 @@ class Track:
         await reach(START)
         with pytest.MonkeyPatch.context() as patch:
             for moment, method in STEP_BEFORE.items():
-                after_step(patch, Batch, method, lambda moment=moment: reach(moment))
+                after_step(patch, ValueQueries, method, lambda moment=moment: reach(moment))
             await self._clean()
         await reach(END)
         return [f"{fault} in {race}" for fault in await self._finish([writer])]

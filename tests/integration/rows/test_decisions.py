@@ -11,7 +11,7 @@ from garbagetruck.base.references import UNDO_WINDOW_MS, Holding
 from garbagetruck.base.units import DAY_MS, HOUR_MS
 from garbagetruck.cluster.handlers.references import Answer, RowsUnknownError
 from garbagetruck.cluster.handlers.sql.references import decisions
-from garbagetruck.cluster.handlers.sql.references.value_queries import Batch
+from garbagetruck.cluster.handlers.sql.references.value_queries import ValueQueries
 from garbagetruck.storage.embedded.server import USER
 from tests.integration.rows.place import LEVELS, after_step, name_values, open_place, start_handler
 from tests.support.references import PASSWORD, TABLES
@@ -138,7 +138,7 @@ async def test_a_writer_waits_for_the_decision_and_then_fails_like_a_foreign_key
         await place.wait_until_blocked(place.database.application)
 
     await place.run(f"BEGIN ISOLATION LEVEL {level}; SELECT FROM photos")
-    after_step(monkeypatch, Batch, "try_locks", write)
+    after_step(monkeypatch, ValueQueries, "try_locks", write)
 
     assert await place.answers(A) == ["free"]
     with pytest.raises(asyncpg.ForeignKeyViolationError):
@@ -177,7 +177,7 @@ async def test_decisions_at_once_do_not_make_each_other_busy_or_take_too_many_lo
     async def count_locks():
         locks.append(await place.database.owner.fetchval("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'"))
 
-    after_step(monkeypatch, Batch, "try_locks", count_locks)
+    after_step(monkeypatch, ValueQueries, "try_locks", count_locks)
     answers = await asyncio.gather(*(place.answers(*name_values(600, stem)) for stem in ("a", "a", "b c")))
 
     assert answers == [["free"] * 600] * 3
@@ -202,7 +202,7 @@ async def test_the_decision_is_read_committed_and_durable_whatever_the_defaults_
 
 
 async def test_a_frozen_leader_blocks_a_writer_only_briefly(place, monkeypatch):
-    after_step(monkeypatch, Batch, "write_tombstones", lambda: place.run(INSERT, A))
+    after_step(monkeypatch, ValueQueries, "write_tombstones", lambda: place.run(INSERT, A))
 
     with pytest.raises(RowsUnknownError):
         await place.decide(A)
@@ -218,7 +218,7 @@ async def test_no_statement_is_prepared_under_the_locks(place, monkeypatch):
         monkeypatch.setattr(asyncpg.Connection, "_get_statement", None)
 
     await place.insert(A, state="pending")
-    after_step(monkeypatch, Batch, "bind", forbid)
+    after_step(monkeypatch, ValueQueries, "bind", forbid)
 
     assert await place.answers(A, B) == ["free", "free"]
     monkeypatch.undo()
@@ -352,7 +352,7 @@ async def test_a_connection_that_is_lost_at_the_commit_may_have_committed(place,
             await admin.execute(f"SELECT pg_terminate_backend(pid) {sessions}")
             await eventually(lambda: admin.fetchval(f"SELECT count(*) = 0 {sessions}"))
 
-    after_step(monkeypatch, Batch, "finish_taken_entries", end_sessions)
+    after_step(monkeypatch, ValueQueries, "finish_taken_entries", end_sessions)
 
     with pytest.raises(RowsUnknownError) as raised:
         await place.decide(A)
@@ -405,7 +405,7 @@ async def test_calls_finish_or_fail_cleanly_when_their_handler_stops(place, monk
     async def stop():
         stops.append(asyncio.create_task(place.handler.stop()))
 
-    after_step(monkeypatch, Batch, "try_locks", stop)
+    after_step(monkeypatch, ValueQueries, "try_locks", stop)
     calls = [place.decide(A), place.decide(B), *(place.rows.identify_tables() for _ in range(12))]
     first, second, *others = await asyncio.gather(*calls, return_exceptions=True)
     await asyncio.gather(*stops)

@@ -4,7 +4,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from garbagetruck.cluster.config.executor import BATCH_MAX
+from garbagetruck.cluster.config.executor import GROUP_MAX
 from garbagetruck.cluster.handlers.sql.references import database, sampling
 from garbagetruck.cluster.handlers.sql.references.transactions import Transactions
 from tests.integration.rows.place import name_values, open_place
@@ -99,7 +99,7 @@ async def test_neither_a_full_batch_nor_a_review_reads_all_tombstones(server, mo
         )
         reads = count_reads(monkeypatch)
 
-        assert await place.answers(*name_values(BATCH_MAX)) == ["free"] * BATCH_MAX
-        assert max(reads) <= BATCH_MAX * READS_PER_VALUE_MAX, reads
+        assert await place.answers(*name_values(GROUP_MAX)) == ["free"] * GROUP_MAX
+        assert max(reads) <= GROUP_MAX * READS_PER_VALUE_MAX, reads
         await place.rows.review()
-        assert max(reads) <= BATCH_MAX * READS_PER_VALUE_MAX, reads
+        assert max(reads) <= GROUP_MAX * READS_PER_VALUE_MAX, reads

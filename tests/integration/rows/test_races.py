@@ -10,7 +10,7 @@ import pytest
 
 from garbagetruck.cluster.handlers.sql.references import guards, tables
 from garbagetruck.cluster.handlers.sql.references.decisions import Question
-from garbagetruck.cluster.handlers.sql.references.value_queries import Batch
+from garbagetruck.cluster.handlers.sql.references.value_queries import ValueQueries
 from garbagetruck.storage.postgres.pool import Pool
 from tests.integration.cleanup.pooler import pooler_of
 from tests.integration.rows import races
@@ -128,7 +128,7 @@ MUTANTS = {
     "the leader's try of the place": try_another_lock("place_lock_key"),
     "read committed": decide_in_one_snapshot,
     "the second look": skip_step(Question, "_is_any_referred_to"),
-    "the tombstone": skip_step(Batch, "write_tombstones"),
+    "the tombstone": skip_step(ValueQueries, "write_tombstones"),
     "the lookup of the tombstone": edit_trigger(r"is_deleted := EXISTS", "is_deleted := false AND EXISTS"),
     "the probe": edit_trigger(r"current_setting\('transaction_isolation'\) = 'read committed'", "true"),
     "the trigger": call_nothing_for_a_new_value,

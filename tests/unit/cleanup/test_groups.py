@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from garbagetruck.cluster.cleanup.ledger import NotProposedError
-from garbagetruck.cluster.config.executor import BATCH_MAX, BreakerSettings, ExecutorSettings
+from garbagetruck.cluster.config.executor import GROUP_MAX, BreakerSettings, ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupResult, NotYet
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import ClaimCleanup, ReportCleanup
@@ -38,9 +38,9 @@ async def test_due_cleanups_share_proposals():
 
 
 async def test_a_proposal_is_bounded_and_of_one_namespace():
-    resources = backlog(BATCH_MAX + 1) + backlog(3, namespace="other")
+    resources = backlog(GROUP_MAX + 1) + backlog(3, namespace="other")
     ledger = await cleaned(Stage(FakeLedger(*resources), settings=ExecutorSettings(slots_max=1_000)))
-    assert sorted(sizes(ledger, ClaimCleanup)) == [1, 3, BATCH_MAX]
+    assert sorted(sizes(ledger, ClaimCleanup)) == [1, 3, GROUP_MAX]
     assert all(len({each.namespace for each in proposal}) == 1 for proposal in ledger.proposals)
 
 

@@ -8,13 +8,13 @@ import pytest
 from garbagetruck.base.space import Space
 from garbagetruck.cluster.cleanup import executor
 from garbagetruck.cluster.cleanup.scheduling import SMALL_STEP, STEP_S_MAX, Backlog
-from garbagetruck.cluster.config.executor import BATCH_MAX, ExecutorSettings
+from garbagetruck.cluster.config.executor import GROUP_MAX, ExecutorSettings
 from garbagetruck.cluster.handlers.interface import CleanupResult
 from garbagetruck.cluster.machine.records.operations import ClaimCleanup
 from tests.unit.cleanup.fakes import FakeLedger, ProbeHandler, due
 from tests.unit.cleanup.stage import Stage, leading, turns
 
-WIDE = ExecutorSettings(slots_max=BATCH_MAX)
+WIDE = ExecutorSettings(slots_max=GROUP_MAX)
 
 
 def backlog(count, handler="probe", prefix="", **more):
@@ -203,7 +203,7 @@ async def test_steps_are_large_below_the_floor(monkeypatch, figures, is_large):
 # -- Long loads, on a model of the leader ------------------------------------------------------------------------------
 
 FIXED_S, EACH_S = 0.02, 0.0005
-RATE_MAX = BATCH_MAX / (FIXED_S + BATCH_MAX * EACH_S)
+RATE_MAX = GROUP_MAX / (FIXED_S + GROUP_MAX * EACH_S)
 assert FIXED_S + SMALL_STEP * EACH_S < STEP_S_MAX
 
 
@@ -214,7 +214,7 @@ def clean(due_by, seconds):
         size = waiting = int(due_by(now_s)) - done
         present = (present or Backlog()) if waiting > SMALL_STEP else None
         if present:
-            size = min(present.compute_attempts_to_start(waiting, 0, now_s), waiting, BATCH_MAX)
+            size = min(present.compute_attempts_to_start(waiting, 0, now_s), waiting, GROUP_MAX)
             present.record_step(waiting - size, now_s)
             # The executor looks again when the claims are applied.
             present.compute_attempts_to_start(waiting - size, size, now_s)
@@ -229,7 +229,7 @@ def test_i4_backlog_stays_bounded_under_steady_load(period_s, share):
     burst, seconds = share * RATE_MAX * period_s, max(300, 20 * period_s)
     taken = clean(lambda now_s: burst * (1 + now_s // period_s), seconds)
     early = max(waiting for at_s, waiting, _ in taken if at_s < seconds / 2)
-    assert max(waiting for _, waiting, _ in taken) <= early + BATCH_MAX <= 3 * (burst + BATCH_MAX)
+    assert max(waiting for _, waiting, _ in taken) <= early + GROUP_MAX <= 3 * (burst + GROUP_MAX)
 
 
 def test_i4_even_load_is_cleaned_within_a_second():
@@ -240,7 +240,7 @@ def test_i4_even_load_is_cleaned_within_a_second():
 def test_backlog_shrinks_beside_a_load_that_small_steps_cannot_clean():
     rate = 0.8 * RATE_MAX
     assert rate > SMALL_STEP / (FIXED_S + SMALL_STEP * EACH_S)
-    assert clean(lambda now_s: 10_000 + rate * now_s, 30)[-1][1] < BATCH_MAX
+    assert clean(lambda now_s: 10_000 + rate * now_s, 30)[-1][1] < GROUP_MAX
 
 
 @pytest.mark.parametrize("rise_s", [0.001, 20])

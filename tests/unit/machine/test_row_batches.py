@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api import translate
-from garbagetruck.cluster.cleanup.row_batches import count_batches_to_reserve
+from garbagetruck.cluster.cleanup.row_batches import count_row_batches_to_reserve
 from garbagetruck.cluster.machine.records import BatchReport, ReportResult, ResourceState
 from garbagetruck.cluster.machine.records.endings import End
 from garbagetruck.cluster.machine.records.operations import OperatorVerdict
@@ -55,7 +55,7 @@ def test_i13_lost_first_report_leaves_it_partly_deleted(driver):
 
 def test_lost_reports_never_allow_more_than_batches_max(driver):
     possible = 0
-    while (reserved := count_batches_to_reserve((103,), progress(driver), has_rate=False)) != (0,):
+    while (reserved := count_row_batches_to_reserve((103,), progress(driver), has_rate=False)) != (0,):
         claim(driver, reserved)
         possible += reserved[0]
         lapse(driver)

@@ -23,7 +23,7 @@ from garbagetruck.base.references import Declaration, Holding
 from garbagetruck.cluster.handlers.references import Answer, Decision
 from garbagetruck.cluster.handlers.sql.references import spellings
 from garbagetruck.cluster.handlers.sql.references.transactions import Verified, describe_failure
-from garbagetruck.cluster.handlers.sql.references.value_queries import STATEMENT_MS_MAX, Batch
+from garbagetruck.cluster.handlers.sql.references.value_queries import STATEMENT_MS_MAX, ValueQueries
 
 LOCKS_MAX = 512
 """The number of values that one transaction locks. Further files are left to the next transaction."""
@@ -81,20 +81,20 @@ class Question:
         erased: Collection[str] = (),
     ) -> None:
         self._files = [_spell(values, erased) for values in files]
-        self._batch = Batch(transaction.connection, declaration, _list_spellings(self._files))
+        self._queries = ValueQueries(transaction.connection, declaration, _list_spellings(self._files))
         self._translate_error = transaction.translate_error
 
     async def look_up(self) -> list[Holding]:
-        await self._batch.bind()
-        found = await self._batch.look(self._batch.values, counts_taken=True)
+        await self._queries.bind()
+        found = await self._queries.look(self._queries.values, counts_taken=True)
         return [file.combine(found) for file in self._files]
 
     async def ask(self) -> list[Decision]:
-        await self._batch.bind()
-        busy = await self._batch.try_locks()
-        found = await self._batch.look(self._batch.values)
+        await self._queries.bind()
+        busy = await self._queries.try_locks()
+        found = await self._queries.look(self._queries.values)
         answers = [_answer(file.combine(found), is_busy=not busy.isdisjoint(file.spellings)) for file in self._files]
-        if _NO_TRACE in answers and await self._batch.has_partitions():
+        if _NO_TRACE in answers and await self._queries.has_partitions():
             pairs = zip(self._files, answers, strict=True)
             return [_MAY_BE_LOST if each == _NO_TRACE and not file.is_erased else each for file, each in pairs]
         return answers
@@ -111,16 +111,16 @@ class Question:
         pending = [file for file in free if decisions[file].holding.pending_columns]
         problems = await self._delete_pending_rows(pending, cleared)
         if problems:
-            found = await self._batch.look(_list_spellings(problems))
+            found = await self._queries.look(_list_spellings(problems))
             for file, problem in problems.items():
                 decisions[file] = _answer(file.combine(found), is_busy=True, problem=problem)
         going = [file for file in free if file not in problems]
         if values := _list_values(going):
-            await self._batch.write_tombstones(values)
-            await self._batch.remove_marks(values)
-            await self._batch.finish_taken_entries(values)
+            await self._queries.write_tombstones(values)
+            await self._queries.remove_marks(values)
+            await self._queries.finish_taken_entries(values)
         if erased := _list_values(file for file in going if file.is_erased):
-            await self._batch.remove_entries(erased)
+            await self._queries.remove_entries(erased)
         return [decisions[file] for file in self._files]
 
     async def _find_locked_entries(self, files: Sequence[_File]) -> list[_File]:
@@ -128,7 +128,7 @@ class Question:
         erased = [file for file in files if file.is_erased]
         if not erased:
             return []
-        locked = await self._batch.try_entry_locks(_list_values(erased))
+        locked = await self._queries.try_entry_locks(_list_values(erased))
         return [file for file in erased if not locked.isdisjoint(file.values)]
 
     async def _delete_pending_rows(self, files: Sequence[_File], cleared: Sequence[_File]) -> dict[_File, str]:
@@ -161,29 +161,29 @@ class Question:
         """Delete the pending rows of a group of files. If that fails, undo it, and return the reason."""
         timeout_ms = STATEMENT_MS_MAX if len(group) == 1 else GROUP_DELETION_MS_MAX
         values = _list_values(group)
-        marked_before = await self._batch.find_marked(values)
+        marked_before = await self._queries.find_marked(values)
         try:
-            await self._batch.delete_pending_rows(values, timeout_ms)
+            await self._queries.delete_pending_rows(values, timeout_ms)
         except Exception as error:
             failure = self._translate_error(error)
             if failure is None:
                 raise
-            await self._batch.undo_deletion()
+            await self._queries.undo_deletion()
             is_row_locked = getattr(error, "sqlstate", None) == _LOCK_NOT_AVAILABLE
             return "" if is_row_locked else describe_failure(failure)
         # The application's own triggers may have written any value, so the files that were cleared are looked at, too.
         files = [*cleared, *group]
-        await self._batch.remove_own_entries(_list_values(files))
+        await self._queries.remove_own_entries(_list_values(files))
         # A row that was saved and set back meanwhile is pending again, but the deletion could not see its new mark.
-        was_held_meanwhile = await self._batch.find_marked(values) != marked_before
+        was_held_meanwhile = await self._queries.find_marked(values) != marked_before
         if was_held_meanwhile or await self._is_any_referred_to(files):
-            await self._batch.undo_deletion()
+            await self._queries.undo_deletion()
             return ROW_REMAINS
-        await self._batch.keep_deletion()
+        await self._queries.keep_deletion()
         return None
 
     async def _is_any_referred_to(self, files: Sequence[_File]) -> bool:
-        found = await self._batch.look(_list_spellings(files))
+        found = await self._queries.look(_list_spellings(files))
         holdings = (file.combine(found) for file in files)
         return any(holding.is_held or holding.pending_columns for holding in holdings)
 

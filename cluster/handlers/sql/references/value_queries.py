@@ -1,4 +1,4 @@
-"""`Batch`, the statements about a list of values in one transaction. `decisions.py` says in which order they run.
+"""The statements about a list of values in one transaction. `decisions.py` says in which order they run.
 
 A node may freeze at any moment, and the server must then end its session, since writers may wait for its locks. The
 server does so only between statements, and not between the preparing and the running of one. So the values are bound
@@ -27,7 +27,7 @@ _TRUE = "t"
 _NULL = "\\N"
 
 
-class Batch:
+class ValueQueries:
     """Values that one transaction asks about. `bind` must be called first."""
 
     def __init__(self, connection: Any, declaration: Declaration, values: Sequence[str]) -> None:
