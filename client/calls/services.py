@@ -9,6 +9,7 @@ import datetime as dt
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 
+from garbagetruck.base.namespace_settings import SETTINGS
 from garbagetruck.base.references import PlacePreview
 from garbagetruck.client.connection import Reply, parse_batch_item_errors
 from garbagetruck.client.connection.caller import Listing, Service, build_message, hide_attributes, to_read_consistency
@@ -51,8 +52,6 @@ END_WAIT_LEVEL = 10
 """The lowest feature level (version of the cluster's features) that supports `Cleanups.resume(end_wait=True)`."""
 IF_SILENT_LEVEL = 12
 """The lowest feature level (version of the cluster's features) that supports `Sessions.close(if_silent=True)`."""
-SETTING_LEVELS = {"silence_wait_ms": 11, "scratch_grace_ms": 11}
-"""For each of the newer `CleanupSettings`, the lowest feature level (version of the cluster) that supports it."""
 PAGE_ROWS_MAX = 1_000
 
 logger = get_client_logger("cleanups")
@@ -1079,9 +1078,11 @@ class Namespaces(Service):
             QuotaExceeded: The cluster has too many namespaces.
             FeatureNotEnabled: A node of the cluster is too old for one of the settings.
         """
-        for setting, level in SETTING_LEVELS.items():
-            if getattr(cleanup, setting, None) is not None:  # An older node would silently ignore the setting.
-                timeout = await self._caller.require_feature_level(level, setting, timeout)
+        sections = {"limits": limits, "cleanup": cleanup, "brake": brake}
+        for each in SETTINGS:
+            is_given = getattr(sections[each.section], each.field, None) is not None
+            if is_given and each.level is not None:
+                timeout = await self._caller.require_feature_level(each.level, each.field, timeout)
         answer = await self._caller.mutate(
             lambda stubs: stubs.namespace.Set,
             timeout,

@@ -16,6 +16,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
 from garbagetruck.base.kinds import LeaseKind, infer_older_lease_kind
+from garbagetruck.base.namespace_settings import APPENDED_SETTINGS
 from garbagetruck.base.space import Space
 from garbagetruck.base.units import MS_PER_S
 from garbagetruck.client import records
@@ -152,14 +153,18 @@ def _infer_lease_kind(lease: lease_pb2.Lease) -> str:
     return "" if lease.end_reason and kind is LeaseKind.TIMER else kind.value
 
 
+_RECORD_OF_SECTION = {"limits": overview.Limits, "cleanup": overview.CleanupSettings, "brake": overview.Brake}
+"""The record for each section of a namespace's settings."""
+
 _COMPUTED: Mapping[tuple[type, str], Callable[[Any], object]] = {
     (records.LeaseSummary, "kind"): lambda lease: lease.kind or _infer_lease_kind(lease),
     (overview.Namespace, "cleanups_paused"): attrgetter("pause.paused"),
     (overview.Namespace, "pause_is_global"): attrgetter("pause.all_namespaces"),
     (overview.Namespace, "pause_reason"): attrgetter("pause.reason"),
-    (overview.Brake, "wait_ms_max"): lambda brake: brake.wait_ms_max or None,
-    (overview.CleanupSettings, "silence_wait_ms"): _build_optional_field_reader("silence_wait_ms"),
-    (overview.CleanupSettings, "scratch_grace_ms"): _build_optional_field_reader("scratch_grace_ms"),
+    **{
+        (_RECORD_OF_SECTION[each.section], each.field): _build_optional_field_reader(each.field)
+        for each in APPENDED_SETTINGS
+    },
     (overview.CleanupStatus, "unknown_handlers"): lambda status: {
         each.handler: each.waiting for each in status.unknown_handlers
     },

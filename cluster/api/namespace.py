@@ -1,11 +1,12 @@
 """NamespaceService: lists, reads, sets and deletes namespaces."""
 
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import msgspec
 from google.protobuf.message import Message
 from msgspec.structs import asdict, replace
 
+from garbagetruck.base.namespace_settings import APPENDED_SETTINGS, SECTIONS
 from garbagetruck.cluster.api import errors, pages
 from garbagetruck.cluster.api.call import Call, expect_outcome
 from garbagetruck.cluster.gateway import ReadView
@@ -70,19 +71,17 @@ async def delete_namespace(
 def _namespace_message(namespace: Namespace, view: ReadView) -> namespace_pb2.Namespace:
     machine = view.machine
     usage = machine.usage(namespace.name)
-    silence_wait_ms = namespace.silence_wait_ms if machine.features.silence_waits else None
+    settings = _read_settings(namespace, machine.features.level)
     return namespace_pb2.Namespace(
         name=namespace.name,
-        limits=namespace_pb2.NamespaceLimits(**asdict(namespace.limits)),
-        cleanup=namespace_pb2.CleanupSettings(
-            **asdict(namespace.cleanup), silence_wait_ms=silence_wait_ms, scratch_grace_ms=namespace.scratch_grace_ms
-        ),
+        limits=namespace_pb2.NamespaceLimits(**settings["limits"]),
+        cleanup=namespace_pb2.CleanupSettings(**settings["cleanup"]),
         pause=namespace_pb2.CleanupPause(
             paused=machine.cleanups_paused or namespace.paused,
             all_namespaces=machine.cleanups_paused,
             reason=machine.cleanups_pause_reason if machine.cleanups_paused else namespace.pause_reason,
         ),
-        brake=namespace_pb2.Brake(**asdict(namespace.brake), wait_ms_max=namespace.brake_wait_ms_max),
+        brake=namespace_pb2.Brake(**settings["brake"]),
         brake_state=namespace_pb2.BrakeState(
             engaged=namespace.brake_engaged,
             since_ms=namespace.brake_since_ms,
@@ -105,6 +104,15 @@ def _namespace_message(namespace: Namespace, view: ReadView) -> namespace_pb2.Na
     )
 
 
+def _read_settings(namespace: Namespace, level: int) -> dict[str, dict[str, Any]]:
+    """Return a namespace's settings by section and field, without those that need a higher feature level."""
+    settings = {section: asdict(getattr(namespace, section)) for section in SECTIONS}
+    for each in APPENDED_SETTINGS:
+        if each.level is None or each.level <= level:
+            settings[each.section][each.field] = getattr(namespace, each.stored_as)
+    return settings
+
+
 def build_set_operation(request: namespace_pb2.NamespaceServiceSetRequest, name: str, entered_ms: int) -> SetNamespace:
     """Build the `SetNamespace` operation that changes exactly the fields that are set in the request."""
     given: list[str] = []
@@ -118,10 +126,18 @@ def build_set_operation(request: namespace_pb2.NamespaceServiceSetRequest, name:
         brake=_copy_set_fields(BrakeSettings(), "brake", request.brake, given),
         revision=request.revision,
         given=tuple(given),
-        brake_wait_ms_max=request.brake.wait_ms_max if request.brake.HasField("wait_ms_max") else None,
-        silence_wait_ms=request.cleanup.silence_wait_ms if request.cleanup.HasField("silence_wait_ms") else None,
-        scratch_grace_ms=request.cleanup.scratch_grace_ms if request.cleanup.HasField("scratch_grace_ms") else None,
+        **_read_appended_settings(request),
     )
+
+
+def _read_appended_settings(request: namespace_pb2.NamespaceServiceSetRequest) -> dict[str, Any]:
+    """Return the appended settings that the request sets, by their fields in `SetNamespace`."""
+    values = {}
+    for each in APPENDED_SETTINGS:
+        section = getattr(request, each.section)
+        if section.HasField(each.field):
+            values[each.stored_as] = getattr(section, each.field)
+    return values
 
 
 def _copy_set_fields(blank: R, section: str, message: Message, given: list[str]) -> R:
