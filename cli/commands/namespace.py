@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from garbagetruck.base.durations import format_duration
+from garbagetruck.base.namespace_settings import SETTINGS, Setting, Unit
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MIB
 from garbagetruck.cli.arguments.flags import (
@@ -16,13 +17,13 @@ from garbagetruck.cli.arguments.flags import (
     Invocation,
     can_prompt,
     command,
-    duration_option,
 )
+from garbagetruck.cli.arguments.namespace_flags import GivenSettings, with_setting_flags
 from garbagetruck.cli.calling import print_listing, run_with_client
 from garbagetruck.cli.output import shapes
 from garbagetruck.cli.output.advice import format_inline_command
 from garbagetruck.cli.output.render import Column, Fields, print_note, print_record, print_result
-from garbagetruck.client import Brake, CleanupSettings, Limits, Listing, Namespace, NotFound, Truck
+from garbagetruck.client import Listing, Namespace, NotFound, Truck
 
 app = typer.Typer(name="namespace", help="Create namespaces, and set their limits and retention.", no_args_is_help=True)
 
@@ -42,9 +43,18 @@ def _format_brake_state(row: Fields) -> object:
     return "engaged" if row["brake_state"]["engaged"] else "ready"
 
 
-def _format_scratch_grace(row: Fields) -> str:
-    grace_ms = row["cleanup"]["scratch_grace_ms"]
-    return "" if grace_ms is None else format_duration(grace_ms)
+def _build_setting_column(setting: Setting) -> Column:
+    """Return the column of `-o wide` that shows a setting."""
+
+    def format_value(row: Fields) -> object:
+        value = row[setting.section][setting.field]
+        if value is None and setting.default is None:
+            return ""
+        if value is None:  # The cluster is too old for the setting, which is therefore off.
+            value = 0
+        return format_duration(value) if setting.unit is Unit.MILLISECONDS else value
+
+    return Column(setting.title.upper(), format_value, wide=True)
 
 
 COLUMNS = (
@@ -61,16 +71,8 @@ COLUMNS = (
     Column("ATTEMPTS MAX", lambda row: row["cleanup"]["attempts_max"], wide=True),
     Column("REVISION", wide=True),
     Column("WHY", lambda row: row["pause_reason"] or row["brake_state"]["reason"], wide=True),
-    Column("SILENCE WAIT", lambda row: format_duration(row["cleanup"]["silence_wait_ms"] or 0), wide=True),
-    Column("SCRATCH GRACE", _format_scratch_grace, wide=True),
+    *(_build_setting_column(each) for each in SETTINGS if each.has_column),
 )
-Share = Annotated[float | None, typer.Option(help="More than this share of all holders must be silent, as in 0.5.")]
-ScratchGrace = Annotated[
-    int | None, duration_option(help="A shorter grace for temporary files that were released and never shared.")
-]
-BrakeSwitch = Annotated[
-    bool | None, typer.Option("--brake/--no-brake", help="Stop cleanups when many holders go silent at once.")
-]
 Revision = Annotated[
     int, typer.Option(metavar="N", min=0, help="Only if the namespace is at this revision. 0: any revision.")
 ]
@@ -105,65 +107,23 @@ def get(invocation: Invocation, name: Name = "") -> None:
         "garbagetruck namespace set tenant-7 --grace-min 1h --brake-share 0.3 --revision 4",
     ],
 )
-def set_(  # noqa: PLR0913, PLR0917  # typer reads flags from parameters
-    invocation: Invocation,
-    name: Name = "",
-    leases_max: Annotated[int | None, _declare_count_option("Maximum number of leases in the namespace.")] = None,
-    leases_per_holder_max: Annotated[int | None, _declare_count_option("Maximum number of leases per holder.")] = None,
-    resources_max: Annotated[int | None, _declare_count_option("Maximum number of resources in the namespace.")] = None,
-    sessions_max: Annotated[int | None, _declare_count_option("Maximum number of sessions in the namespace.")] = None,
-    grace_min: Annotated[int | None, duration_option(help="The minimum grace, also for existing orphans.")] = None,
-    silence_wait: Annotated[int | None, duration_option(help="How long to wait for a silent holder; 0 is off.")] = None,
-    scratch_grace: ScratchGrace = None,
-    attempts_max: Annotated[int | None, _declare_count_option("Failed attempts before a cleanup is given up.")] = None,
-    retry_delay_min: Annotated[
-        int | None, duration_option(help="Delay before the first retry; it then doubles.")
-    ] = None,
-    retry_delay_max: Annotated[int | None, duration_option(help="Longest delay between attempts.")] = None,
-    brake: BrakeSwitch = None,
-    brake_holders_min: Annotated[
-        int | None, _declare_count_option("At least this many holders must be silent.")
-    ] = None,
-    brake_share: Share = None,
-    brake_window: Annotated[int | None, duration_option(help="The holders must go silent within this time.")] = None,
-    brake_wait_max: Annotated[int | None, duration_option(help="How long the brake waits for the holders.")] = None,
-    revision: Revision = 0,
-) -> None:
+@with_setting_flags
+def set_(invocation: Invocation, name: Name = "", *, settings: GivenSettings, revision: Revision = 0) -> None:
     """Create a namespace, or change its settings.
 
     Settings that you omit are left unchanged. If you set a limit below the current usage, existing leases stay, but new
     ones are refused.
     """
     name = name or invocation.namespace
-    if brake is False:
+    limits, cleanup, brake = settings
+    if brake.enabled is False:
         invocation.confirm(f"Without its brake, {name} may delete resources that are in use after a network outage.")
     effects = []
-    if grace_min is not None or scratch_grace is not None:
-        effects = _confirm_and_describe_grace_change(invocation, name, grace_min, scratch_grace)
-    limits = Limits(
-        leases_max=leases_max,
-        leases_per_holder_max=leases_per_holder_max,
-        resources_max=resources_max,
-        sessions_max=sessions_max,
-    )
-    cleanup = CleanupSettings(
-        grace_ms_min=grace_min,
-        attempts_max=attempts_max,
-        retry_delay_ms_min=retry_delay_min,
-        retry_delay_ms_max=retry_delay_max,
-        silence_wait_ms=silence_wait,
-        scratch_grace_ms=scratch_grace,
-    )
-    braking = Brake(
-        enabled=brake,
-        holders_min=brake_holders_min,
-        share=brake_share,
-        window_ms=brake_window,
-        wait_ms_max=brake_wait_max,
-    )
+    if cleanup.grace_ms_min is not None or cleanup.scratch_grace_ms is not None:
+        effects = _confirm_and_describe_grace_change(invocation, name, cleanup.grace_ms_min, cleanup.scratch_grace_ms)
     new_revision = run_with_client(
         invocation,
-        lambda truck: truck.namespaces.set(name, limits=limits, cleanup=cleanup, brake=braking, revision=revision),
+        lambda truck: truck.namespaces.set(name, limits=limits, cleanup=cleanup, brake=brake, revision=revision),
     )
     fields = {"namespace": name, "revision": new_revision}
     print_result(invocation.output, fields, "namespace", f"{name} is at revision {new_revision}")

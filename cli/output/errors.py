@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from garbagetruck.base import wording
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.durations import format_duration, format_remaining
+from garbagetruck.base.namespace_settings import SETTINGS
 from garbagetruck.cli.arguments.flags import DEFAULT_ENDPOINTS, TOKEN_VARIABLE, Invocation
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.advice import append_commands, format_advised_command, format_inline_command
@@ -43,17 +44,7 @@ def exit_code(error: errors.GarbageTruckError) -> Exit:
 
 FLAG_OF_FIELD = {
     "age_ms": "--keep",
-    "brake.holders_min": "--brake-holders-min",
-    "brake.share": "--brake-share",
-    "brake.window_ms": "--brake-window",
-    "brake.wait_ms_max": "--brake-wait-max",
-    "cleanup.attempts_max": "--attempts-max",
-    "cleanup.grace_ms_min": "--grace-min",
     "cleanup.parameters": "--cleanup",
-    "cleanup.retry_delay_ms_max": "--retry-delay-max",
-    "cleanup.retry_delay_ms_min": "--retry-delay-min",
-    "cleanup.silence_wait_ms": "--silence-wait",
-    "cleanup.scratch_grace_ms": "--scratch-grace",
     "dir": "--dir",
     "duration_ms": "--for",
     "error_contains": "--error-contains",
@@ -72,10 +63,6 @@ FLAG_OF_FIELD = {
     "lease_id": "ID",
     "lease_ids": "ID",
     "leases_per_resource_max": "--leases-per-resource-max",
-    "limits.leases_max": "--leases-max",
-    "limits.leases_per_holder_max": "--leases-per-holder-max",
-    "limits.resources_max": "--resources-max",
-    "limits.sessions_max": "--sessions-max",
     "member.api": "--api",
     "member.disk_id": "--disk-id",
     "member.http": "--http",
@@ -104,6 +91,7 @@ FLAG_OF_FIELD = {
     "types": "--type",
     "unkeep": "--unkeep",
     "within_ms": "--within",
+    **{each.name: each.flag for each in SETTINGS},
 }
 """Maps the API's field names to the flags or arguments that error messages show instead."""
 
