@@ -10,6 +10,7 @@ from typing import Any
 
 from aiohttp import web
 
+from garbagetruck.base.namespace_settings import SETTINGS, Unit
 from garbagetruck.base.targets import is_location
 from garbagetruck.cluster.api.errors import invalid
 from garbagetruck.cluster.observe.console.history import fetch_finished_cleanups
@@ -147,6 +148,8 @@ async def namespace(visit: Visit) -> Context:
     status = (await visit.call("ClusterService.GetStatus")).status.cleanup
     return {
         "it": found,
+        "settings": SETTINGS,
+        "Unit": Unit,
         "problems": list_cleanup_problems(status, name),
         "overdue": list_overdue_cleanups(status, name),
     }

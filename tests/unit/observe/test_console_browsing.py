@@ -1,9 +1,11 @@
 """The console browses and searches resources and namespaces, and words the API's sentences for a page."""
 
 import re
+from types import SimpleNamespace
 
 import pytest
 
+from garbagetruck.base.namespace_settings import SETTINGS
 from garbagetruck.cluster.machine.reads import pages
 from garbagetruck.cluster.machine.records import ReportResult
 from garbagetruck.cluster.machine.records.operations import AcquireLease, BoundStories, OpenBreaker, ReportCleanup
@@ -99,6 +101,26 @@ async def test_a_namespace_shows_its_use_quotas_and_policy(site, monkeypatch):
     assert ("at least 36h after" in text, "50% of all" in text, "paused" in text) == (True, True, False)
     assert (await site.get("/namespaces/default")).links("/do/resume")
     assert (await site.get("/namespaces/other")).status == 404
+
+
+@pytest.mark.parametrize(
+    ("name", "row"),
+    [
+        ("limits.sessions_max", "Sessions max 200,000 Maximum number of sessions in the namespace."),
+        ("cleanup.silence_wait_ms", "Silence wait 1h How long"),
+        ("cleanup.scratch_grace_ms", "Scratch grace not set A shorter"),
+        ("brake.enabled", "Brake on Stop"),
+        ("brake.share", "Brake share 0.5 More"),
+    ],
+)
+async def test_a_setting_without_a_sentence_gets_a_plain_row(site, monkeypatch, name, row):
+    assert row not in (await site.get("/namespaces/default")).text
+    (known,) = (each for each in SETTINGS if each.name == name)
+    # The page knows a setting by its name, and reads it by its section and field.
+    new = SimpleNamespace(**{key: getattr(known, key) for key in ("section", "field", "title", "unit", "help")})
+    new.name = "a new setting"
+    monkeypatch.setattr(browsing, "SETTINGS", (*SETTINGS, new))
+    assert row in (await site.get("/namespaces/default")).text
 
 
 async def test_pages_show_an_error_as_it_is_and_no_raw_fields(site):
