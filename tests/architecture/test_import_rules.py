@@ -82,7 +82,18 @@ def test_machine_imports_only_pure_project_code() -> None:
     inside = {"garbagetruck.cluster.machine", *graph.find_descendants("garbagetruck.cluster.machine")}
     pure = {
         f"garbagetruck.base.{each}"
-        for each in ("batching", "durations", "kinds", "plurals", "roots", "targets", "units", "waits", "wording")
+        for each in (
+            "batching",
+            "durations",
+            "kinds",
+            "namespace_settings",
+            "plurals",
+            "roots",
+            "targets",
+            "units",
+            "waits",
+            "wording",
+        )
     }
     outside = {
         (importer, imported)
