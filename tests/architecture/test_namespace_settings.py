@@ -10,11 +10,11 @@ from google.protobuf.descriptor import FieldDescriptor
 
 from garbagetruck import client
 from garbagetruck.base.namespace_settings import APPENDED_SETTINGS, SECTIONS, SETTINGS, Unit
+from garbagetruck.cluster.machine.namespaces import DEFAULT_CLEANUP
 from garbagetruck.cluster.machine.records import Namespace, forms
 from garbagetruck.cluster.machine.records.operations import SetNamespace
 from garbagetruck.v1 import namespace_pb2
 from tests.architecture.checkout import ROOT
-from tests.support.machine_driver import MachineDriver
 
 TABLE = "garbagetruck/base/namespace_settings.py"
 RECORDS = "cluster/machine/records"
@@ -35,9 +35,7 @@ def client_record(section):
 
 @every_setting
 def test_a_new_namespace_stores_the_default(setting):
-    log = MachineDriver().begin()
-    log.one(log.setting("new", given=()))
-    namespace = log.machine.namespace("new")
+    namespace = Namespace("new", cleanup=DEFAULT_CLEANUP)
     kind = PYTHON_TYPES[setting.unit].__name__ + (" | None" if setting.default is None else "")
     if setting.stored_as:
         stored = getattr(namespace, setting.stored_as, "missing")
