@@ -10,14 +10,7 @@ from garbagetruck.base.durations import format_duration
 from garbagetruck.base.namespace_settings import SETTINGS, Setting, Unit
 from garbagetruck.base.plurals import counted
 from garbagetruck.base.units import MIB
-from garbagetruck.cli.arguments.flags import (
-    CONFIRMATION,
-    MUTATION,
-    PAGING,
-    Invocation,
-    can_prompt,
-    command,
-)
+from garbagetruck.cli.arguments.flags import CONFIRMATION, MUTATION, PAGING, Invocation, can_prompt, command
 from garbagetruck.cli.arguments.namespace_flags import GivenSettings, with_setting_flags
 from garbagetruck.cli.calling import print_listing, run_with_client
 from garbagetruck.cli.output import shapes
