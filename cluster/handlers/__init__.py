@@ -2,6 +2,16 @@
 
 This package does not depend on the state machine. This module contains the helpers that the built-in handlers share.
 Plug-ins register their handlers through entry points.
+
+`interface.py` is all that a plug-in sees. The executor and the built-in handlers tell each other more, in the records
+of `observations.py`, `witnesses.py`, `row_batches.py`, `sparing.py` and `problems.py`.
+
+Terms:
+
+- A *place* is the checked location that a cleanup's parameters name. References use the word for something else.
+- A *hop* is one trip of blocking calls to a thread and back.
+- A *batch request* is one request to an object store that deletes several objects.
+- A *tally* is the count of the row batches that an `sql` cleanup has committed under one claim.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The state that consecutive removals in one thread share: the open folder, the root's lock, and the open trash.
+"""The state that the consecutive removals of one hop share: the open folder, the root's lock, and the open trash.
 
 Each system call releases the GIL, and may have to wait to get it back. So files in the same folder are removed without
 releasing the lock in between, and whatever cannot change while the lock is held is looked up only once.
@@ -35,7 +35,7 @@ The limit is needed because a descriptor stays open for each removed file until 
 
 
 class HopState:
-    """The open folder, lock and trash that consecutive removals in one thread share.
+    """The open folder, lock and trash that the consecutive removals of one hop share.
 
     Use it as a context manager, and call `free_disk_blocks` afterwards. Its methods raise the errors of `Folders` and
     `Fence`.
