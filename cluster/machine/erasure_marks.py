@@ -133,7 +133,7 @@ def hold_if_in_doubt(state: State, resource: Resource, refusal: Refused) -> Refu
     """
     if not lost_writes.is_in_doubt(state, resource):
         return refusal
-    holders.place_hold_for_displaced_holder(state, resource)
+    holders.on_holder_displaced(state, resource)
     why = (
         f"{refusal.message}; a restore has brought this erasure back, and it now waits behind a hold, because it may"
         f" have ended since the backup; if so, run `{CANCEL_COMMAND}`"

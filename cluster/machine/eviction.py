@@ -37,6 +37,18 @@ upgrade.
 """
 
 
+def evict_old_records(state: State) -> None:
+    """Evict a limited number of the records that are too old, or exceed their table's memory."""
+    if state.stories_ms_max:
+        _evict_history_by_age(state)
+    if state.ended_erasures.rows:
+        _evict_ended_erasures(state)
+    if state.recent_keeps.rows:
+        _evict_recent_keeps(state)
+    if state.features.history_by_weight:
+        _evict_history_by_size(state)
+
+
 def set_history_age_limit(state: State, operation: BoundStories) -> Acknowledged:
     """Set the maximum age of history records. If `operation.first` is set, leave an existing limit unchanged."""
     if operation.first and state.stories_ms_max:
@@ -65,28 +77,28 @@ def _history_table_bytes_max(state: State, table_name: str) -> int:
     return HISTORY_BYTES_MAX[table_name] * state.history_mib_max // HISTORY_MIB_DEFAULT
 
 
-def evict_history_by_size(state: State) -> None:
+def _evict_history_by_size(state: State) -> None:
     for name in HISTORY_BYTES_MAX:
         table: HistoryTable[Any, Any] = getattr(state, name)
         if table.size_bytes > (bytes_max := _history_table_bytes_max(state, name)):
             table.shrink(bytes_max, SIZE_EVICTIONS_PER_BATCH_MAX)
 
 
-def evict_ended_erasures(state: State) -> None:
+def _evict_ended_erasures(state: State) -> None:
     age_ms = min(ENDED_ERASURE_MS, state.stories_ms_max or ENDED_ERASURE_MS)
     _evict_expired_rows(state, state.ended_erasures, lambda each: each.ended_ms + age_ms)
     if state.ended_erasures.size_bytes > ENDED_ERASURES_BYTES_MAX:
         state.ended_erasures.shrink(ENDED_ERASURES_BYTES_MAX, SIZE_EVICTIONS_PER_BATCH_MAX)
 
 
-def evict_recent_keeps(state: State) -> None:
+def _evict_recent_keeps(state: State) -> None:
     if state.stories_ms_max:
         _evict_expired_rows(state, state.recent_keeps, lambda each: each.kept_ms + state.stories_ms_max)
     if state.recent_keeps.size_bytes > RECENT_KEEPS_BYTES_MAX:
         state.recent_keeps.shrink(RECENT_KEEPS_BYTES_MAX, SIZE_EVICTIONS_PER_BATCH_MAX)
 
 
-def evict_history_by_age(state: State) -> None:
+def _evict_history_by_age(state: State) -> None:
     age_ms = state.stories_ms_max
     _evict_expired_rows(state, state.tombstones, lambda each: each.cleaned_ms + age_ms)
     _evict_expired_rows(state, state.deletions, lambda each: each.cleaned_ms + age_ms)

@@ -15,7 +15,6 @@ import msgspec
 from typing_extensions import override
 
 from garbagetruck.cluster.machine import (
-    backlog,
     cleaning,
     digests,
     erasing,
@@ -147,7 +146,7 @@ class Machine(Queries):
         state.clock_ms = max(state.clock_ms, batch.at_ms)
         # The time of day is recorded before any other change, because it dates all events of this batch.
         record_wall_clock_time(state, batch.unix_ms, moved=moved)
-        leasing.evict(state)
+        leasing.evict_requests(state)
         is_sweep_behind = sweep.sweep(state)
         # If the cluster already uses the batch's format (feature level), every member can read it, so skip that check.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_feature_enabled
@@ -233,13 +232,6 @@ def _apply(state: State, operation: Any) -> Outcome:
     return effect(state, operation)
 
 
-def _claim_cleanup(state: State, operation: operations.ClaimCleanup) -> Outcome:
-    """Apply a `ClaimCleanup`, or refuse it if its namespace does not exist."""
-    if operation.namespace not in state.namespaces.rows:
-        return refusals.namespace_not_found(operation.namespace)
-    return cleaning.grant_claim(state, operation, sweep_behind=backlog.blocks_all_claims(state))
-
-
 def _wrap_with_resource_lookup(effect: Callable[[State, Any, Resource], Outcome]) -> Callable[[State, Any], Outcome]:
     """Wrap `effect` so that it also receives the operation's resource. The wrapper refuses an unknown resource."""
 
@@ -265,7 +257,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.PlaceHold: _wrap_with_resource_lookup(resources.place_hold),
     operations.RemoveHold: _wrap_with_resource_lookup(resources.remove_hold),
     operations.ForgetResource: _wrap_with_resource_lookup(cleaning.forget),
-    operations.ClaimCleanup: _claim_cleanup,
+    operations.ClaimCleanup: cleaning.grant_claim,
     operations.ReportCleanup: cleaning.apply_report,
     operations.PostponeCleanup: _wrap_with_resource_lookup(cleaning.postpone),
     operations.KeepCleanup: _wrap_with_resource_lookup(cleaning.skip_kept_cleanup),
@@ -273,7 +265,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
     operations.EraseResource: erasing.erase,
     operations.CancelErasure: erasing.cancel,
     operations.NoteAbsentHost: cleaning.record_host_absence,
-    operations.DiscardAbsent: _wrap_with_resource_lookup(cleaning.discard),
+    operations.DiscardAbsent: _wrap_with_resource_lookup(cleaning.discard_absent),
     operations.RecordPlace: references.record_place,
     operations.NoteTables: references.note_tables,
     operations.TrustTables: references.trust_tables,

@@ -47,19 +47,6 @@ def _mark_resources_with_expired_leases(state: State) -> None:
             transitions.mark_expired(state, resource, ended.holder)
 
 
-def _start_brake_time_limits(state: State) -> None:
-    """Start the time limit of each engaged brake now, and cap the wait that follows each brake's release."""
-    latest_ms = state.deadline_after_ms(brakes.RETURN_MS_MAX)
-    for each in list(state.namespaces.values()):
-        since_ms = state.clock_ms if each.brake_engaged else 0
-        wait_ms = min(each.cleanups_not_before_ms, latest_ms)
-        state.namespaces.put(each.name, replace(each, brake_since_ms=since_ms, cleanups_not_before_ms=wait_ms))
-    if (fleet := state.fleet) is not None:
-        since_ms = state.clock_ms if fleet.engaged else 0
-        wait_ms = min(fleet.cleanups_not_before_ms, latest_ms)
-        state.fleet = replace(fleet, since_ms=since_ms, cleanups_not_before_ms=wait_ms)
-
-
 def _apply_minimum_grace_to_orphans(state: State) -> None:
     """Apply each namespace's current minimum grace to its existing orphans.
 
@@ -117,11 +104,11 @@ def _record_promised_deadlines(state: State) -> None:
 _STEPS = (
     (Features.renewers, _mark_holders_as_renewing),
     (Features.lease_ends, _mark_resources_with_expired_leases),
-    (Features.brake_time_limits, _start_brake_time_limits),
+    (Features.brake_time_limits, brakes.migrate_time_limits),
     (Features.retiming, _apply_minimum_grace_to_orphans),
     (Features.long_retries, _enable_long_retries),
     (Features.remembered_keeps, _set_default_keep_budget),
-    (Features.stores, targets.record_earlier_handler_uses),
+    (Features.stores, targets.migrate_handler_uses),
     (Features.restored_steps, cleaning.mark_restored),
     (Features.departures, brakes.migrate_loss_records),
     (Features.doubts, _put_restored_resources_in_doubt),

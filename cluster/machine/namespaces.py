@@ -76,7 +76,7 @@ def set_namespace(state: State, operation: SetNamespace) -> Acknowledged | Refus
             state, (each.id for each in state.overdue.values() if each.namespace == changed.name)
         )
     if changed.brake_engaged and not changed.brake.enabled:
-        brakes.release(state, changed.name, sentences.describe_brake_disabled(operation.actor))
+        brakes.on_brake_disabled(state, changed.name, operation.actor)
     return Acknowledged(changed.revision)
 
 
@@ -125,7 +125,7 @@ def delete_namespace(state: State, operation: DeleteNamespace) -> Acknowledged |
         state.unkeepings.counts,
     ):
         counts.pop(name, None)
-    brakes.forget_namespace(state, name)
+    brakes.on_namespace_deleted(state, name)
     lost_writes.approve_cleanups_in_namespace(state, name)
     state.emit(EventType.NAMESPACE_DELETED, name, holder=operation.actor)
     return Acknowledged()

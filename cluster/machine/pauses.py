@@ -56,13 +56,13 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
     if state.cleanups_paused:
         state.cleanups_paused = False
         state.cleanups_pause_reason = ""
-        lost_writes.start_waits_on_first_resume(state)
+        lost_writes.on_cleanups_resumed(state)
         digests.clear_digest_mismatches(state)
         state.emit(
             EventType.CLEANUPS_RESUMED, holder=operation.actor, detail=sentences.from_operation(operation.reason)
         )
     if releases_brake:
-        brakes.release(state, brakes.FLEET, sentences.describe_brake_approved(operation.actor, operation.reason))
+        brakes.on_operator_approved(state, brakes.FLEET, operation.actor, operation.reason)
     return Acknowledged()
 
 
@@ -97,8 +97,7 @@ def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | R
             detail=sentences.from_operation(operation.reason),
         )
     if releases_brake:
-        brakes.release(state, changed.name, sentences.describe_brake_approved(operation.actor, operation.reason))
-        brakes.skip_fleet_release_delay(state, changed.name)
+        brakes.on_operator_approved(state, changed.name, operation.actor, operation.reason)
     return Acknowledged(changed.revision)
 
 

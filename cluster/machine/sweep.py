@@ -37,21 +37,8 @@ def sweep(state: State) -> bool:
             left, ended_grace = _sweep_lane(state, lane, share, namespaces_to_check)
             budget -= share - left
             fell_due |= ended_grace
-    for namespace in sorted(namespaces_to_check):
-        brakes.evaluate_idle_silences(state, namespace)
-        brakes.evaluate_namespace_brake(state, namespace)
-    for namespace in list(state.brake_missing):
-        brakes.release_if_timed_out_or_replaced(state, namespace)
-        brakes.check_for_scale_in_if_due(state, namespace)
-    brakes.evaluate_fleet_brake(state, alarmed=bool(namespaces_to_check) or fell_due)
-    if state.stories_ms_max:
-        eviction.evict_history_by_age(state)
-    if state.ended_erasures.rows:
-        eviction.evict_ended_erasures(state)
-    if state.recent_keeps.rows:
-        eviction.evict_recent_keeps(state)
-    if state.features.history_by_weight:
-        eviction.evict_history_by_size(state)
+    brakes.after_expiries(state, namespaces_to_check, has_grace_ended=fell_due)
+    eviction.evict_old_records(state)
     state.timers.compact(
         len(state.leases.rows) + len(state.sessions.rows) + len(state.resources) + len(state.embargoes.rows)
     )
@@ -82,7 +69,7 @@ def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[
         elif holders.extend_for_silence_wait(state, state.sessions[key]):
             namespaces_to_check.add(state.sessions[key].namespace)
         else:
-            if brakes.record_session_expiry(state, state.sessions[key]):
+            if brakes.on_session_expired(state, state.sessions[key]):
                 namespaces_to_check.add(state.sessions[key].namespace)
             leasing.end_session(state, state.sessions[key], EndReason.EXPIRED)
             budget = leasing.end_leases_of_ended_sessions(state, namespace, budget, namespaces_to_check)

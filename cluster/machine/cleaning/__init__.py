@@ -1,10 +1,14 @@
 """Cleanups."""
 
-from garbagetruck.cluster.machine.cleaning.absent_hosts import common_handler_and_host, discard, record_host_absence
+from garbagetruck.cluster.machine.cleaning.absent_hosts import (
+    common_handler_and_host,
+    discard_absent,
+    record_host_absence,
+)
 from garbagetruck.cluster.machine.cleaning.answers import postpone
 from garbagetruck.cluster.machine.cleaning.breakers import close_breaker, open_breaker
 from garbagetruck.cluster.machine.cleaning.claims import cancel_claim_after_restore, expire_claim, grant_claim
-from garbagetruck.cluster.machine.cleaning.erasure_ends import end, end_with_leases
+from garbagetruck.cluster.machine.cleaning.erasure_ends import end_erasure, end_erasure_with_leases
 from garbagetruck.cluster.machine.cleaning.forgetting import forget
 from garbagetruck.cluster.machine.cleaning.obstacles import (
     Obstacle,
@@ -31,9 +35,9 @@ __all__ = [
     "cancel_claim_after_restore",
     "close_breaker",
     "common_handler_and_host",
-    "discard",
-    "end",
-    "end_with_leases",
+    "discard_absent",
+    "end_erasure",
+    "end_erasure_with_leases",
     "expire_claim",
     "explain_obstacles",
     "find_obstacles",

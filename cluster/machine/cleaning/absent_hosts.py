@@ -39,7 +39,7 @@ def record_host_absence(state: State, operation: NoteAbsentHost) -> Acknowledged
     return Acknowledged()
 
 
-def discard(state: State, operation: DiscardAbsent, resource: Resource) -> ResourceChanged | Refused:
+def discard_absent(state: State, operation: DiscardAbsent, resource: Resource) -> ResourceChanged | Refused:
     """Forget a resource of an absent host without cleaning it.
 
     The conditions are checked again, because they may have changed since the leader proposed the discard.

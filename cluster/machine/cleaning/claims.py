@@ -10,7 +10,7 @@ A claim is refused for the first of these reasons that applies:
 7. The circuit breaker of the resource's handler is open.
 """
 
-from garbagetruck.cluster.machine import keeping, references, refusals, resources, targets
+from garbagetruck.cluster.machine import backlog, keeping, references, refusals, resources, targets
 from garbagetruck.cluster.machine.cleaning import breakers, completion, reports, retries, row_batches, stopping
 from garbagetruck.cluster.machine.records import (
     DUE,
@@ -30,8 +30,11 @@ from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Reason
 from garbagetruck.cluster.machine.state import State, transitions
 
 
-def grant_claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) -> CleanupClaimed | Refused:
+def grant_claim(state: State, operation: ClaimCleanup) -> CleanupClaimed | Refused:
     """Grant the leader the exclusive right to attempt a resource's cleanup until a deadline, or return a refusal."""
+    if operation.namespace not in state.namespaces.rows:
+        return refusals.namespace_not_found(operation.namespace)
+    sweep_behind = backlog.blocks_all_claims(state)
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)
     if refusal := _check_claim(state, operation, resource, sweep_behind=sweep_behind):
@@ -59,8 +62,7 @@ def grant_claim(state: State, operation: ClaimCleanup, *, sweep_behind: bool) ->
     if operation.batches:
         row_batches.reserve_batches(state, resource, operation.batches)
     if operation.embargo_ms is not None:
-        token = current_claim.token if state.features.lifted_embargoes else 0
-        targets.extend_embargo(state, resource, current_claim.deadline_ms + 1 + operation.embargo_ms, token)
+        targets.on_claim_granted(state, resource, current_claim, operation.embargo_ms)
     if state.breakers.rows:
         breakers.begin_trial(state, resource.cleanup.handler, current_claim.token)
     state.emit(
@@ -172,5 +174,5 @@ def cancel_claim_after_restore(state: State, resource: Resource) -> None:
             sentences.describe_cancelled_claim_with_verdict(current_claim, pending.actor, pending.verdict),
         )
     if resource.key in state.kept.rows:
-        targets.record_late_attempt(state, resource, current_claim)
+        targets.on_attempt_unconfirmed(state, resource, current_claim)
         references.finish_keep_after_claim(state, resource.key)

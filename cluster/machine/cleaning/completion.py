@@ -178,7 +178,7 @@ def complete_current_cleanup(
 
 def _replace_with_tombstone(state: State, resource: Resource, tombstone: Tombstone) -> None:
     if resource.erasure_id:
-        erasure_ends.end_with_leases(state, resource, ErasureEnd.ERASED)
+        erasure_ends.end_erasure_with_leases(state, resource, ErasureEnd.ERASED)
     transitions.remove(state, "cleaned", resource)
     state.tombstones.put_and_evict(resource.key, tombstone, state.bounds.tombstones_max)
 
@@ -223,7 +223,7 @@ def apply_done_or_abandoned(state: State, resource: Resource, pending: PendingVe
         resources.forget(state, resource, detail, actor=pending.actor)
         return
     outcome = CleanupOutcome.SETTLED if state.features.cleanup_outcomes else CleanupOutcome.UNREPORTED
-    targets.extend_embargo_for_late_attempts(state, resource)
+    targets.on_cleanup_given_up(state, resource)
     ending = endings.build_ending_for_current_cleanup(resource, state.clock_ms, End.from_outcome(outcome), why)
     complete_current_cleanup(state, resource, outcome, ending, detail)
 

@@ -66,7 +66,7 @@ def is_complete(state: State, resource: Resource) -> bool:
     return state.erasures[resource.key].steps_erased == len(resource.cleanups)
 
 
-def end(state: State, resource: Resource, how: ErasureEnd) -> Erasure:
+def end_erasure(state: State, resource: Resource, how: ErasureEnd) -> Erasure:
     """Remove the record of a standing erasure, and return it. The caller removes the resource, or its mark."""
     erasure = state.erasures.pop(resource.key)
     ended = EndedErasure(
@@ -84,10 +84,10 @@ def end(state: State, resource: Resource, how: ErasureEnd) -> Erasure:
     return erasure
 
 
-def end_with_leases(state: State, resource: Resource, how: ErasureEnd) -> None:
+def end_erasure_with_leases(state: State, resource: Resource, how: ErasureEnd) -> None:
     """End an erasure after which nothing can be leased any more, and the leases that it has set aside."""
     reason = EndReason.ERASED if how is ErasureEnd.ERASED else EndReason.RESOURCE_FORGOTTEN
-    for lease_id in end(state, resource, how).set_aside:
+    for lease_id in end_erasure(state, resource, how).set_aside:
         leasing.remove_lease(state, state.leases[lease_id], reason)
 
 
@@ -101,7 +101,7 @@ def apply_erasure_report(
             retries.make_dead_letter(state, resource, sentences.describe_trashed_not_erased()).state, 0
         )
     if outcome is ALREADY_GONE and has_found_nothing(state, resource, current_claim):
-        end_with_leases(state, resource, ErasureEnd.NOT_FOUND)
+        end_erasure_with_leases(state, resource, ErasureEnd.NOT_FOUND)
         resources.forget(state, resource, sentences.describe_nothing_to_erase())
         return NO_CLEANUP_LEFT
     if not remove_keeps_if_last_step(state, resource):

@@ -8,7 +8,7 @@ name.
 from garbagetruck.base.plurals import counted
 from garbagetruck.cluster.machine import erasure_marks, leasing, refusals, resources
 from garbagetruck.cluster.machine.cleaning import completion, verdicts
-from garbagetruck.cluster.machine.records import Cause, EndReason, Resource, ResourceState, Why, sentences
+from garbagetruck.cluster.machine.records import Cause, Resource, ResourceState, Why, sentences
 from garbagetruck.cluster.machine.records.operations import ForgetResource
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused, ResourceChanged
 from garbagetruck.cluster.machine.state import State
@@ -22,12 +22,7 @@ def forget(state: State, operation: ForgetResource, resource: Resource) -> Resou
     completion.record_abandoned_cleanups(
         state, resource, Why(Cause.FORGOTTEN, operation.actor, operation.reason), holder=holder
     )
-    for lease in [state.leases[lease_id] for lease_id in resource.leases]:
-        if leasing.has_session_ended(state, lease):
-            ended = leasing.build_ended_lease_from_session(state, lease)
-            leasing.remove_lease(state, lease, ended.reason, ended_ms=ended.ended_ms)
-        else:
-            leasing.remove_lease(state, lease, EndReason.RESOURCE_FORGOTTEN)
+    leasing.remove_leases_of_forgotten(state, resource)
     resources.forget(
         state, resource, sentences.describe_forgotten(operation.actor, operation.reason), actor=operation.actor
     )

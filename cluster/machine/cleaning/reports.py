@@ -55,7 +55,7 @@ def apply_report(state: State, operation: ReportCleanup) -> CleanupReported | Re
     if state.batch_progress.rows and (between := _apply_batch_report(state, operation, resource, current_claim)):
         reported = between
     elif result in GONE_OUTCOMES:
-        targets.shorten_embargo(state, resource, current_claim)
+        targets.on_attempt_succeeded(state, resource, current_claim)
         reported = _apply_target_gone_report(state, operation, resource, current_claim)
     else:
         reported = _apply_report_without_deletion(state, operation, resource, current_claim)
@@ -94,7 +94,9 @@ def _apply_report_without_deletion(
         resource = transitions.mark_nothing_deleted(state, resource)
     if result in PROGRESS:
         if not untouched:
-            targets.record_late_attempt(state, resource, current_claim, until_ms=state.deadline_after_ms(again_in_ms))
+            targets.on_attempt_unconfirmed(
+                state, resource, current_claim, until_ms=state.deadline_after_ms(again_in_ms)
+            )
         return answers.schedule_unfinished_cleanup(
             state, resource, result, error, again_in_ms, begun=not operation.put_off
         )
@@ -149,7 +151,7 @@ def _schedule_next_batch(
         resource = transitions.add_removed_bytes(state, resource, None)
         resource = transitions.mark_possibly_deleted(state, resource, CleanupOutcome.DELETED)
     if not batches.is_exact:
-        targets.record_late_attempt(state, resource, current_claim)
+        targets.on_attempt_unconfirmed(state, resource, current_claim)
     state.answers.discard(resource.key)
     failures = 0 if batches.batches else resource.failures
     changed = transitions.retry_later(
@@ -166,7 +168,7 @@ def _apply_failure_report(
     not_before_ms = state.clock_ms + answers.clamp_delay_ms(operation.again_in_ms)
     are_commits_known = operation.batches is not None and operation.batches.is_exact
     if not (operation.untouched or are_commits_known):
-        targets.record_late_attempt(state, resource, current_claim)
+        targets.on_attempt_unconfirmed(state, resource, current_claim)
     if result is ReportResult.FAILED_FOR_GOOD:
         changed = retries.make_dead_letter(state, resource, error)
     elif resource.erasure_id:  # An erasure outlasts any outage of its store.

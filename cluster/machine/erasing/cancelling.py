@@ -45,9 +45,9 @@ def cancel(state: State, operation: CancelErasure) -> ErasureChanged | Refused:
     detail = sentences.from_operation(operation.reason)
     state.emit_and_store_resource_event(EventType.ERASURE_CANCELLED, resource, detail, holder=operation.actor)
     if resource.is_intact:
-        _give_back(state, resource, cleaning.end(state, resource, ErasureEnd.CANCELLED))
+        _give_back(state, resource, cleaning.end_erasure(state, resource, ErasureEnd.CANCELLED))
     else:
-        cleaning.end_with_leases(state, resource, ErasureEnd.CANCELLED)
+        cleaning.end_erasure_with_leases(state, resource, ErasureEnd.CANCELLED)
         error = sentences.describe_erasure_cancelled_late()
         state.answers.discard(resource.key)
         lost_writes.update_index(state, transitions.cancel_begun_erasure(state, resource, error))

@@ -28,7 +28,7 @@ def erase(state: State, operation: EraseResource) -> ErasureChanged | Refused:
     key = checks.get_key(operation)
     if key not in state.erasures:
         _mark(state, operation)
-    resource = lost_writes.approve_cleanup_if_in_doubt(state, state.resources[key])
+    resource = lost_writes.on_deletion_ordered(state, state.resources[key])
     if resource.state is DEAD_LETTER or (resource.state is DUE and resource.due_ms > state.clock_ms):
         cleaning.make_due_now(state, resource)
     elif resource.state is ORPHANED and resource.due_ms <= state.clock_ms:
@@ -70,8 +70,8 @@ def _mark(state: State, operation: EraseResource) -> None:
     marked = transitions.mark_for_erasure(state, resource, erasure.id, given, first, due_ms)
     detail = sentences.from_operation(operation.reason)
     state.emit_and_store_resource_event(EventType.ERASURE_REQUESTED, marked, detail, holder=operation.actor)
-    targets.record_handler_use(state, given)
-    holders.place_awaited_hold(state, key)
+    targets.on_cleanups_registered(state, given)
+    holders.on_resource_registered(state, key)
 
 
 def _drop_wait_for_handler(state: State, key: ResourceKey) -> None:

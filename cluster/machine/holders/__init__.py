@@ -1,16 +1,14 @@
 """Holders that stop renewing."""
 
+from garbagetruck.cluster.machine.holders import brakes, lockouts, overdue, streams, witnesses
 from garbagetruck.cluster.machine.holders.lockouts import (
     AUTHORITY_MISSING,
-    hold_if_locked_out,
     note_refusal,
-    place_awaited_hold,
-    place_hold_for_displaced_holder,
-    record_accepted_call,
-    record_refusal_at_session_end,
-    remove_keep_refused_hold,
-    remove_lease_lockout_records,
-    session_key,
+    on_call_accepted,
+    on_holder_displaced,
+    on_lease_removed,
+    on_resource_kept,
+    on_resource_registered,
 )
 from garbagetruck.cluster.machine.holders.overdue import (
     Silence,
@@ -27,18 +25,11 @@ from garbagetruck.cluster.machine.holders.overdue import (
     renew_by_stream,
 )
 from garbagetruck.cluster.machine.holders.queries import HolderQueries
-from garbagetruck.cluster.machine.holders.streams import (
-    ON_TIME_MS_MAX,
-    record_if_heartbeat_late,
-    record_session_end,
-    record_stream_closed,
-    record_stream_opened,
-)
-from garbagetruck.cluster.machine.holders.witnesses import (
-    PAUSE_MS_PER_LOCK,
-    carry_over_wait_for_writes,
-    record_holder_death,
-)
+from garbagetruck.cluster.machine.holders.streams import ON_TIME_MS_MAX, on_stream_opened, record_stream_closed
+from garbagetruck.cluster.machine.holders.witnesses import PAUSE_MS_PER_LOCK, on_resource_leased_again
+from garbagetruck.cluster.machine.records import Lease, Session
+from garbagetruck.cluster.machine.records.operations import Caller
+from garbagetruck.cluster.machine.state import State
 
 __all__ = [
     "AUTHORITY_MISSING",
@@ -47,29 +38,76 @@ __all__ = [
     "PAUSE_MS_PER_LOCK",
     "Silence",
     "Spared",
+    "before_lease_expires",
+    "before_session_is_renewed",
     "build_silent_close_refusal",
     "cap_deadlines_at_ttl",
-    "carry_over_wait_for_writes",
     "extend_for_silence_wait",
     "find_silence",
     "group_by_host",
-    "hold_if_locked_out",
     "list_silences",
     "note_refusal",
-    "place_awaited_hold",
-    "place_hold_for_displaced_holder",
+    "on_call_accepted",
+    "on_holder_displaced",
+    "on_lease_acquired",
+    "on_lease_removed",
+    "on_resource_kept",
+    "on_resource_leased_again",
+    "on_resource_registered",
+    "on_session_archived",
+    "on_session_ended",
+    "on_session_opened",
+    "on_stream_opened",
     "promised_deadline_ms",
     "promised_remaining_ms",
-    "record_accepted_call",
-    "record_holder_death",
-    "record_if_heartbeat_late",
-    "record_refusal_at_session_end",
-    "record_session_end",
     "record_stream_closed",
-    "record_stream_opened",
     "refuse_unless_silent",
-    "remove_keep_refused_hold",
-    "remove_lease_lockout_records",
     "renew_by_stream",
-    "session_key",
 ]
+
+
+def on_lease_acquired(state: State, lease: Lease, caller: Caller | None) -> None:
+    """Record that the holder of a new lease is alive, and when its certificate expires."""
+    if caller is not None and not lease.session_id:
+        lockouts.on_call_accepted(state, lease.id, caller)
+    brakes.on_holder_returned(state, lease.namespace, lease.holder)
+
+
+def before_lease_expires(state: State, lease: Lease, *, is_heartbeat: bool) -> None:
+    """Protect the lease's resource in case its holder was locked out, or has left a child process that still writes."""
+    if state.lockouts.rows:
+        lockouts.hold_if_locked_out(state, lease)
+    if is_heartbeat:
+        witnesses.record_holder_death(state, lease)
+
+
+def on_session_opened(state: State, session: Session, caller: Caller | None) -> None:
+    """Record that the holder of a new session is alive and will renew, and when its certificate expires."""
+    lockouts.on_call_accepted(state, lockouts.session_key(session.id), caller)
+    if state.features.renewers:
+        state.record_renewer(session.namespace, session.holder)
+    brakes.on_holder_returned(state, session.namespace, session.holder)
+
+
+def before_session_is_renewed(state: State, session: Session, caller: Caller | None) -> None:
+    """Record a heartbeat: the holder is neither locked out, nor missing, nor overdue."""
+    if state.lockouts.rows or (caller is not None and caller.expires_unix_ms):
+        lockouts.on_call_accepted(state, lockouts.session_key(session.id), caller)
+    is_brake_waiting = brakes.is_waiting_for_holders(state, session.namespace)
+    brakes.on_holder_renewed(state, session.namespace, session.holder, is_brake_waiting=is_brake_waiting)
+    if session.id in state.streams.rows:
+        streams.record_if_heartbeat_late(state, session)
+    if session.id in state.overdue.rows:
+        overdue.record_heartbeat(state, session)
+
+
+def on_session_ended(state: State, session: Session, heard_ms: int) -> None:
+    """Store what will be needed when the leases of this session end. `heard_ms` is the time of its last heartbeat."""
+    lockouts.record_refusal_at_session_end(state, session, heard_ms)
+    streams.record_session_end(state, session, heard_ms)
+
+
+def on_session_archived(state: State, session_id: str) -> None:
+    """Remove the records about an ended session that has no lease left."""
+    state.streams.discard(session_id)
+    state.lockouts.discard(lockouts.session_key(session_id))

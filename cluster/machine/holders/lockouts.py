@@ -28,7 +28,6 @@ from collections.abc import Iterator
 from itertools import islice
 
 from garbagetruck.cluster.machine import lost_writes
-from garbagetruck.cluster.machine.holders import brakes
 from garbagetruck.cluster.machine.records import (
     EXPIRY,
     KEEP_REFUSED_HOLD,
@@ -48,7 +47,7 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.operations import Caller, NoteRefusal
 from garbagetruck.cluster.machine.records.outcomes import Acknowledged
-from garbagetruck.cluster.machine.state import OFF_MS_MAX, State, to_wall_clock_ms, transitions
+from garbagetruck.cluster.machine.state import OFF_MS_MAX, State, kinds, to_wall_clock_ms, transitions
 
 LATE_REFUSAL_MS_MAX = 60_000
 """If access control refuses a holder within this time after its lease ended, the resource can still get a hold.
@@ -109,7 +108,7 @@ def _connection_failure_key(cause: LockoutCause) -> str:
     return _prefix_key("", cause.value)
 
 
-def record_accepted_call(state: State, key: str, caller: Caller | None) -> None:
+def on_call_accepted(state: State, key: str, caller: Caller | None) -> None:
     """Record an accepted call: clear any refusal under `key`, and store when the caller's certificate expires."""
     if caller is None or not caller.expires_unix_ms:
         state.lockouts.discard(key)
@@ -149,7 +148,7 @@ def note_refusal(state: State, refusal: NoteRefusal) -> Acknowledged:
         _place_hold_for_lease(state, lease, hold_id, why)
     for awaited in _find_holds_for_lost_resources(state, refusal):
         state.awaited_holds.put_and_evict((awaited.namespace, awaited.name), awaited, AWAITED_HOLDS_MAX)
-        place_awaited_hold(state, (awaited.namespace, awaited.name))
+        on_resource_registered(state, (awaited.namespace, awaited.name))
     for resource, holder in _find_orphans_needing_hold(state, refusal):
         _place_hold(state, resource, REFUSED_HOLD, why, holder)
     return Acknowledged()
@@ -188,7 +187,7 @@ def _find_holds_for_lost_resources(state: State, refusal: NoteRefusal) -> Iterat
             yield AwaitedHold(*key, hold_id)
 
 
-def place_awaited_hold(state: State, key: ResourceKey) -> None:
+def on_resource_registered(state: State, key: ResourceKey) -> None:
     """Place the pending hold for this resource name (see `AwaitedHold`), if the resource exists and has a cleanup."""
     awaited = state.awaited_holds.rows.get(key)
     if awaited is None:
@@ -329,7 +328,7 @@ def _find_refusal_since(state: State, key: str, since_ms: int) -> Lockout | None
 # -- Ends of leases and sessions ---------------------------------------------------------------------------------------
 
 
-def remove_lease_lockout_records(state: State, lease: Lease) -> None:
+def on_lease_removed(state: State, lease: Lease) -> None:
     """Remove the lockout record of a lease that has just ended, and its holder's record if that was the last lease."""
     state.lockouts.discard(lease.id)
     if (lease.namespace, lease.holder) not in state.leases_by_holder:
@@ -375,7 +374,7 @@ def _find_group_refusal_record(state: State, subject: Lease | Session, key: str,
         keys.append(_connection_failure_key(LockoutCause.AUTHORITY_REMOVED))
     marks = (_find_refusal_since(state, each, since_ms) for each in keys)
     mark = next(filter(None, marks), None)
-    if isinstance(subject, Lease) and brakes.is_timer(state, subject):
+    if isinstance(subject, Lease) and kinds.is_unrenewed(state, subject):
         since_ms = max(since_ms, state.clock_ms - TIMERS_MS_MAX)
     return mark or _find_refusal_since(state, _connection_failure_key(LockoutCause.API_CERTIFICATE), since_ms)
 
@@ -414,7 +413,7 @@ def _may_certificate_have_expired(state: State, mark: Lockout) -> bool:
     return not is_certainly_valid
 
 
-def place_hold_for_displaced_holder(state: State, resource: Resource) -> None:
+def on_holder_displaced(state: State, resource: Resource) -> None:
     """Place a hold on a resource that owns a target which another holder still needs.
 
     A restore has lost that holder's lease or keep, and the holder has returned to find the target taken.
@@ -453,7 +452,7 @@ def _needs_hold(state: State, resource: Resource, hold_id: str) -> bool:
     return all(each.id != hold_id for each in resource.holds)
 
 
-def remove_keep_refused_hold(state: State, resource: Resource, holder: str) -> Resource:
+def on_resource_kept(state: State, resource: Resource, holder: str) -> Resource:
     """Remove the hold that was placed when a request to keep the resource was refused, and return the updated resource.
 
     The hold is no longer needed, because a later keep has succeeded.

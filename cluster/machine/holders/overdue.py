@@ -70,11 +70,18 @@ def renew_by_stream(state: State, session: Session) -> int:
     if stream_renewal_due_in_ms(state, session, state.clock_ms) > 0:
         return max(0, session.deadline_ms - state.clock_ms)
     if _mark_overdue(state, session):
-        brakes.evaluate_namespace_brake(state, session.namespace)
-        brakes.evaluate_fleet_brake(state, alarmed=True)
+        brakes.after_missed_heartbeats(state, session.namespace)
     deadline_ms = min(state.clock_ms + session.ttl_ms, _stream_renewal_limit_ms(state, session))
     state.sessions.prolong({session.id: replace(session, deadline_ms=deadline_ms)})
     return max(0, deadline_ms - state.clock_ms)
+
+
+def record_heartbeat(state: State, session: Session) -> None:
+    """Record that an overdue session has been renewed by its holder, and so is not overdue any more."""
+    state.overdue.pop(session.id)
+    # The session had outlived its TTL, so its timer may be set to the end of the long wait for silent holders.
+    # That would be too late for the new deadline.
+    state.timers.schedule(state.clock_ms + session.ttl_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
 
 def _stream_renewal_limit_ms(state: State, session: Session) -> int:
@@ -98,7 +105,7 @@ def _mark_overdue(state: State, session: Session) -> bool:
     stream = state.streams.get(session.id)
     if stream and stream.verdict:
         state.streams.put(session.id, replace(stream, verdict=None))
-    brakes.record_overdue_session(state, session)
+    brakes.on_session_overdue(state, session)
     return True
 
 
@@ -115,7 +122,7 @@ def extend_for_silence_wait(state: State, session: Session) -> bool:
     if deadline_ms < state.clock_ms:
         return False
     _mark_overdue(state, session)
-    brakes.evaluate_session_silence(state, session)
+    brakes.on_silence_wait_begun(state, session)
     _set_deadline(state, session, deadline_ms)
     return True
 

@@ -26,7 +26,7 @@ This is safely below the timeout of the node's keepalive pings, which also close
 """
 
 
-def record_stream_opened(state: State, session: Session, opening: RenewSessions) -> None:
+def on_stream_opened(state: State, session: Session, opening: RenewSessions) -> None:
     """Record that the session has opened a new stream, which replaces its previous stream."""
     previous = state.streams.get(session.id)
     steady_ms = previous.steady_ms if previous else 0

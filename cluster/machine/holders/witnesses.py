@@ -40,7 +40,7 @@ def record_holder_death(state: State, lease: Lease) -> None:
         transitions.require_unchanged_period(state, resource, min(lease.ttl_ms, QUIET_MS_MAX))
 
 
-def carry_over_wait_for_writes(state: State, orphan: Resource) -> Resource:
+def on_resource_leased_again(state: State, orphan: Resource) -> Resource:
     """If the orphan's cleanup is waiting for writes to a temporary file to stop, note that in `Resource.quiet_ms`.
 
     Call this when the orphan gets a new lease, so that the cleanup waits for writes again after that lease has ended.

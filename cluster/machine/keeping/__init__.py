@@ -8,12 +8,7 @@ from garbagetruck.cluster.machine.keeping.erased_keeps import (
     list_kept_fingerprints,
     remove_some_for_erasure,
 )
-from garbagetruck.cluster.machine.keeping.keeps import (
-    add_targets_to_kept_name,
-    remember,
-    remember_name,
-    remember_target,
-)
+from garbagetruck.cluster.machine.keeping.keeps import on_lost_lease_replaced, remember, remember_name, remember_target
 from garbagetruck.cluster.machine.keeping.lookups import (
     are_targets_certainly_not_kept,
     blocks_cleanup,
@@ -33,7 +28,6 @@ from garbagetruck.cluster.machine.keeping.unkeeping import check_unkeep, has_swe
 __all__ = [
     "KEEPS_MIB_DEFAULT",
     "KeepQueries",
-    "add_targets_to_kept_name",
     "are_targets_certainly_not_kept",
     "blocks_cleanup",
     "build_other_namespace_refusal",
@@ -49,6 +43,7 @@ __all__ = [
     "list_kept_fingerprints",
     "namespaces_keeping",
     "oldest_keep_of_name_ms",
+    "on_lost_lease_replaced",
     "record_reader",
     "remember",
     "remember_name",

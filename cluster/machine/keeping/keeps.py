@@ -65,7 +65,7 @@ def _now_s(state: State) -> int:
     return min(state.clock_ms // 1_000, 2**32 - 1)
 
 
-def add_targets_to_kept_name(state: State, resource: Resource) -> None:
+def on_lost_lease_replaced(state: State, resource: Resource) -> None:
     """Make a resource's targets permanent, if its name was made permanent before the cluster knew those targets.
 
     This can happen after a restore. A program that only reads the resource may keep it by name, before the resource's

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from garbagetruck.base.kinds import TICKET
 from garbagetruck.cluster.machine import erasure_marks, holders, keeping, resources, targets
-from garbagetruck.cluster.machine.holders import brakes
 from garbagetruck.cluster.machine.leasing import admissions, comebacks, lease_ends, sessions, views
 from garbagetruck.cluster.machine.leasing.sessions import RAISE_IT
 from garbagetruck.cluster.machine.leasing.views import ACTIVE
@@ -36,11 +35,8 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     if refusal := _check_acquire(state, operation, is_replacing=is_back or bool(was_lost), is_exempt=bypasses_limits):
         return refusal
     session = state.sessions.get(operation.session_id) if operation.session_id else None
-    caller = operation.caller
     if session is not None:
-        session = sessions.renew_session(state, session, caller)
-    elif caller is not None:
-        holders.record_accepted_call(state, operation.lease_id, caller)
+        session = sessions.renew_session(state, session, operation.caller)
     namespace = state.namespaces.rows[operation.namespace].name  # reuse the stored string, to save memory
     holder = session.holder if session is not None else state.holders.intern(namespace, operation.holder)
     kind, renewal = kinds.kind_for_new_lease(state, operation) if state.features.lease_kinds else _NO_KIND
@@ -61,9 +57,9 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
     resource = resources.attach_lease(state, operation, lease)
     state.add_lease(lease)
     if was_lost:
-        keeping.add_targets_to_kept_name(state, resource)
+        keeping.on_lost_lease_replaced(state, resource)
     if operation.cleanup is not None and state.features.stores:
-        targets.record_handler_use(state, (operation.cleanup, *operation.later))
+        targets.on_cleanups_registered(state, (operation.cleanup, *operation.later))
     lease_ends.emit_lease_event(state, _ACQUIRED, lease)
     if is_back:
         _mark_expired_lease_as_replaced(state, lease, resource)
@@ -73,7 +69,7 @@ def acquire(state: State, operation: AcquireLease) -> LeaseGranted | Refused:
         state.record_renewer(lease.namespace, lease.holder)
         if state.features.causes and not kind:
             resource = transitions.mark_renewed(state, state.resources[resource.key], lease.token)
-    brakes.record_holder_return(state, namespace, holder)
+    holders.on_lease_acquired(state, lease, operation.caller)
     return _build_acquire_response(state, views.view_lease(state, lease, state.clock_ms), resource)
 
 
@@ -183,7 +179,7 @@ def _forget_superseded_resources(state: State, operation: AcquireLease) -> None:
             is_erased_since = other.erasure_id and other.erased_in == state.incarnation
             if other.namespace != operation.namespace or is_newer or is_erased_since or other.holds:
                 if each_key != key:
-                    holders.place_hold_for_displaced_holder(state, other)
+                    holders.on_holder_displaced(state, other)
                 continue
             for lease_id in erasure_marks.list_leases(state, other):
                 lease_ends.remove_lease(state, state.leases[lease_id], EndReason.RESOURCE_FORGOTTEN)

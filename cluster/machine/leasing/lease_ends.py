@@ -11,6 +11,7 @@ from garbagetruck.cluster.machine.records import (
     EventType,
     Lease,
     LeaseEnds,
+    Resource,
     Why,
     endings,
     sentences,
@@ -18,6 +19,7 @@ from garbagetruck.cluster.machine.records import (
 from garbagetruck.cluster.machine.records.sentences import NOTHING, Sentence
 from garbagetruck.cluster.machine.state import State, kinds
 
+# These aliases speed up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
 _EXPIRED = EventType.LEASE_EXPIRED
 _RELEASED = EventType.LEASE_RELEASED
 
@@ -34,8 +36,7 @@ def end_lease_of_ended_session(state: State, lease: Lease) -> None:
         # The operator closed the session only to stop waiting for a silent holder. So the resource gets the same
         # protection as if the lease had expired.
         why = Why(Cause.EXPIRED, ended_session.actor)
-        holders.hold_if_locked_out(state, lease)
-        holders.record_holder_death(state, lease)
+        holders.before_lease_expires(state, lease, is_heartbeat=True)
     end_lease(state, lease, reason, why, ended_ms=ended_session.ended_ms, relied_until_ms=ended_session.relied_until_ms)
 
 
@@ -51,13 +52,11 @@ def end_lease(
     detail: Sentence = NOTHING,
 ) -> None:
     """End a lease and detach it from its resource. By default (`ended_ms=-1`), the lease ends at the current time."""
-    if state.lockouts.rows and reason in EXPIRY:
-        holders.hold_if_locked_out(state, lease)
     # Determine the lease's kind before the lease is removed. `kind_of` may read the resource, and the resource may be
     # removed together with its last lease.
     kind = lease.kind or kinds.kind_of(state, lease)
-    if kind is HEARTBEAT and reason in EXPIRY:
-        holders.record_holder_death(state, lease)
+    if reason in EXPIRY:
+        holders.before_lease_expires(state, lease, is_heartbeat=kind is HEARTBEAT)
     remove_lease(state, lease, reason, ended_ms=ended_ms, detail=detail)
     resources.detach_lease(
         state, lease, LeaseEnds(lease.holder, reason in EXPIRY, relied_until_ms), why, keep=keep_resource
@@ -65,8 +64,8 @@ def end_lease(
     if reason in EXPIRY or relied_until_ms:
         ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
         comebacks.record_lost_lease(state, lease, reason, ended_ms, may_return=reason in EXPIRY)
-    if reason in EXPIRY and not brakes.is_timer(state, lease):
-        brakes.record_lease_expiry(state, lease, kind)
+    if reason in EXPIRY:
+        brakes.on_lease_expired(state, lease, kind)
 
 
 def remove_lease(
@@ -78,13 +77,23 @@ def remove_lease(
     """
     state.drop_lease(lease)
     if state.lockouts.rows:
-        holders.remove_lease_lockout_records(state, lease)
+        holders.on_lease_removed(state, lease)
     ended_ms = state.clock_ms if ended_ms < 0 else ended_ms
     state.ended_leases.put_and_evict(
         lease.id, views.build_ended_lease(state, lease, reason, ended_ms), state.bounds.ended_leases_max
     )
     kind = _EXPIRED if reason in EXPIRY else _RELEASED
     emit_lease_event(state, kind, lease, detail or sentences.END_REASONS[reason])
+
+
+def remove_leases_of_forgotten(state: State, resource: Resource) -> None:
+    """Remove all leases of a resource that an operator forgets. Those of an ended session keep its end."""
+    for lease in [state.leases[lease_id] for lease_id in resource.leases]:
+        if views.has_session_ended(state, lease):
+            ended = views.build_ended_lease_from_session(state, lease)
+            remove_lease(state, lease, ended.reason, ended_ms=ended.ended_ms)
+        else:
+            remove_lease(state, lease, EndReason.RESOURCE_FORGOTTEN)
 
 
 def emit_lease_event(state: State, kind: EventType, lease: Lease, detail: Sentence = NOTHING) -> None:

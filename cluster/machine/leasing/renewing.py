@@ -14,7 +14,7 @@ from garbagetruck.cluster.machine.state.indexes import TimerKind
 
 
 def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
-    """Renew leases. This is the hottest path, so the loop avoids function calls for leases without a session."""
+    """Renew leases. This is the hottest path, so the loop avoids function calls for each lease without a session."""
     remaining: list[int] = []
     refusals: list[tuple[int, Refused]] = []
     prolonged: dict[str, Lease] = {}
@@ -22,7 +22,6 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
     namespace = operation.namespace
     clock_ms = state.clock_ms
     is_brake_waiting = brakes.is_waiting_for_holders(state, namespace)
-    renewers = brakes.known_renewing_holders(state, namespace)
     caller = operation.caller
     lockout_records = state.lockouts.rows
     erased = erasure_marks.check_renewals(state, operation) if state.erasures.rows else {}
@@ -60,13 +59,10 @@ def renew(state: State, operation: RenewLeases) -> LeasesRenewed:
         lockout = lockout_records.get(lease_id)
         recorded_expiry_ms = None if lockout is None else lockout.expires_unix_ms
         if recorded_expiry_ms != certificate_expiry_ms:
-            holders.record_accepted_call(state, lease.id, caller)
+            holders.on_call_accepted(state, lease.id, caller)
         if lease.holder != holder:
             holder = lease.holder
-            if renewers is not None and holder not in renewers:
-                state.record_renewer(namespace, holder)
-            if is_brake_waiting:
-                brakes.record_holder_return(state, namespace, holder)
+            brakes.on_holder_renewed(state, namespace, holder, is_brake_waiting=is_brake_waiting)
     state.leases.prolong(prolonged)
     return LeasesRenewed(tuple(remaining), tuple(refusals))
 

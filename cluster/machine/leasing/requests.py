@@ -240,7 +240,7 @@ def store_result(state: State, key: RequestKey, payload: int, subject: str) -> N
     state.requests.put(key, RequestRecord(payload, state.clock_ms, subject))
 
 
-def evict(state: State) -> None:
+def evict_requests(state: State) -> None:
     """Remove the oldest expired rows from the request table, at most `EVICTIONS_PER_BATCH_MAX` of them."""
     state.requests.evict(state.clock_ms - state.bounds.request_age_ms_max, EVICTIONS_PER_BATCH_MAX)
 

@@ -18,7 +18,6 @@ from garbagetruck.cluster.machine.records.outcomes import (
     build_quota_refusal,
 )
 from garbagetruck.cluster.machine.state import State
-from garbagetruck.cluster.machine.state.indexes import TimerKind
 
 RAISE_IT = "or raise the limit with `namespace set`"
 
@@ -53,11 +52,8 @@ def open_session(state: State, operation: OpenSession) -> SessionOpened | Refuse
         comebacks.record_replacement_session(state, session)
     elif is_admitted:
         admissions.record_ticket_admission(state, operation.ticket_id, session)
-    holders.record_accepted_call(state, holders.session_key(session.id), operation.caller)
     state.emit(EventType.SESSION_OPENED, session.namespace, session_id=session.id, holder=session.holder)
-    if brakes.known_renewing_holders(state, session.namespace) is not None:
-        state.record_renewer(session.namespace, session.holder)
-    brakes.record_holder_return(state, session.namespace, session.holder)
+    holders.on_session_opened(state, session, operation.caller)
     return SessionOpened(views.view_session(state, session, state.clock_ms))
 
 
@@ -74,20 +70,8 @@ def respond_to_retried_open(state: State, operation: OpenSession, session_id: st
 
 def renew_session(state: State, session: Session, caller: Caller | None) -> Session:
     """Extend a session's deadline to one full TTL from now, and return the updated session."""
-    if state.lockouts.rows or (caller is not None and caller.expires_unix_ms):
-        holders.record_accepted_call(state, holders.session_key(session.id), caller)
-    renewers = brakes.known_renewing_holders(state, session.namespace)
-    if renewers is not None and session.holder not in renewers:
-        state.record_renewer(session.namespace, session.holder)
-    if brakes.is_waiting_for_holders(state, session.namespace):
-        brakes.record_holder_return(state, session.namespace, session.holder)
+    holders.before_session_is_renewed(state, session, caller)
     deadline_ms = state.clock_ms + session.ttl_ms
-    if session.id in state.streams.rows:
-        holders.record_if_heartbeat_late(state, session)
-    if state.overdue.rows and state.overdue.discard(session.id):
-        # The session had outlived its TTL, so its timer may be set to the end of the long wait for silent holders.
-        # That would be too late for the new deadline.
-        state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
     if deadline_ms == session.deadline_ms:
         return session
     renewed = replace(session, deadline_ms=deadline_ms)
@@ -114,7 +98,7 @@ def renew_sessions(state: State, operation: RenewSessions) -> SessionsRenewed:
         else:
             remaining.append(renew_session(state, session, caller).ttl_ms)
             if operation.stream_id:
-                holders.record_stream_opened(state, session, operation)
+                holders.on_stream_opened(state, session, operation)
     return SessionsRenewed(tuple(remaining), tuple(refusals))
 
 
@@ -131,14 +115,7 @@ def close_session(state: State, operation: CloseSession) -> SessionClosed | Refu
     if since_ms is not None and (refusal := holders.refuse_unless_silent(state, session, since_ms)):
         return refusal
     lease_count = state.leases_by_session.count(session.id)
-    if (
-        state.features.departures
-        and brakes.is_waiting_for_holders(state, session.namespace)
-        and not operation.on_behalf
-    ):
-        brakes.record_holder_return(state, session.namespace, session.holder)
-    if operation.on_behalf:
-        brakes.record_exit_by_operator(state, session)
+    brakes.on_session_closed(state, session, on_behalf=operation.on_behalf)
     relied_until_ms = holders.promised_deadline_ms(state, session) if operation.on_behalf else 0
     end_session(state, session, EndReason.RELEASED, relied_until_ms, operation.actor, was_silent=since_ms is not None)
     return SessionClosed(lease_count)
@@ -172,8 +149,7 @@ def end_session(
     )
     if state.leases_by_session.count(session.id):
         state.draining.put(session.id, ended)
-        holders.record_refusal_at_session_end(state, session, heard_ms)
-        holders.record_session_end(state, session, heard_ms)
+        holders.on_session_ended(state, session, heard_ms)
     else:
         archive_ended_session(state, ended)
     state.emit(
@@ -188,8 +164,7 @@ def end_session(
 def archive_ended_session(state: State, ended: EndedSession) -> None:
     """Move an ended session that has no leases left to `State.ended_sessions`, and remove its other records."""
     state.draining.discard(ended.id)
-    state.streams.discard(ended.id)
-    state.lockouts.discard(holders.session_key(ended.id))
+    holders.on_session_archived(state, ended.id)
     state.ended_sessions.put_and_evict(ended.id, ended, state.bounds.ended_sessions_max)
 
 

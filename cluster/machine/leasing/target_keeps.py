@@ -48,7 +48,7 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
         for each in targets.find_overlapping_owners(state, target):
             is_from_before_restore = each.generation >> TOKEN_COUNTER_BITS < state.incarnation
             if not found.contains_owned or is_from_before_restore:
-                holders.place_hold_for_displaced_holder(state, each)
+                holders.on_holder_displaced(state, each)
     if owner is not None and is_erased:
         return erasure_marks.hold_if_in_doubt(state, owner, erasure_marks.build_target_refusal(owner, target))
     if owner is not None and found.is_going:
@@ -64,7 +64,7 @@ def keep_target(state: State, operation: KeepTarget) -> TargetKept | Refused:
         )
         return refusal
     keeping.remember_target(state, operation.namespace, operation.name, target)
-    targets.record_handler_use(state, (operation.cleanup,))
+    targets.on_cleanups_registered(state, (operation.cleanup,))
     token = state.issue_fencing_token()
     if operation.is_destination or not found.is_kept:
         of_target = (operation.cleanup.handler, target, End.KEPT, operation.holder, operation.labels)
@@ -78,7 +78,7 @@ def _keep_resource_name(state: State, operation: KeepTarget) -> TargetKept | Ref
     """Record a keep for a resource name alone, without a target.
 
     This is for a resource that a restore has lost, when the caller does not know its cleanup. If the resource's creator
-    later registers the cleanups again, their targets are kept too. See `keeps.add_targets_to_kept_name`.
+    later registers the cleanups again, their targets are kept too. See `keeps.on_lost_lease_replaced`.
     """
     resource = state.resources.get((operation.namespace, operation.name))
     if resource is not None and resource.cleanup is not None:

@@ -17,6 +17,7 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.records import TOKEN_COUNTER_BITS, Doubt, Resource, ResourceState
+from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.state import State, transitions
 
 
@@ -37,7 +38,16 @@ def put_namespaces_in_doubt(state: State, namespaces: Iterable[str]) -> None:
     build_index(state)
 
 
-def mark_in_doubt_if_recreated(state: State, resource: Resource, lost_generation: int) -> Resource:
+def on_lease_attached(state: State, resource: Resource, operation: AcquireLease) -> Resource:
+    """Put a resource in doubt if its new lease replaces a lost one, or end the doubt for an `unkeep`. Return it."""
+    if operation.lost_generation:
+        resource = _mark_in_doubt_if_recreated(state, resource, operation.lost_generation)
+    if state.doubts.rows:
+        update_index(state, resource)
+    return on_deletion_ordered(state, resource) if operation.unkeep else resource
+
+
+def _mark_in_doubt_if_recreated(state: State, resource: Resource, lost_generation: int) -> Resource:
     """If a holder has re-created a resource that a restore lost, require an operator's approval for its cleanup.
 
     The approval is required even if an operator has already approved the namespace's cleanups, because that decision
@@ -53,7 +63,7 @@ def mark_in_doubt_if_recreated(state: State, resource: Resource, lost_generation
     return transitions.mark_in_doubt(state, resource, doubt.token)
 
 
-def mark_in_doubt_if_untracked(state: State, orphan: Resource) -> None:
+def on_row_dropped(state: State, orphan: Resource) -> None:
     """Put a new orphan in doubt if its namespace's restored resources are: its file may be older than the restore.
 
     The backup has no resource for a file that only rows held, but a keep of that file may be lost like any other.
@@ -64,7 +74,7 @@ def mark_in_doubt_if_untracked(state: State, orphan: Resource) -> None:
         update_index(state, transitions.mark_in_doubt(state, orphan, doubt.token))
 
 
-def approve_cleanup_if_in_doubt(state: State, resource: Resource) -> Resource:
+def on_deletion_ordered(state: State, resource: Resource) -> Resource:
     """Approve the cleanup of a restored resource because an operator has run `cleanup now` on it.
 
     Return the resource.

@@ -47,7 +47,7 @@ def set_waits_after_restore(state: State, claims: Iterable[Claim], left_out: Ite
             state.namespace_waits.put(name, NamespaceWait(name, wait_ms))
 
 
-def start_waits_on_first_resume(state: State) -> None:
+def on_cleanups_resumed(state: State) -> None:
     """Start the countdown of the waits that follow a restore, if an operator resumes cleanups for the first time."""
     if state.quarantine is not None and state.quarantine.until_ms is None:
         state.quarantine = replace(state.quarantine, until_ms=state.deadline_after_ms(state.quarantine.wait_ms))

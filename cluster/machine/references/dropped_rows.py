@@ -30,10 +30,10 @@ def orphan_dropped(state: State, operation: OrphanDropped) -> DroppedOrphaned | 
     orphan = transitions.create_orphan(
         state, key, operation.cleanup, endings.DROPPED, state.deadline_after_ms(grace_ms)
     )
-    targets.record_handler_use(state, orphan.cleanups)
+    targets.on_cleanups_registered(state, orphan.cleanups)
     state.emit(EventType.RESOURCE_ORPHANED, *key, detail=sentences.describe_orphaned(orphan.due_ms))
-    lost_writes.mark_in_doubt_if_untracked(state, orphan)
-    holders.place_awaited_hold(state, key)
+    lost_writes.on_row_dropped(state, orphan)
+    holders.on_resource_registered(state, key)
     if not grace_ms:
         resources.make_orphan_due(state, state.resources[key])
     return DroppedOrphaned(orphan.generation)

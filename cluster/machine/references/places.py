@@ -55,7 +55,7 @@ def record_place(state: State, operation: RecordPlace) -> Acknowledged | Refused
         why = f"{place.location} is recorded for the references {place.name!r} of handler {place.handler!r}"
         return Refused(Reason.STORES_DIFFER, f"{why}; end those with `handler accept`", "target")
     state.places.put(place.target, replace(place, location=operation.location))
-    targets.record_use_of(state, operation.handler)  # so that its database and declarations are recorded, too
+    targets.on_handler_used(state, operation.handler)  # so that its database and declarations are recorded, too
     stopgaps.end_own_pauses(state)
     return Acknowledged()
 
@@ -76,7 +76,7 @@ def rename_place(state: State, operation: RenamePlace) -> Acknowledged | Refused
     if place is None:
         return _build_not_recorded_refusal(operation.target)
     state.places.put(place.target, replace(place, handler=operation.handler, name=operation.name))
-    targets.record_use_of(state, operation.handler)
+    targets.on_handler_used(state, operation.handler)
     return Acknowledged()
 
 

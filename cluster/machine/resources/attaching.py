@@ -23,18 +23,14 @@ def attach_lease(state: State, operation: AcquireLease, lease: Lease) -> Resourc
         if operation.only_protects:
             attached = transitions.set_only_protects(state, attached, only_protects=True)
     else:
-        attached = _attach_to_existing(state, operation, holders.carry_over_wait_for_writes(state, resource), lease)
-    if operation.lost_generation:
-        attached = lost_writes.mark_in_doubt_if_recreated(state, attached, operation.lost_generation)
-    if state.doubts.rows:
-        lost_writes.update_index(state, attached)
+        attached = _attach_to_existing(state, operation, holders.on_resource_leased_again(state, resource), lease)
+    attached = lost_writes.on_lease_attached(state, attached, operation)
     if operation.unkeep:
-        attached = lost_writes.approve_cleanup_if_in_doubt(state, attached)
         keeping.unkeep(state, attached)
     elif operation.cleanup is None:
         keeping.record_reader(state, attached.key)
     if state.awaited_holds.rows:
-        holders.place_awaited_hold(state, attached.key)
+        holders.on_resource_registered(state, attached.key)
         return state.resources[attached.key]
     return attached
 

@@ -36,7 +36,7 @@ def detach_lease(state: State, lease: Lease, end: LeaseEnds, why: Why, *, keep: 
     if keep and resource.only_protects:
         resource = transitions.set_only_protects(state, resource, only_protects=False)
     if keep and resource.holds and state.features.lockouts:
-        resource = holders.remove_keep_refused_hold(state, resource, lease.holder)
+        resource = holders.on_resource_kept(state, resource, lease.holder)
     if end.expired:
         resource = brakes.copy_with_expiry_recorded(state, resource, lease)
     is_last = resource.leases == (lease.id,)

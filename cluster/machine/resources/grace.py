@@ -68,7 +68,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
         return Refused(Reason.NOT_IN_GRACE, f"resource {resource.name!r} {why}", "resource", metadata=metadata)
     due_ms = compute_due_ms(state.clock_ms, 0, resource.relied_until_ms)
     erased = Why(Cause.ERASED, operation.actor, operation.reason) if state.features.causes else None
-    resource = lost_writes.approve_cleanup_if_in_doubt(state, resource)
+    resource = lost_writes.on_deletion_ordered(state, resource)
     if resource.state is not ORPHANED:
         due_ms = min(due_ms, resource.due_ms)
     changed = transitions.end_grace(state, resource, due_ms, erased)

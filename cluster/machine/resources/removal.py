@@ -31,7 +31,7 @@ def forget(
     `trash` gives, for each cleanup, the time until which its target stays in the trash. It defaults to
     `resource.trash`.
     """
-    targets.extend_embargo_for_late_attempts(state, resource)
+    targets.on_cleanup_given_up(state, resource)
     transitions.remove(state, "forget", resource)
     if resource.steps is not None:
         kept = [each for each, outcome in zip(resource.cleanups, outcomes, strict=False) if outcome is KEPT]

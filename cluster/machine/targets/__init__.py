@@ -2,14 +2,14 @@
 
 from garbagetruck.cluster.machine.targets.embargoes import (
     check_name_embargo,
-    extend_embargo,
     lift_embargo,
-    shorten_embargo,
+    on_attempt_succeeded,
+    on_claim_granted,
 )
 from garbagetruck.cluster.machine.targets.late_attempts import (
-    extend_embargo_for_late_attempts,
     late_attempts_end_ms,
-    record_late_attempt,
+    on_attempt_unconfirmed,
+    on_cleanup_given_up,
 )
 from garbagetruck.cluster.machine.targets.owners import (
     check_target_available,
@@ -20,10 +20,10 @@ from garbagetruck.cluster.machine.targets.owners import (
 from garbagetruck.cluster.machine.targets.queries import TargetQueries
 from garbagetruck.cluster.machine.targets.standings import Ownership, Standing, find_ownership
 from garbagetruck.cluster.machine.targets.stores import (
-    record_earlier_handler_uses,
-    record_handler_use,
+    migrate_handler_uses,
+    on_cleanups_registered,
+    on_handler_used,
     record_stores,
-    record_use_of,
 )
 
 __all__ = [
@@ -34,16 +34,16 @@ __all__ = [
     "check_target_available",
     "check_target_unowned",
     "check_targets_available",
-    "extend_embargo",
-    "extend_embargo_for_late_attempts",
     "find_overlapping_owners",
     "find_ownership",
     "late_attempts_end_ms",
     "lift_embargo",
-    "record_earlier_handler_uses",
-    "record_handler_use",
-    "record_late_attempt",
+    "migrate_handler_uses",
+    "on_attempt_succeeded",
+    "on_attempt_unconfirmed",
+    "on_claim_granted",
+    "on_cleanup_given_up",
+    "on_cleanups_registered",
+    "on_handler_used",
     "record_stores",
-    "record_use_of",
-    "shorten_embargo",
 ]

@@ -25,6 +25,12 @@ The delay is fixed because the folder may contain many such targets, and the lat
 """
 
 
+def on_claim_granted(state: State, resource: Resource, claim: Claim, embargo_ms: int) -> None:
+    """Put the resource under embargo until `embargo_ms` after the deadline of a claim whose handler cannot fence."""
+    token = claim.token if state.features.lifted_embargoes else 0
+    extend_embargo(state, resource, claim.deadline_ms + 1 + embargo_ms, token)
+
+
 def extend_embargo(state: State, resource: Resource, until_ms: int, token: int = 0) -> None:
     """Block the resource's name and targets from reuse until at least `until_ms`.
 
@@ -59,7 +65,7 @@ def lift_embargo(state: State, resource: Resource, token: int) -> None:
             _put_embargo(state, resource.key, embargo.targets, embargo.before_ms, 0, 0)
 
 
-def shorten_embargo(state: State, resource: Resource, current_claim: Claim) -> None:
+def on_attempt_succeeded(state: State, resource: Resource, current_claim: Claim) -> None:
     """Move the end of the resource's embargo earlier, if a long attempt succeeded well before its deadline.
 
     The embargo is the period in which the resource's name cannot be leased again. That period was counted from the

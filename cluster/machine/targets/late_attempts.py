@@ -13,7 +13,7 @@ from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.targets import embargoes
 
 
-def record_late_attempt(state: State, resource: Resource, claim: Claim, *, until_ms: int = 0) -> None:
+def on_attempt_unconfirmed(state: State, resource: Resource, claim: Claim, *, until_ms: int = 0) -> None:
     """Record that a cleanup attempt, such as one that timed out, may still delete the resource's target.
 
     The risk lasts until the deadline of the attempt's claim, or until `until_ms` if that is later.
@@ -30,7 +30,7 @@ def late_attempts_end_ms(state: State, resource: Resource) -> int:
     return late.until_ms if late is not None and late.until_ms > state.clock_ms else 0
 
 
-def extend_embargo_for_late_attempts(state: State, resource: Resource) -> None:
+def on_cleanup_given_up(state: State, resource: Resource) -> None:
     """Block the reuse of a resource's name and targets for as long as an earlier cleanup attempt may still take effect.
 
     This is for a resource that is removed without being cleaned.

@@ -11,30 +11,30 @@ from garbagetruck.cluster.machine.records.outcomes import Acknowledged, Reason, 
 from garbagetruck.cluster.machine.state import State
 
 
-def record_handler_use(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
+def on_cleanups_registered(state: State, cleanups: tuple[CleanupSpec, ...]) -> None:
     """Record that the handlers of these cleanups are in use.
 
     A new handler gets a row whose stores are filled in later.
     """
     for each in cleanups:
         if each.handler not in state.stores.rows:
-            record_use_of(state, each.handler)
+            on_handler_used(state, each.handler)
 
 
-def record_use_of(state: State, handler: str) -> None:
+def on_handler_used(state: State, handler: str) -> None:
     """Record that a handler is in use, unless that is known."""
     if handler not in state.stores.rows:
         state.stores.put(handler, HandlerStores(handler))
 
 
-def record_earlier_handler_uses(state: State) -> None:
+def migrate_handler_uses(state: State) -> None:
     """Record which handlers were already in use before the cluster began to record each handler's stores.
 
     For a target that was made permanent, the cluster does not know the handler. So if there is any such target, add the
     row `ANY_HANDLER`, which means that any handler may have been used.
     """
     for resource in state.resources.values():
-        record_handler_use(state, resource.cleanups)
+        on_cleanups_registered(state, resource.cleanups)
     if state.keeps.rows:
         state.stores.put(ANY_HANDLER, HandlerStores(ANY_HANDLER))
 

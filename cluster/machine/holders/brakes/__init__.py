@@ -1,16 +1,22 @@
 """Brakes."""
 
+from garbagetruck.base.kinds import LeaseKind
+from garbagetruck.cluster.machine.holders.brakes import (
+    cuts,
+    departures,
+    engaging,
+    fleet,
+    missing_holders,
+    releasing,
+    scale_ins,
+)
 from garbagetruck.cluster.machine.holders.brakes.brake_scopes import FLEET
 from garbagetruck.cluster.machine.holders.brakes.brake_status import (
     count_disconnected_holders,
     count_missing,
     needs_operator,
 )
-from garbagetruck.cluster.machine.holders.brakes.cuts import (
-    count_silent_by_scope,
-    evaluate_idle_silences,
-    evaluate_session_silence,
-)
+from garbagetruck.cluster.machine.holders.brakes.cuts import count_silent_by_scope, on_silence_wait_begun
 from garbagetruck.cluster.machine.holders.brakes.delays import (
     applies_to_orphan,
     delays_cleanups,
@@ -18,69 +24,107 @@ from garbagetruck.cluster.machine.holders.brakes.delays import (
     latest_brake_delay_end_ms,
     may_engage,
 )
-from garbagetruck.cluster.machine.holders.brakes.departures import record_exit_by_operator
-from garbagetruck.cluster.machine.holders.brakes.engaging import (
-    evaluate_fleet_brake,
-    evaluate_namespace_brake,
-    set_fleet_brake,
-)
-from garbagetruck.cluster.machine.holders.brakes.fleet import migrate_loss_records, skip_fleet_release_delay
-from garbagetruck.cluster.machine.holders.brakes.idle_holders import record_session_expiry
+from garbagetruck.cluster.machine.holders.brakes.engaging import set_fleet_brake
+from garbagetruck.cluster.machine.holders.brakes.fleet import migrate_loss_records
+from garbagetruck.cluster.machine.holders.brakes.idle_holders import on_session_expired
 from garbagetruck.cluster.machine.holders.brakes.missing_holders import (
-    forget_namespace,
-    is_timer,
     is_waiting_for_holders,
-    known_renewing_holders,
-    record_holder_return,
-    record_lease_expiry,
-    record_overdue_session,
+    on_holder_returned,
+    on_namespace_deleted,
+    on_session_overdue,
 )
 from garbagetruck.cluster.machine.holders.brakes.queries import BrakeQueries
-from garbagetruck.cluster.machine.holders.brakes.releasing import (
-    RETURN_MS_MAX,
-    release,
-    release_if_timed_out_or_replaced,
-    timeout_at_ms,
-)
+from garbagetruck.cluster.machine.holders.brakes.releasing import migrate_time_limits, timeout_at_ms
 from garbagetruck.cluster.machine.holders.brakes.scale_ins import (
-    check_for_scale_in_if_due,
     copy_with_expiry_recorded,
     is_unrelated_to_missing_holders,
 )
+from garbagetruck.cluster.machine.records import Lease, Session, sentences
+from garbagetruck.cluster.machine.state import State
 
 __all__ = [
     "BrakeQueries",
     "FLEET",
-    "RETURN_MS_MAX",
+    "after_expiries",
+    "after_missed_heartbeats",
     "applies_to_orphan",
-    "check_for_scale_in_if_due",
     "copy_with_expiry_recorded",
     "count_disconnected_holders",
     "count_missing",
     "count_silent_by_scope",
     "delays_cleanups",
-    "evaluate_fleet_brake",
-    "evaluate_idle_silences",
-    "evaluate_namespace_brake",
-    "evaluate_session_silence",
     "fleet_delays_cleanups",
-    "forget_namespace",
-    "is_timer",
     "is_unrelated_to_missing_holders",
     "is_waiting_for_holders",
-    "known_renewing_holders",
     "latest_brake_delay_end_ms",
     "may_engage",
     "migrate_loss_records",
+    "migrate_time_limits",
     "needs_operator",
-    "record_exit_by_operator",
-    "record_holder_return",
-    "record_lease_expiry",
-    "record_overdue_session",
-    "record_session_expiry",
-    "release",
-    "release_if_timed_out_or_replaced",
+    "on_brake_disabled",
+    "on_holder_renewed",
+    "on_holder_returned",
+    "on_lease_expired",
+    "on_namespace_deleted",
+    "on_operator_approved",
+    "on_session_closed",
+    "on_session_expired",
+    "on_session_overdue",
+    "on_silence_wait_begun",
     "set_fleet_brake",
-    "skip_fleet_release_delay",
     "timeout_at_ms",
 ]
+
+
+def on_holder_renewed(state: State, name: str, holder: str, *, is_brake_waiting: bool) -> None:
+    """Count the holder as one that renews, and as returned if `is_waiting_for_holders` was True for its namespace."""
+    if state.features.renewers and holder not in state.renewers.get(name, ()):
+        state.record_renewer(name, holder)
+    if is_brake_waiting:
+        missing_holders.on_holder_returned(state, name, holder)
+
+
+def on_lease_expired(state: State, lease: Lease, kind: LeaseKind) -> None:
+    """Count the holder as missing, unless the lease was meant to expire. `after_expiries` then evaluates the brakes."""
+    if not missing_holders.is_timer(state, lease):
+        missing_holders.record_lease_expiry(state, lease, kind)
+
+
+def on_session_closed(state: State, session: Session, *, on_behalf: bool) -> None:
+    """Count the holder as exited if somebody else has closed its session, and otherwise as returned."""
+    if on_behalf:
+        departures.record_exit_by_operator(state, session)
+    elif state.features.departures and missing_holders.is_waiting_for_holders(state, session.namespace):
+        missing_holders.on_holder_returned(state, session.namespace, session.holder)
+
+
+def after_missed_heartbeats(state: State, name: str) -> None:
+    """Evaluate the brakes outside the sweep, because a session of this namespace has just become overdue."""
+    engaging.evaluate_namespace_brake(state, name)
+    engaging.evaluate_fleet_brake(state, alarmed=True)
+
+
+def after_expiries(state: State, names: set[str], *, has_grace_ended: bool) -> None:
+    """Engage and release the brakes. Each sweep calls this once, after its timers and before any claim.
+
+    `names` are the namespaces in which a holder may have lost a lease or gone silent during this sweep.
+    """
+    for name in sorted(names):
+        cuts.evaluate_idle_silences(state, name)
+        engaging.evaluate_namespace_brake(state, name)
+    for name in list(state.brake_missing):
+        releasing.release_if_timed_out_or_replaced(state, name)
+        scale_ins.check_for_scale_in_if_due(state, name)
+    engaging.evaluate_fleet_brake(state, alarmed=bool(names) or has_grace_ended)
+
+
+def on_operator_approved(state: State, scope: str, actor: str, reason: str) -> None:
+    """Release an engaged brake, because an operator says that its missing holders are gone."""
+    releasing.release(state, scope, sentences.describe_brake_approved(actor, reason))
+    if scope != FLEET:
+        fleet.skip_fleet_release_delay(state, scope)
+
+
+def on_brake_disabled(state: State, name: str, actor: str) -> None:
+    """Release a namespace's engaged brake, because an operator has disabled it."""
+    releasing.release(state, name, sentences.describe_brake_disabled(actor))

@@ -55,7 +55,7 @@ class _Silent(NamedTuple):
 # -- Verdicts ----------------------------------------------------------------------------------------------------------
 
 
-def evaluate_session_silence(state: State, session: Session) -> None:
+def on_silence_wait_begun(state: State, session: Session) -> None:
     """Record whether this session stopped renewing as part of a network failure.
 
     Call this function when the session's TTL has passed and the cluster starts to wait for the silent holder. The

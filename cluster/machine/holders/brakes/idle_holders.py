@@ -45,7 +45,7 @@ class IdleCount(NamedTuple):
     present: int = 0
 
 
-def record_session_expiry(state: State, session: Session) -> bool:
+def on_session_expired(state: State, session: Session) -> bool:
     """Record the expiry of a session if its holder had no leases.
 
     Return True if the holder went silent without exiting. The caller must then check for a network failure.

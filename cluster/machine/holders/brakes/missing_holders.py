@@ -1,6 +1,5 @@
 """Records the holders that go missing, and those that return."""
 
-from collections.abc import Container
 from itertools import takewhile
 from typing import TypeVar
 
@@ -16,14 +15,6 @@ K = TypeVar("K")
 def is_timer(state: State, lease: Lease) -> bool:
     """Return True if the lease is meant to expire, so that its expiry does not indicate a missing holder."""
     return kinds.is_unrenewed(state, lease)
-
-
-def known_renewing_holders(state: State, namespace_name: str) -> Container[str] | None:
-    """Return the namespace's holders that are known to renew their leases.
-
-    Return None if the cluster's feature level (the version that all nodes support) is too old to record such holders.
-    """
-    return state.renewers.get(namespace_name, ()) if state.features.renewers else None
 
 
 def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
@@ -61,7 +52,7 @@ def _is_unrenewed_since_restore(state: State, lease: Lease) -> bool:
     return is_from_backup and departures.has_no_contact_since_restore(state, departures.last_renewal_ms(state, lease))
 
 
-def record_overdue_session(state: State, session: Session) -> None:
+def on_session_overdue(state: State, session: Session) -> None:
     """Record that a session's heartbeats just became overdue, so that the brakes count its holder as missing.
 
     The caller must evaluate the brakes afterwards, with `engaging.evaluate_namespace_brake` and
@@ -95,12 +86,12 @@ def _add_awaited_holder(state: State, missing: dict[K, None], holder: K) -> None
 def is_waiting_for_holders(state: State, namespace_name: str) -> bool:
     """Return True if the namespace's brake or the cluster-wide brake is waiting for missing holders to return.
 
-    Only then does a renewal have to call `record_holder_return`. Usually no brake is waiting.
+    Only then does a renewal have to call `on_holder_returned`. Usually no brake is waiting.
     """
     return namespace_name in state.brake_missing or (bool(state.fleet_missing) and state.features.fleet_renewals)
 
 
-def record_holder_return(state: State, name: str, holder: str) -> None:
+def on_holder_returned(state: State, name: str, holder: str) -> None:
     """Record that a holder is alive, because it acquired or renewed a lease, or opened a session.
 
     The holder no longer counts as missing, which may release the namespace's brake.
@@ -127,7 +118,7 @@ def forget_old_expiries(state: State, namespace: Namespace) -> None:
         departures.forget_exit(state, (namespace.name, holder))
 
 
-def forget_namespace(state: State, name: str) -> None:
+def on_namespace_deleted(state: State, name: str) -> None:
     """Remove all of the brakes' records about a namespace that is being deleted."""
     for holder in state.renewers.get(name, ()):
         state.timer_renewers.discard((name, holder))

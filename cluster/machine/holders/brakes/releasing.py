@@ -142,3 +142,16 @@ def _wait_after_release_ms(state: State, scope: str, *, waits: bool, returning: 
         window_ms = max((each.brake.window_ms for each in namespaces), default=RETURN_MS_MAX)
         wait_ms = max(wait_ms, window_ms)
     return min(wait_ms, RETURN_MS_MAX)
+
+
+def migrate_time_limits(state: State) -> None:
+    """Start the time limit of each engaged brake now, and cap the wait that follows each brake's release."""
+    latest_ms = state.deadline_after_ms(RETURN_MS_MAX)
+    for each in list(state.namespaces.values()):
+        since_ms = state.clock_ms if each.brake_engaged else 0
+        wait_ms = min(each.cleanups_not_before_ms, latest_ms)
+        state.namespaces.put(each.name, replace(each, brake_since_ms=since_ms, cleanups_not_before_ms=wait_ms))
+    if (fleet := state.fleet) is not None:
+        since_ms = state.clock_ms if fleet.engaged else 0
+        wait_ms = min(fleet.cleanups_not_before_ms, latest_ms)
+        state.fleet = replace(fleet, since_ms=since_ms, cleanups_not_before_ms=wait_ms)
