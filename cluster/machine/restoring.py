@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from garbagetruck.base.batching import batched
 from garbagetruck.cluster.machine import cleaning, holders, lost_writes, migrations, snapshots
+from garbagetruck.cluster.machine.lost_writes import lost_ttls
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import (
     INCARNATION_MAX,
@@ -44,7 +45,8 @@ from garbagetruck.cluster.machine.records import (
 )
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST, Features
-from garbagetruck.cluster.machine.snapshots import ChunkKind, Header
+from garbagetruck.cluster.machine.snapshots import chunk_format
+from garbagetruck.cluster.machine.snapshots.chunk_format import ChunkKind, Header
 from garbagetruck.cluster.machine.state import State, kinds, mark_wall_clock_time_unknown
 from garbagetruck.cluster.machine.state.tables import DeadlineTable
 
@@ -89,7 +91,7 @@ def begin_incarnation(state: State, succession: Succession) -> None:
     claimed = _list_claimed_resources(state)
     if state.features.lease_kinds:
         kinds.store_kinds_of_legacy_leases(state)
-    left_out = ((lost_writes.CLUSTER, succession.left_out_ttl_ms), *succession.left_out_ttls)
+    left_out = ((lost_ttls.CLUSTER, succession.left_out_ttl_ms), *succession.left_out_ttls)
     lost_writes.set_waits_after_restore(state, [each.claim for each in claimed if each.claim is not None], left_out)
     _restart_all_ttls(state)
     for resource in claimed:
@@ -154,17 +156,17 @@ def encode_header(former: Header, index: int, term: int, succession: Succession)
     """
     written = succession.fields_to_write()
     header = replace(former, format=Features.successions.level, applied_index=index, term=term, succession=written)
-    return snapshots.encode_chunk(ChunkKind.HEADER, [header])
+    return chunk_format.encode_chunk(ChunkKind.HEADER, [header])
 
 
 def encode_later_entries(entries: Sequence[LaterEntry]) -> bytes:
     """Encode a chunk of log entries that follow the backup's snapshot. The entries must be sorted by index."""
-    return snapshots.encode_chunk(ChunkKind.LATER_ENTRIES, list(entries))
+    return chunk_format.encode_chunk(ChunkKind.LATER_ENTRIES, list(entries))
 
 
 def encode_end_marker(count: int) -> bytes:
     """Encode the end marker of a restored snapshot. `count` is the number of chunks of log entries before it."""
-    return snapshots.encode_chunk(ChunkKind.END, [count])
+    return chunk_format.encode_chunk(ChunkKind.END, [count])
 
 
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
@@ -200,7 +202,7 @@ def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, 
     restore wrote the snapshot. The chunks after the snapshot's end marker stay in the iterator.
     """
     first = next(chunks, b"")
-    succession = snapshots.decode_header(first, level).succession
+    succession = chunk_format.decode_header(first, level).succession
     if succession is None:
         return snapshots.read_until_end_marker(chain((first,), chunks), level)[1], None
     state, earlier_succession = _read_until_end_marker(chunks, level)
@@ -208,13 +210,13 @@ def _read_until_end_marker(chunks: Iterator[bytes], level: int) -> tuple[State, 
         _finish_restore(state, earlier_succession)
     machine = Machine(state, level=level)
     for count, chunk in enumerate(chunks):
-        kind, rows = snapshots.decode_chunk(chunk, level)
+        kind, rows = chunk_format.decode_chunk(chunk, level)
         if kind == ChunkKind.END:
-            snapshots.require_chunk_count(rows, count)
+            chunk_format.require_chunk_count(rows, count)
             return state, succession
         if kind != ChunkKind.LATER_ENTRIES:
             raise Unreadable(
-                f"expected log entries after the backup's snapshot, but found a {snapshots.NAMES[kind]} chunk"
+                f"expected log entries after the backup's snapshot, but found a {chunk_format.NAMES[kind]} chunk"
             )
         for entry in rows:
             _replay_entry(machine, entry)

@@ -20,7 +20,8 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
 from garbagetruck.cluster.machine.snapshots import Capture as MachineCapture
-from garbagetruck.cluster.machine.snapshots import Header, Inspection
+from garbagetruck.cluster.machine.snapshots import Inspection, chunk_format
+from garbagetruck.cluster.machine.snapshots.chunk_format import Header
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.raft.errors import SnapshotUnfit, StateTooNew
 from garbagetruck.cluster.raft.snapshots.format import Capture, StateMachine
@@ -154,7 +155,7 @@ def parse_snapshot_header(first_piece: bytes) -> Header:
     """Parse a snapshot's header from its first piece. Raise `SnapshotUnfit` if the header is invalid."""
     with _translate_decoding_errors():
         buffer = bytearray(first_piece)
-        return snapshots.decode_header(bytes(buffer[: _complete_chunk_length(buffer)]))
+        return chunk_format.decode_header(bytes(buffer[: _complete_chunk_length(buffer)]))
 
 
 def encode_as_pieces(state: State, applied_index: int, term: int) -> Iterator[bytes]:
@@ -195,9 +196,9 @@ def _pop_complete_chunks(buffer: bytearray) -> Iterator[bytes]:
 
 def _complete_chunk_length(buffer: bytearray) -> int | None:
     """Return the length of the first chunk in the buffer, or None if that chunk is not complete yet."""
-    if len(buffer) < snapshots.PREFIX.size:
+    if len(buffer) < chunk_format.PREFIX.size:
         return None
-    length = snapshots.PREFIX.size + int(snapshots.PREFIX.unpack_from(buffer)[0])
-    if length > snapshots.CHUNK_BYTES_MAX:
+    length = chunk_format.PREFIX.size + int(chunk_format.PREFIX.unpack_from(buffer)[0])
+    if length > chunk_format.CHUNK_BYTES_MAX:
         raise Unreadable(f"the snapshot has a chunk of {length} bytes, which exceeds the maximum size")
     return length if length <= len(buffer) else None

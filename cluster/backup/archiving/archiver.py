@@ -33,7 +33,7 @@ from garbagetruck.cluster.errors import OperatingError
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import NameIncarnation, PauseCleanups
-from garbagetruck.cluster.machine.snapshots import Header
+from garbagetruck.cluster.machine.snapshots.chunk_format import Header
 from garbagetruck.cluster.raft.cursor import CommittedEntry, LogCursor, Run
 from garbagetruck.cluster.raft.disk import Disk, DiskFile
 from garbagetruck.cluster.raft.snapshots.format import HEADER_BYTES, SnapshotHeader, decode_header, read_chunks

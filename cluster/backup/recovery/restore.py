@@ -47,7 +47,8 @@ from garbagetruck.cluster.backup.recovery.sources import (
 )
 from garbagetruck.cluster.backup.storage_setup import StorageNotInstalled, format_storage_location, open_storage
 from garbagetruck.cluster.config.settings import NodeSettings, StorageSection
-from garbagetruck.cluster.machine import lost_writes, restoring
+from garbagetruck.cluster.machine import restoring
+from garbagetruck.cluster.machine.lost_writes import lost_ttls
 from garbagetruck.cluster.machine.reads import Holdings, Queries
 from garbagetruck.cluster.machine.records import INCARNATION_MAX, LaterEntry, MemberRecord, Succession, features
 from garbagetruck.cluster.machine.records.features import Features
@@ -242,8 +243,8 @@ def build_identity_and_restore_record(
     founder = _build_founder_record(settings, identity)
     ttls = dict(left_out or {})
     if not features.for_level(settings.node.feature_level).namespace_waits:
-        ttls = {lost_writes.CLUSTER: lost_writes.longest_wait_ms(ttls)}
-    for_all_ms = ttls.pop(lost_writes.CLUSTER, 0)
+        ttls = {lost_ttls.CLUSTER: lost_ttls.longest_wait_ms(ttls)}
+    for_all_ms = ttls.pop(lost_ttls.CLUSTER, 0)
     return identity, Succession(new.number, (founder,), origin, new.id, for_all_ms, tuple(sorted(ttls.items())))
 
 

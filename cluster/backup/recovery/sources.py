@@ -30,7 +30,7 @@ from garbagetruck.cluster.backup.recovery.errors import (
     to_source_error,
 )
 from garbagetruck.cluster.config.settings import NodeSettings
-from garbagetruck.cluster.machine import lost_writes
+from garbagetruck.cluster.machine.lost_writes import lost_ttls
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Bounds
 from garbagetruck.cluster.machine.records.codec import FormatTooNew, Unreadable, decode_batch, require_readable
@@ -445,19 +445,19 @@ async def find_longest_omitted_ttls(storage: Storage, plan: Plan, source: Stored
     for incarnation, first_index, last_index in left_out:
         async for payload in _iter_intact_payloads(storage, incarnation, first_index, last_index):
             with suppress(Unreadable, FormatTooNew):  # internal Raft entries cannot be decoded as batches
-                asked = lost_writes.ttls_in_operations(decode_batch(payload).operations)
+                asked = lost_ttls.ttls_in_operations(decode_batch(payload).operations)
                 ttls.update(
-                    lost_writes.longest_ttl_by_namespace(each for each in asked if each[1] <= bounds.ttl_ms_max).items()
+                    lost_ttls.longest_ttl_by_namespace(each for each in asked if each[1] <= bounds.ttl_ms_max).items()
                 )
-    return lost_writes.longest_ttl_by_namespace(ttls)
+    return lost_ttls.longest_ttl_by_namespace(ttls)
 
 
-async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, after_index: int) -> set[lost_writes.Ttl]:
+async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, after_index: int) -> set[lost_ttls.Ttl]:
     """Return the longest lease TTLs in the newest snapshot after `after_index`, if there is such a snapshot.
 
     Only the snapshots of `incarnation` (one life of the cluster, between restores) are considered.
     """
-    ttls: set[lost_writes.Ttl] = set()
+    ttls: set[lost_ttls.Ttl] = set()
     for each in await storage.snapshots.list_complete():
         if each.header.incarnation.number != incarnation or each.header.index <= after_index:
             continue

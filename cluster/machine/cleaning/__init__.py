@@ -1,4 +1,32 @@
-"""Cleanups."""
+"""Decides whether a cleanup may run, and what follows from each attempt.
+
+A *claim* gives the leader's executor the right to make one attempt at a cleanup, until a deadline. A *report* states
+the attempt's result. A *dead letter* is a cleanup that failed and is no longer retried. An attempt is *untouched* if it
+deleted nothing, and never will.
+
+Invariants (I1, I4, I5):
+- A claim is granted only if the resource has not changed since the leader read it, and there is no obstacle.
+- A report must carry the claim's token. Without a report, no other claim is granted until the deadline has passed.
+- If a resource has several cleanups, only the current one can be claimed.
+- A kept target is never claimed (I14), unless its resource is marked for erasure. Such a resource waits where another
+  would be kept (I20).
+
+Files, in the order of a cleanup's life:
+- `ready` offers the leader the cleanups that may be claimed.
+- `claims` grants a claim or refuses it. `stopping` finds the reasons that concern a whole namespace, and `breakers`
+  those that concern a handler. `obstacles` describes all reasons to users.
+- `reports` applies the result of an attempt, which leads to one of these:
+  - `completion`, if the target is gone. `counters` counts that.
+  - `answers`, if the handler must be asked again, and `row_batches`, if it deletes rows in several transactions.
+  - `retries`, if the attempt failed.
+  - `sparing`, if the target is to stay.
+  - `erasure_ends`, if the resource is marked for erasure.
+- `restored` checks a cleanup again that had begun before a restore.
+- `verdicts` and `forgetting` apply an operator's decisions, and `absent_hosts` gives up the cleanups of a lost host.
+- `queries` answers the node's questions.
+
+The stored records are in `records`, in `cleanups.py`, `attempts.py`, `cleaned.py`, and under the names of the rules.
+"""
 
 from garbagetruck.cluster.machine.cleaning.absent_hosts import (
     common_handler_and_host,
@@ -26,30 +54,38 @@ from garbagetruck.cluster.machine.cleaning.stopping import find_stops
 from garbagetruck.cluster.machine.cleaning.verdicts import apply_operator_decision
 
 __all__ = [
-    "CleanupQueries",
-    "GONE_OUTCOMES",
-    "Obstacle",
-    "ReadyQueries",
-    "apply_operator_decision",
+    # A claim is proposed, or runs out.
+    "grant_claim",
+    "expire_claim",
+    # A handler has answered.
+    "postpone",
+    "skip_kept_cleanup",
     "apply_report",
-    "cancel_claim_after_restore",
-    "close_breaker",
-    "common_handler_and_host",
+    "GONE_OUTCOMES",
+    # The leader finds that a handler keeps failing, or that a host is gone.
+    "open_breaker",
+    "record_host_absence",
     "discard_absent",
+    "common_handler_and_host",
+    # An operator decides.
+    "apply_operator_decision",
+    "forget",
+    "close_breaker",
+    # An erasure is ordered or cancelled.
+    "make_due_now",
     "end_erasure",
     "end_erasure_with_leases",
-    "expire_claim",
-    "explain_obstacles",
-    "find_obstacles",
-    "find_stops",
-    "forget",
-    "grant_claim",
-    "list_dead_letter_advice",
-    "make_due_now",
+    # The cluster is restored.
+    "cancel_claim_after_restore",
     "mark_restored",
-    "open_breaker",
-    "postpone",
-    "record_host_absence",
+    # A wait is explained.
+    "find_stops",
+    "find_obstacles",
+    "explain_obstacles",
+    "list_dead_letter_advice",
+    "Obstacle",
+    # The node asks.
+    "CleanupQueries",
+    "ReadyQueries",
     "round_robin",
-    "skip_kept_cleanup",
 ]

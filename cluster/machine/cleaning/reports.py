@@ -4,7 +4,7 @@ If a target is found to be gone, the outcome depends on what is known about earl
 `record_possible_deletion`.
 """
 
-from garbagetruck.cluster.machine import references, resources, targets
+from garbagetruck.cluster.machine import references, targets
 from garbagetruck.cluster.machine.cleaning import (
     answers,
     breakers,
@@ -118,7 +118,7 @@ def _apply_batch_report(
     Return None if no further batch is scheduled. The caller then handles the report like any other.
     """
     batches = operation.batches
-    if batches is None or not resources.is_deleting_in_batches(state, resource):
+    if batches is None or not state.is_deleting_in_batches(resource):
         row_batches.record_batches_used_by_claim(
             state, resource, BatchReport() if _attempt_deleted_nothing(operation) else None
         )

@@ -1,4 +1,19 @@
-"""Holders that stop renewing."""
+"""Decides what it means when a holder stops renewing: a missed heartbeat does not prove that it is dead (I12, I18).
+
+Invariant: these rules only put a deletion off. They prolong a session, place a hold, stop cleanups, or make a handler
+look at the file first.
+
+Files, from the top:
+- `overdue`: the holder may only be suspended or cut off, so its session outlives its TTL.
+- `lockouts`: the cluster itself may have refused the renewal, so the resource gets a hold.
+- `witnesses`: the file may be in use without a lease, so the handler checks for a lock and for recent writes.
+- `brakes`: many holders are missing at once, so cleanups pause. That folder has a first page of its own.
+- `streams`: a session's stream was closed in time, so its holder has exited, and nobody waits for it.
+- `queries` answers the node's questions.
+
+A holder that returns after its lease has expired is the subject of `leasing/comebacks.py`. The stored records are in
+`records/sessions.py` and `records/lockouts.py`.
+"""
 
 from garbagetruck.cluster.machine.holders import brakes, lockouts, overdue, streams, witnesses
 from garbagetruck.cluster.machine.holders.lockouts import (
@@ -32,37 +47,46 @@ from garbagetruck.cluster.machine.records.operations import Caller
 from garbagetruck.cluster.machine.state import State
 
 __all__ = [
-    "AUTHORITY_MISSING",
-    "HolderQueries",
-    "ON_TIME_MS_MAX",
-    "PAUSE_MS_PER_LOCK",
-    "Silence",
-    "Spared",
-    "before_lease_expires",
-    "before_session_is_renewed",
-    "build_silent_close_refusal",
-    "cap_deadlines_at_ttl",
-    "extend_for_silence_wait",
-    "find_silence",
-    "group_by_host",
-    "list_silences",
-    "note_refusal",
-    "on_call_accepted",
-    "on_holder_displaced",
+    # A lease is acquired, is renewed, or ends.
     "on_lease_acquired",
+    "on_call_accepted",
+    "before_lease_expires",
     "on_lease_removed",
-    "on_resource_kept",
-    "on_resource_leased_again",
-    "on_resource_registered",
-    "on_session_archived",
-    "on_session_ended",
+    # A session is opened, is renewed, or ends.
     "on_session_opened",
+    "before_session_is_renewed",
+    "on_session_ended",
+    "on_session_archived",
+    # A session's stream opens, stands in for a heartbeat, or closes.
     "on_stream_opened",
+    "renew_by_stream",
+    "record_stream_closed",
+    "ON_TIME_MS_MAX",
+    # A session's deadline passes, or the silence wait is shortened.
+    "extend_for_silence_wait",
+    "cap_deadlines_at_ttl",
+    # An operator closes a silent session.
+    "refuse_unless_silent",
+    "build_silent_close_refusal",
+    "Spared",
+    # Access control refuses a call, or a holder finds its target taken.
+    "note_refusal",
+    "on_holder_displaced",
+    "AUTHORITY_MISSING",
+    # A resource is registered, leased again, kept, or found locked.
+    "on_resource_registered",
+    "on_resource_leased_again",
+    "on_resource_kept",
+    "PAUSE_MS_PER_LOCK",
+    # Any rule asks about a silent session.
     "promised_deadline_ms",
     "promised_remaining_ms",
-    "record_stream_closed",
-    "refuse_unless_silent",
-    "renew_by_stream",
+    "find_silence",
+    "list_silences",
+    # The node asks.
+    "HolderQueries",
+    "Silence",
+    "group_by_host",
 ]
 
 

@@ -1,4 +1,24 @@
-"""Keeps."""
+"""Decides what is *kept*: permanent, and not cleaned until its namespace *unkeeps* it or erases it (I14).
+
+The cluster forgets a kept resource, but remembers fingerprints of its name and targets. So a later lease on the same
+file cannot delete it by accident.
+
+Invariants:
+- A keep is never refused for lack of memory, because the target would then be deleted.
+- A keep protects its target from the cleanups of every namespace, and only its own namespace can end it.
+- While a resource owns a target, no other keep can be made of that target or of anything inside it. So if
+  `blocks_cleanup` was false for an orphan when it became due, it stays false.
+
+Files, from the top:
+- `erased_keeps` decides which keeps an erasure may end.
+- `unkeeping` makes kept targets temporary again, unless somebody is reading them.
+- `keeps` records a keep.
+- `lookups` finds out what is kept, and `queries` offers that to the node.
+- `budget` limits the memory of all keeps.
+- `hashing` computes the fingerprints.
+
+The stored records are in `records/keeps.py`.
+"""
 
 from garbagetruck.cluster.machine.keeping.budget import KEEPS_MIB_DEFAULT, set_budget
 from garbagetruck.cluster.machine.keeping.erased_keeps import (
@@ -26,32 +46,40 @@ from garbagetruck.cluster.machine.keeping.queries import KeepQueries
 from garbagetruck.cluster.machine.keeping.unkeeping import check_unkeep, has_sweep_work, record_reader, sweep, unkeep
 
 __all__ = [
-    "KEEPS_MIB_DEFAULT",
-    "KeepQueries",
-    "are_targets_certainly_not_kept",
-    "blocks_cleanup",
-    "build_other_namespace_refusal",
-    "check_erasure",
-    "check_unkeep",
-    "contains_kept",
-    "get_kept_flags",
-    "has_sweep_work",
-    "is_any_kept_under_name",
-    "is_kept",
-    "is_name_kept",
-    "kept_targets",
-    "list_kept_fingerprints",
-    "namespaces_keeping",
-    "oldest_keep_of_name_ms",
-    "on_lost_lease_replaced",
-    "record_reader",
+    # Something is kept.
     "remember",
     "remember_name",
     "remember_target",
-    "remove_some_for_erasure",
-    "set_budget",
-    "stays_kept",
-    "sweep",
-    "targets_contain_keeps",
+    "on_lost_lease_replaced",
+    # A lease is acquired, perhaps with `unkeep`.
+    "check_unkeep",
     "unkeep",
+    "record_reader",
+    "get_kept_flags",
+    # A cleanup falls due, or is claimed or explained.
+    "blocks_cleanup",
+    "kept_targets",
+    "targets_contain_keeps",
+    # Something is erased.
+    "check_erasure",
+    "build_other_namespace_refusal",
+    "list_kept_fingerprints",
+    "is_any_kept_under_name",
+    "remove_some_for_erasure",
+    # The sweep runs.
+    "has_sweep_work",
+    "sweep",
+    # An operator sets the budget.
+    "set_budget",
+    "KEEPS_MIB_DEFAULT",
+    # Any rule asks what is kept.
+    "is_kept",
+    "contains_kept",
+    "is_name_kept",
+    "stays_kept",
+    "namespaces_keeping",
+    "are_targets_certainly_not_kept",
+    "oldest_keep_of_name_ms",
+    # The node asks.
+    "KeepQueries",
 ]

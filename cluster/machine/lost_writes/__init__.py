@@ -1,5 +1,23 @@
-"""The doubts that delay a cleanup."""
+"""Decides what must wait because the cluster may have lost writes (I9, I18).
 
+Writes are lost when a cluster is restored from a backup, when every disk is rolled back, or when a new cluster takes
+over the roots of an earlier one. A lost lease ends by itself, so cleanups wait for some time. A lost keep never ends,
+so they wait for an operator.
+
+Invariant: these rules only put a deletion off.
+
+Files, from the top:
+- `quarantine` makes cleanups wait after a restore, until every lost lease would have ended.
+- `lost_ttls` finds out how long that is.
+- `doubts` tracks the resources whose keep a restore may have lost.
+- `root_conflicts` records the roots that show writes which the log lacks.
+- `reused_roots` stops cleanups if an earlier cluster with the same id has used a root.
+- `queries` answers the node's questions.
+
+The restore itself is in `restoring`. The stored records are in `records/restores.py` and `records/roots.py`.
+"""
+
+from garbagetruck.cluster.machine.lost_writes import lost_ttls
 from garbagetruck.cluster.machine.lost_writes.doubts import (
     approve_cleanups_in_namespace,
     build_index,
@@ -9,14 +27,6 @@ from garbagetruck.cluster.machine.lost_writes.doubts import (
     on_row_dropped,
     put_namespaces_in_doubt,
     update_index,
-)
-from garbagetruck.cluster.machine.lost_writes.lost_ttls import (
-    CLUSTER,
-    Ttl,
-    longest_ttl_by_namespace,
-    longest_wait_ms,
-    ttls_in_operations,
-    ttls_in_state,
 )
 from garbagetruck.cluster.machine.lost_writes.quarantine import (
     can_end_wait_early,
@@ -37,31 +47,32 @@ from garbagetruck.cluster.machine.lost_writes.reused_roots import (
 from garbagetruck.cluster.machine.lost_writes.root_conflicts import record_root_conflict
 
 __all__ = [
-    "CLUSTER",
-    "LostWriteQueries",
-    "REUSED_ROOT_MESSAGE",
-    "Ttl",
-    "approve_cleanups_in_namespace",
+    # The cluster is restored, or a snapshot is loaded.
+    "set_waits_after_restore",
+    "put_namespaces_in_doubt",
     "build_index",
-    "can_end_wait_early",
-    "end_wait_early",
-    "is_blocked_by_reused_root",
-    "is_in_doubt",
-    "is_in_quarantine",
-    "is_restore_recent",
-    "longest_ttl_by_namespace",
-    "longest_wait_ms",
-    "on_cleanups_resumed",
-    "on_deletion_ordered",
+    "lost_ttls",
+    # The leader finds that a root shows lost writes.
+    "record_root_conflict",
+    "record_reuse",
+    # A resource is leased, created or changed.
     "on_lease_attached",
     "on_row_dropped",
-    "put_namespaces_in_doubt",
-    "record_reuse",
-    "record_root_conflict",
-    "set_waits_after_restore",
-    "ttls_in_operations",
-    "ttls_in_state",
     "update_index",
-    "wait_end_ms",
+    # An operator decides.
+    "on_cleanups_resumed",
+    "on_deletion_ordered",
+    "can_end_wait_early",
+    "end_wait_early",
+    "approve_cleanups_in_namespace",
+    # A claim is proposed, or a wait is explained.
+    "is_in_quarantine",
+    "is_in_doubt",
+    "is_blocked_by_reused_root",
+    "REUSED_ROOT_MESSAGE",
     "wait_left_ms",
+    "wait_end_ms",
+    "is_restore_recent",
+    # The node asks.
+    "LostWriteQueries",
 ]

@@ -1,4 +1,18 @@
-"""Read-only queries."""
+"""Answers the node's questions about the state. Nothing here has an effect on a digest or an outcome.
+
+A question about the rules of one folder is answered in that folder's `queries.py`. This folder has the questions that
+read across folders, and `Queries`, which combines all of them.
+
+Most lists are in order of creation, and are paginated with `after`: the token or generation of the last item already
+seen. A `clock_ms` parameter is the cluster time from which remaining times are computed. It may be ahead of the state's
+own clock.
+
+Files:
+- Lists, in `pages`: `lease_lists`, `resource_lists`, `events` and `deletions`.
+- One resource: `stories` for its past, and `expectations` for its end.
+- For `status` and the metrics: `totals` and `lateness`.
+- The cluster itself: `members`, `settings` and `clock`.
+"""
 
 from garbagetruck.cluster.machine.reads.events import EventsGone
 from garbagetruck.cluster.machine.reads.expectations import copy_as_if_released
@@ -10,17 +24,21 @@ from garbagetruck.cluster.machine.reads.stories import Story
 from garbagetruck.cluster.machine.reads.totals import Holdings, NamespaceUsage, Summary
 
 __all__ = [
-    "EventsGone",
-    "HOLDER_SAMPLE_MAX",
-    "Holdings",
-    "LeaseFilter",
-    "NamespaceUsage",
-    "Page",
+    # The node asks.
     "Queries",
+    # It asks for a list.
+    "Page",
+    "LeaseFilter",
     "ResourceFilter",
-    "SCANNED_ROWS_MAX",
-    "Story",
-    "Summary",
-    "copy_as_if_released",
+    "EventsGone",
     "normalise_for_search",
+    "HOLDER_SAMPLE_MAX",
+    "SCANNED_ROWS_MAX",
+    # It asks about one resource.
+    "Story",
+    "copy_as_if_released",
+    # It asks for counts.
+    "Holdings",
+    "NamespaceUsage",
+    "Summary",
 ]

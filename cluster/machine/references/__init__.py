@@ -1,4 +1,18 @@
-"""Places whose files rows hold."""
+"""Decides what follows from the *places*, whose files are held by the rows of a database (I19).
+
+The state knows where rows decide, but not which files they hold. The leader asks the database: see
+`cleanup/references`.
+
+Files, from the top:
+- `dropped_rows` makes an orphan of a file whose row is gone.
+- `places` records a place, and keeps its files when it ends.
+- `stopgaps` protects a place while the cluster is too old to record it.
+- `place_relations` relates targets to places.
+- `queries` answers the node's questions.
+
+A reader of such a file gets a resource that only protects: see `resources/protections.py`. The stored records are in
+`records/places.py`.
+"""
 
 from garbagetruck.cluster.machine.references import place_relations, stopgaps
 from garbagetruck.cluster.machine.references.dropped_rows import orphan_dropped
@@ -14,15 +28,19 @@ from garbagetruck.cluster.machine.references.places import (
 from garbagetruck.cluster.machine.references.queries import PlaceQueries
 
 __all__ = [
-    "PlaceQueries",
-    "end_place",
-    "finish_keep_after_claim",
-    "forget_referenced",
-    "note_tables",
-    "orphan_dropped",
-    "place_relations",
+    # A node or an operator changes a place.
     "record_place",
     "rename_place",
-    "stopgaps",
+    "end_place",
+    "note_tables",
     "trust_tables",
+    # A row is dropped.
+    "orphan_dropped",
+    # A cleanup finds a row, or its claim ends.
+    "forget_referenced",
+    "finish_keep_after_claim",
+    # The node asks.
+    "PlaceQueries",
+    "place_relations",
+    "stopgaps",
 ]

@@ -68,16 +68,7 @@ def _can_hold_stop_cleanup(state: State, resource: Resource) -> bool:
     Return False if an operator has already decided to end the cleanup, because that decision takes effect despite a
     hold.
     """
-    return is_deleting_in_batches(state, resource) and resource.key not in state.pending_verdicts
-
-
-def is_deleting_in_batches(state: State, resource: Resource) -> bool:
-    """Return True if the resource's running cleanup deletes database rows in batches.
-
-    Such a cleanup checks for a hold before it commits each batch.
-    """
-    progress = state.batch_progress.get(resource.key)
-    return progress is not None and bool(progress.reserved)
+    return state.is_deleting_in_batches(resource) and resource.key not in state.pending_verdicts
 
 
 def _extend_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged:

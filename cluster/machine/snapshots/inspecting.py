@@ -8,7 +8,7 @@ with the same name: only a full load does that.
 from itertools import chain
 from operator import add
 
-from garbagetruck.cluster.machine import lost_writes
+from garbagetruck.cluster.machine.lost_writes import lost_ttls
 from garbagetruck.cluster.machine.reads import Holdings, Queries
 from garbagetruck.cluster.machine.records.codec import Unreadable
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
@@ -91,8 +91,8 @@ class Inspection:
     def _add_to_totals(self, state: State) -> None:
         """Add one chunk's hash, TTLs and counts to the running totals. `state` contains only that chunk's rows."""
         self._sum = (self._sum + state.digest.value) & DIGEST_MASK
-        self.longest_ttls = lost_writes.longest_ttl_by_namespace(
-            chain(self.longest_ttls.items(), lost_writes.ttls_in_state(state))
+        self.longest_ttls = lost_ttls.longest_ttl_by_namespace(
+            chain(self.longest_ttls.items(), lost_ttls.ttls_in_state(state))
         )
         self.holds = Holdings(*map(add, self.holds, Queries(state).count_totals()))
 

@@ -732,6 +732,11 @@ class State:
             return False
         return not self.kept.rows or resource.key not in self.kept.rows
 
+    def is_deleting_in_batches(self, resource: Resource) -> bool:
+        """Return True if the resource's running cleanup deletes row batches. It checks for a hold before each one."""
+        progress = self.batch_progress.get(resource.key)
+        return progress is not None and bool(progress.reserved)
+
     def may_lose_target(self, resource: Resource) -> bool:
         """Return True if the resource's target may be deleted once its leases and holds have ended.
 

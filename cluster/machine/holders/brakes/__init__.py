@@ -1,4 +1,41 @@
-"""Brakes."""
+"""Decides when cleanups pause because many holders are missing at the same time.
+
+When most holders seem to die at once, the cause is probably the cluster or the network, and the holders may still be
+using their resources. An engaged brake waits until they return, an operator releases it, or its time limit passes. If
+all of them are known to have exited, it waits only for their replacements, and may let the cleanups of tickets and
+timers continue.
+
+Each namespace has a brake. There is also a cluster-wide *fleet* brake. It detects a few losses in each of many
+namespaces, and missing holders whose leases have not expired yet because their TTLs are long. It pauses the cleanups
+that follow a loss, and in the namespaces with missing holders also those of tickets and timers.
+
+Invariants:
+- A brake is evaluated in each sweep that expires a lease. The fleet brake is also evaluated in each sweep that ends a
+  grace. So the brakes are always evaluated before an orphan's cleanup can start.
+- A loss after a long silence does not count if `cuts` found that the silence was not part of a network failure.
+- Replacement holders never release a brake that is waiting for a silent holder.
+- A brake applies only to orphans on which a lease expired, or may have. A holder that released its lease no longer
+  needs the resource.
+
+Terms:
+- A brake's *scope* is the name of its namespace, or `FLEET`.
+- A *renewer* is a holder that has had a session, has renewed a lease, or has promised to renew one.
+- A *loss* is the expiry of a lease that its holder was expected to renew.
+- A holder is *lost* if it has had a recent loss, and *unheard* if it has stopped renewing but has had none yet. Either
+  is *missing*. The *known* holders are all holders of the scope, with which the missing ones are compared.
+- A missing holder has *exited* if that is on record. Otherwise it is *silent*, and may still be running.
+
+Files, from the top:
+- `engaging` evaluates the brakes, `missing_holders` records who goes missing and who returns, and `releasing` ends a
+  brake. `fleet` chooses the namespaces that the fleet brake holds.
+- `delays` says which cleanups a brake delays, and `brake_status` and `queries` describe it to operators.
+- `scale_ins` finds out whether the holders were shut down on purpose.
+- `cuts` finds out whether they went silent together, and `mass_losses` whether enough of them are missing.
+- `idle_holders`, `replacements` and `departures` count holders without leases, new holders, and exits.
+- `brake_scopes` has the thresholds, and hides the difference between the two kinds of brake.
+
+The stored records are in `records/brakes.py`, and a namespace's brake and settings in `records/namespaces.py`.
+"""
 
 from garbagetruck.base.kinds import LeaseKind
 from garbagetruck.cluster.machine.holders.brakes import (
@@ -43,36 +80,44 @@ from garbagetruck.cluster.machine.records import Lease, Session, sentences
 from garbagetruck.cluster.machine.state import State
 
 __all__ = [
-    "BrakeQueries",
-    "FLEET",
-    "after_expiries",
-    "after_missed_heartbeats",
-    "applies_to_orphan",
-    "copy_with_expiry_recorded",
-    "count_disconnected_holders",
-    "count_missing",
-    "count_silent_by_scope",
-    "delays_cleanups",
-    "fleet_delays_cleanups",
-    "is_unrelated_to_missing_holders",
+    # A holder is heard of.
     "is_waiting_for_holders",
-    "latest_brake_delay_end_ms",
-    "may_engage",
-    "migrate_loss_records",
-    "migrate_time_limits",
-    "needs_operator",
-    "on_brake_disabled",
     "on_holder_renewed",
     "on_holder_returned",
-    "on_lease_expired",
-    "on_namespace_deleted",
-    "on_operator_approved",
     "on_session_closed",
-    "on_session_expired",
+    # A holder goes missing.
     "on_session_overdue",
     "on_silence_wait_begun",
+    "on_session_expired",
+    "on_lease_expired",
+    "copy_with_expiry_recorded",
+    # The brakes are evaluated.
+    "after_expiries",
+    "after_missed_heartbeats",
+    # A cleanup falls due, or a claim is proposed.
+    "applies_to_orphan",
+    "is_unrelated_to_missing_holders",
+    "delays_cleanups",
+    "fleet_delays_cleanups",
+    "may_engage",
+    # An operator decides.
+    "on_operator_approved",
+    "on_brake_disabled",
+    "on_namespace_deleted",
     "set_fleet_brake",
+    # The feature level rises.
+    "migrate_loss_records",
+    "migrate_time_limits",
+    # A wait is explained.
     "timeout_at_ms",
+    "latest_brake_delay_end_ms",
+    "needs_operator",
+    "count_missing",
+    "count_silent_by_scope",
+    "count_disconnected_holders",
+    # The node asks.
+    "BrakeQueries",
+    "FLEET",
 ]
 
 
