@@ -20,8 +20,8 @@ from garbagetruck.cluster.machine.holders import lockouts, overdue
 from garbagetruck.cluster.machine.holders.brakes import missing_holders
 from garbagetruck.cluster.machine.keeping import keeps, lookups, unkeeping
 from garbagetruck.cluster.machine.leasing import admissions, comebacks
-from garbagetruck.cluster.machine.targets import embargoes, standings
-from garbagetruck.cluster.machine.targets.standings import Ownership, find_ownership
+from garbagetruck.cluster.machine.targets import TargetQueries, embargoes
+from garbagetruck.cluster.machine.targets.standings import Ownership
 
 DELETED_IN_USE = "I15: .* under a running block|I1: .* while lease"
 DELETED_THOUGH_KEPT = "I14: .* then deleted"
@@ -237,12 +237,13 @@ def tickets_count_for_the_brake(patch: Patch) -> None:
 )
 def use_takes_no_lease_for_a_part(patch: Patch) -> None:
     """A folder is deleted while a block uses a file in it."""
+    find_ownership = TargetQueries.find_ownership
 
     def find_ownership_except_parts(*arguments: Any) -> Ownership:
         found = find_ownership(*arguments)
         return Ownership() if found.is_part else found
 
-    patch.setattr(standings, "find_ownership", find_ownership_except_parts)
+    patch.setattr(TargetQueries, "find_ownership", find_ownership_except_parts)
 
 
 @mutant(

@@ -121,9 +121,10 @@ def test_nothing_is_imported_without_its_prefix() -> None:
 
 
 def test_nothing_is_imported_by_its_old_path():
+    also_run_by_releases = {Path(f"tests/released/{each}.py") for each in ("logs", "records", "replay_steps")}
     found = [
         f"{path}:{node.lineno}"
-        for path in handwritten_modules()
+        for path in sorted(set(handwritten_modules()) - also_run_by_releases)
         for node in statements(syntax_of(path))
         if isinstance(node, ast.ImportFrom)
         and any(find_new_module_path(f"{node.module}.{each.name}") for each in node.names)

@@ -46,4 +46,4 @@ def test_only_migration_infers_a_renewal_from_times():
 
 
 def test_only_a_renewal_judges_by_ttl():
-    assert comparing("HEARTBEAT_TTL_MS_MAX") == {INFERS, "cluster/machine/leasing/leases.py"}
+    assert comparing("HEARTBEAT_TTL_MS_MAX") == {INFERS, "cluster/machine/leasing/renewing.py"}

@@ -1,7 +1,7 @@
 """Decides what is *kept*: permanent, and not cleaned until its namespace *unkeeps* it or erases it (I14).
 
-The cluster forgets a kept resource, but remembers fingerprints of its name and targets. So a later lease on the same
-file cannot delete it by accident.
+The cluster forgets a kept resource, but remembers short hashes (*fingerprints*) of its name and targets. So a later
+lease on the same file cannot delete it by accident.
 
 Invariants:
 - A keep is never refused for lack of memory, because the target would then be deleted.

@@ -11,6 +11,8 @@ from garbagetruck.chaos.mutants.patch import Patch, temporary_patch
 from garbagetruck.chaos.mutants.table import MUTANTS
 from garbagetruck.chaos.mutants.trial import TrialOutcome, run_control, run_simulated_trial
 from garbagetruck.chaos.simulator.result import Result, RunOutcome
+from garbagetruck.cluster.machine import keeping
+from garbagetruck.cluster.machine.keeping import keeps
 
 ROOT = Path(__file__).parents[3]
 HAZARD_ROW = re.compile(r"^\| (\d+) \|", re.MULTILINE)
@@ -55,6 +57,13 @@ class TestPatching:
             patch.setattr(Heir, "guard", "off")
             assert (Heir.guard, Guarded.guard) == ("off", "on")
         assert "guard" not in vars(Heir)
+
+    def test_function_is_replaced_behind_its_entry_point_too(self) -> None:
+        original = keeping.remember
+        with temporary_patch() as patch:
+            patch.setattr(keeps, "remember", print)
+            assert (keeps.remember, keeping.remember) == (print, print)
+        assert (keeps.remember, keeping.remember) == (original, original)
 
     def test_patching_missing_attribute_raises(self) -> None:
         with pytest.raises(AttributeError):

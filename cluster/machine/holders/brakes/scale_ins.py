@@ -1,4 +1,4 @@
-"""Distinguishes a scale-in (holders shut down on purpose) from an outage while a brake is engaged.
+"""Distinguishes a *scale-in* (holders shut down on purpose) from an outage while a brake is engaged.
 
 After a scale-in, the brake lets the cleanups of tickets and timers continue. It never blocks those of released things.
 
