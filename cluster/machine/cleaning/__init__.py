@@ -1,11 +1,12 @@
 """Decides whether a cleanup may run, and what follows from each attempt.
 
 A *claim* gives the leader's executor the right to make one attempt at a cleanup, until a deadline. A *report* states
-the attempt's result. A *dead letter* is a cleanup that failed and is no longer retried. An attempt is *untouched* if it
-deleted nothing, and never will.
+the attempt's result. A *dead letter* is a cleanup that waits for an operator, usually because its attempts are used up.
+An attempt is *untouched* if it deleted nothing, and never will.
 
 Invariants (I1, I4, I5):
-- A claim is granted only if the resource has not changed since the leader read it, and there is no obstacle.
+- A claim is granted only if the resource has not changed since the leader read it, and nothing that `claims` lists
+  stands against it.
 - A report must carry the claim's token. Without a report, no other claim is granted until the deadline has passed.
 - If a resource has several cleanups, only the current one can be claimed.
 - A kept target is never claimed (I14), unless its resource is marked for erasure. Such a resource waits where another
@@ -13,9 +14,10 @@ Invariants (I1, I4, I5):
 
 Files, in the order of a cleanup's life:
 - `ready` offers the leader the cleanups that may be claimed.
-- `claims` grants a claim or refuses it. `stopping` finds the reasons that concern a whole namespace, and `breakers`
-  those that concern a handler. `obstacles` describes all reasons to users.
-- `reports` applies the result of an attempt, which leads to one of these:
+- `claims` grants a claim or refuses it. `stopping` finds the reasons that arise for a whole namespace, and `breakers`
+  those of a handler. `obstacles` describes the reasons to users, so a new reason needs its description there.
+- `reports` applies the result of an attempt, with the help of these. The handler's answer before a claim goes
+  directly to `answers` or `sparing`.
   - `completion`, if the target is gone. `counters` counts that.
   - `answers`, if the handler must be asked again, and `row_batches`, if it deletes rows in several transactions.
   - `retries`, if the attempt failed.

@@ -3,11 +3,20 @@
 The cluster forgets a kept resource, but remembers short hashes (*fingerprints*) of its name and targets. So a later
 lease on the same file cannot delete it by accident.
 
+Keeps are remembered only within a memory budget. Beyond it the oldest are forgotten, and with a budget of 0 none is
+recorded. A forgotten keep deletes nothing, but it no longer protects its target from a later lease with a cleanup.
+
 Invariants:
 - A keep is never refused for lack of memory, because the target would then be deleted.
-- A keep protects its target from the cleanups of every namespace, and only its own namespace can end it.
-- While a resource owns a target, no other keep can be made of that target or of anything inside it. So if
-  `blocks_cleanup` was false for an orphan when it became due, it stays false.
+- A remembered keep protects its target from the cleanups of every namespace. It also blocks the cleanup of a folder
+  around the target, but not the cleanups of things within it. Only its own namespace can unkeep or erase it.
+- While a resource owns a target, no other keep can be made of that target or of anything inside it:
+  `leasing/target_keeps.py` refuses that. So if `blocks_cleanup` was false for an orphan when it became due, it stays
+  false.
+
+In the state, `keeps` has the fingerprints, and `keeping` their budget. `kept` has the kept resources that still have a
+lease or hold, `readings` those whose holders may be reading kept targets, and `unkeepings` those whose keeps are still
+being removed. `recent_keeps` has the cleanups of the latest kept names, for `erase`.
 
 Files, from the top:
 - `erased_keeps` decides which keeps an erasure may end.
@@ -17,7 +26,7 @@ Files, from the top:
 - `budget` limits the memory of all keeps.
 - `hashing` computes the fingerprints.
 
-The stored records are in `records/keeps.py`.
+The stored records are in `records/keeps.py`, and `state/tables/keep_table.py` packs the fingerprints.
 """
 
 from garbagetruck.cluster.machine.keeping.budget import KEEPS_MIB_DEFAULT, set_budget

@@ -1,33 +1,46 @@
 """Decides when cleanups pause because many holders are missing at the same time.
 
 When most holders seem to die at once, the cause is probably the cluster or the network, and the holders may still be
-using their resources. An engaged brake waits until they return, an operator releases it, or its time limit passes. If
-all of them are known to have exited, it waits only for their replacements, and may let the cleanups of tickets and
-timers continue.
+using their resources. So a brake engages when a holder has lost a lease, and enough others are missing with it. By
+default, that takes at least three holders, and more than half of the known ones.
 
-Each namespace has a brake. There is also a cluster-wide *fleet* brake. It detects a few losses in each of many
-namespaces, and missing holders whose leases have not expired yet because their TTLs are long. It pauses the cleanups
-that follow a loss, and in the namespaces with missing holders also those of tickets and timers.
+The brake ends when so many of them have returned that the rest would not engage it, when an operator releases or
+disables it, or at its time limit. If all of them are known to have exited, it waits only for their replacements, and
+may let the cleanups of tickets and timers continue. Except after the time limit, cleanups then wait for up to another
+minute, so that holders can lease their orphans again.
+
+For example, twelve pods renew with a TTL of 30 seconds, and the network cuts off ten of them. After 30 seconds their
+sessions are overdue, and `cuts` records that ten of twelve went silent together. When the silence wait is over, their
+leases expire, and the brake engages in that sweep. Ten new pods that have started meanwhile do not count. Once four of
+the old ones have returned, only half are missing, and the brake ends.
+
+Each namespace has a brake. There is also a cluster-wide *fleet* brake, which detects a few losses in each of many
+namespaces. It delays the cleanups that follow a loss in every namespace whose brake is enabled. It delays those of
+tickets and timers only in the namespaces that it *holds*, because holders there have gone missing.
 
 Invariants:
 - A brake is evaluated in each sweep that expires a lease. The fleet brake is also evaluated in each sweep that ends a
   grace. So the brakes are always evaluated before an orphan's cleanup can start.
 - A loss after a long silence does not count if `cuts` found that the silence was not part of a network failure.
-- Replacement holders never release a brake that is waiting for a silent holder.
+- Replacements never release a brake that is waiting for a silent holder. If one turns out to have been overlooked, the
+  brake engages again.
 - A brake applies only to orphans on which a lease expired, or may have. A holder that released its lease no longer
   needs the resource.
 
 Terms:
 - A brake's *scope* is the name of its namespace, or `FLEET`.
 - A *renewer* is a holder that has had a session, has renewed a lease, or has promised to renew one.
-- A *loss* is the expiry of a lease that its holder was expected to renew.
+- A *loss* is the expiry of a lease that its holder was expected to renew. `state/kinds.py` says that a ticket or
+  a plain timer is none.
 - A holder is *lost* if it has had a recent loss, and *unheard* if it has stopped renewing but has had none yet. Either
-  is *missing*. The *known* holders are all holders of the scope, with which the missing ones are compared.
+  is *missing*.
+- The *known* holders are those with which the missing ones are compared: the holders of the scope, without the
+  newcomers that may be replacements, and without those that went silent at another time.
 - A missing holder has *exited* if that is on record. Otherwise it is *silent*, and may still be running.
 
 Files, from the top:
 - `engaging` evaluates the brakes, `missing_holders` records who goes missing and who returns, and `releasing` ends a
-  brake. `fleet` chooses the namespaces that the fleet brake holds.
+  brake. `fleet` records which namespaces the fleet brake holds.
 - `delays` says which cleanups a brake delays, and `brake_status` and `queries` describe it to operators.
 - `scale_ins` finds out whether the holders were shut down on purpose.
 - `cuts` finds out whether they went silent together, and `mass_losses` whether enough of them are missing.
