@@ -222,8 +222,7 @@ class History:
     """When the task that detects freezes of the test process should next wake up, or None if it has not started."""
 
     def longest_process_stall_ms(self, since_ns: int, now_ns: int) -> int:
-        """Return the length of the longest freeze of the test process that ended after `since_ns`, or 0 if there was
-        none.
+        """Return the length of the longest freeze of the test process that ended after `since_ns`, or 0 if none.
 
         This includes a freeze that has only just ended, and is not recorded yet.
         """

@@ -294,9 +294,7 @@ class HostInUse(PreconditionFailed):
 
 
 class NotInGrace(PreconditionFailed):
-    """`cleanups.now` cannot end the resource's grace, for example because the resource has no cleanup or is
-    permanent.
-    """
+    """`cleanups.now` cannot end the resource's grace, for example as the resource has no cleanup or is permanent."""
 
 
 class NotErased(PreconditionFailed):

@@ -349,8 +349,7 @@ class Lease(HeldLease):
 
     @property
     def in_doubt(self) -> bool:
-        """True if the lease is past its deadline, and the cluster has not yet reported whether the lease is still
-        valid.
+        """True if the lease is past its deadline, and the cluster has not yet reported whether it is still valid.
 
         This happens only in a session with `resume=True`, and in the `with` blocks of `temp_file` and related
         functions.

@@ -1,5 +1,4 @@
-"""The interfaces through which the gRPC API uses the rest of a node. The main one, `Gateway`, leads to the state
-machine.
+"""The interfaces through which the API uses the rest of a node. The main one, `Gateway`, leads to the state machine.
 
 The API depends only on these interfaces, and not on handlers, peer connections or Prometheus. The node implements
 `Gateway` in `replication/submit.py`; tests implement it over a bare state machine. Everything runs on the node's main
@@ -34,8 +33,9 @@ class Consistency(Enum):
 
 @dataclass(frozen=True, slots=True)
 class ReadView:
-    """The state from which a read request may be answered. Use it before the next `await`, because the state keeps
-    changing.
+    """The state from which a read request may be answered.
+
+    Use it before the next `await`, because the state keeps changing.
     """
 
     machine: Machine
@@ -234,9 +234,7 @@ class MemberCheck(Protocol):
     """Checks a new member against this node's settings."""
 
     def problem(self, member: MemberRecord) -> tuple[str, str] | None:
-        """Return (invalid field, problem) if no node of this cluster could connect to the member, and otherwise
-        None.
-        """
+        """Return (invalid field, problem) if no node of this cluster could connect to the member, or else None."""
         ...
 
 

@@ -1,5 +1,6 @@
-"""Detects a handler that points at the wrong store, by comparing its stores with the recorded ones and with other
-voters'.
+"""Detects a handler that points at the wrong store.
+
+It compares the handler's stores with the recorded ones, and with those of other voters.
 
 A *store* is a place in which a handler deletes, such as a root folder, a bucket or a database. The cluster records a
 handler's stores when the handler is first used (I16). A store's *prefix* is the start of the targets that the handler
@@ -94,9 +95,7 @@ class Comparison:
         return any(target.startswith(f"{each.prefix}/") for each in self.unidentified)
 
     def is_ambiguous(self, target: str) -> bool:
-        """Return True if a recorded target could be in two stores: one that moved, and a new one at its old
-        location.
-        """
+        """Return True if a target could be in two stores: one that moved, and a new one at its old location."""
         return bool(self._moved_prefixes) and sum(target.startswith(f"{each.spelling}/") for each in self.stores) > 1
 
 

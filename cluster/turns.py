@@ -36,9 +36,7 @@ class TurnBudget:
     """
 
     def __init__(self, monotonic_ns: Callable[[], int] = time.monotonic_ns) -> None:
-        """Measure time with `monotonic_ns`. The loop's clock is unsuitable, as uvloop updates it only once per
-        iteration.
-        """
+        """Measure time with `monotonic_ns`. With uvloop, the loop's clock advances only once per iteration."""
         self._monotonic_ns = monotonic_ns
         self._began_ns: int | None = None
         self._waiters: OrderedDict[str, dict[asyncio.Event, None]] = OrderedDict()

@@ -601,9 +601,7 @@ class DirectoryArchive(ArchiveStorage):
         return list(self.cluster.read_head(own).spans)
 
     def _delete_segments_below(self, number: int, needed_index: int, *, keep_last: bool) -> None:
-        """Delete the segment files that hold only entries below `needed_index`, after removing them from the archive's
-        index.
-        """
+        """Delete the segments that hold only entries below `needed_index`, after removing them from the index."""
         folder = self.cluster.archive_folder(number)
         head = self.cluster.read_head(number)
         spans = rules.trim_spans(head.spans, needed_index, keep_last=keep_last)
@@ -633,9 +631,7 @@ class DirectoryArchive(ArchiveStorage):
         return head
 
     def _save_head(self, writer: Writer, head: Head) -> None:
-        """Store the archive's index `head` with the writer's term, and increase the write counter that `activity`
-        reports.
-        """
+        """Store the archive's index `head` with the writer's term, and increase the counter that `activity` reports."""
         head = replace(head, term=writer.term, writes=head.writes + 1)
         write_record(self.cluster.archive_folder(writer.incarnation.number) / "head", head)
 

@@ -232,9 +232,7 @@ class DirectoryHistory(HistoryStorage):
 
     @contextmanager
     def _lock_for_writing(self, incarnation: Incarnation) -> Iterator[Head]:
-        """Lock out other writers, truncate any bytes left by a crash, and yield the content of `head.json`. Raises
-        Fenced.
-        """
+        """Lock out other writers, truncate what a crash left, and yield the content of `head.json`. Raises Fenced."""
         with lock_folder(self._folder):
             self._require(incarnation)
             stored = self._read_stored_head()

@@ -71,8 +71,7 @@ class SnapshotStorage(Protocol):
     """
 
     async def begin(self, header: SnapshotHeader) -> SnapshotSink:
-        """Start writing a snapshot, and delete this node's unfinished snapshots that have the same
-        `header.incarnation`.
+        """Start writing a snapshot, and delete this node's unfinished snapshots with the same `header.incarnation`.
 
         Each restore of the cluster begins a new incarnation. Raises Fenced if this one is not the latest that is
         reserved in the storage, and SnapshotTaken if the snapshot's id is in use.
@@ -133,8 +132,7 @@ class ArchiveStorage(Protocol):
         """
 
     async def append(self, writer: Writer, entries: Sequence[ArchivedEntry]) -> Span:
-        """Atomically append consecutive log entries to the last span (an unbroken range of entries), and return that
-        span.
+        """Atomically append consecutive log entries to the last span, and return that span.
 
         One call takes at most RUN_ENTRIES_MAX entries and RUN_BYTES_MAX bytes. The entries' Raft terms must not
         decrease, and must not exceed the writer's term.
@@ -171,8 +169,9 @@ class ArchiveStorage(Protocol):
 
 
 class HistoryStorage(Protocol):
-    """Stores how each cleanup ended, across all restores of the cluster. Any node may write, and each row is stored
-    once.
+    """Stores how each cleanup ended, across all restores of the cluster.
+
+    Any node may write, and each row is stored once.
 
     The history never delays snapshots or the archived log: it uses separate locks, and leaves threads and connections
     free for them. Writes to the history do not change the marker that `activity` returns.
@@ -220,8 +219,7 @@ class HistoryStorage(Protocol):
 
 
 class IncarnationStorage(Protocol):
-    """Stores which incarnations of one cluster are reserved. Each restore starts a new incarnation, with a higher
-    number.
+    """Stores which incarnations of one cluster are reserved.
 
     Only the highest reserved incarnation may write, so a restore locks the old cluster out of the storage.
     """
@@ -238,8 +236,9 @@ class IncarnationStorage(Protocol):
         """
 
     async def list_reservations(self) -> Sequence[Reservation]:
-        """List the reserved incarnation numbers in ascending order. A cluster reserves one when it is founded or
-        restored.
+        """List the reserved incarnation numbers in ascending order.
+
+        A cluster reserves one when it is founded or restored.
 
         A cluster that finds a higher number than its own pauses its cleanups (I10).
         """

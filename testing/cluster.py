@@ -364,9 +364,7 @@ class Cluster:
             self._send_request(messages.AskResults())
 
     def _require_idle_node_process(self) -> NodeProcess:
-        """Return the node's process. Raise `ClusterError` if the cluster is not running, or if `advance` is in
-        progress.
-        """
+        """Return the node's process. Raise `ClusterError` if the cluster is not running, or during `advance`."""
         if self._entered is None or self._process is None or not self._process.is_running:
             raise ClusterError("the test cluster is not running; use it within its test, or its `with` block")
         if self._is_advancing:

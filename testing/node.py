@@ -134,9 +134,7 @@ class TestNode(Node):
         )
 
     async def begin(self, base_folder: str) -> None:
-        """Start the node, and return once it serves clients with every feature enabled, as a long-running cluster
-        does.
-        """
+        """Start the node, and return once it serves with every feature enabled, as a long-running cluster does."""
         for each in filter(None, (str(self.root), base_folder)):
             self._folders.add_root(Path(each))
         await self.start()

@@ -182,8 +182,9 @@ class SkippingMachine(Machine):
 
 
 class Skip:
-    """One run of `advance`, on the node's event loop. `own_workers` lists the handlers with a worker in the test's
-    process.
+    """One run of `advance`, on the node's event loop.
+
+    `own_workers` lists the handlers with a worker in the test's process.
     """
 
     def __init__(

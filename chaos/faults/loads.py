@@ -80,15 +80,14 @@ class Load(Fault):
 
     @abstractmethod
     async def _generate_load(self, channel: grpc.aio.Channel, number: int) -> None:
-        """Send the requests of caller `number` over `channel`. After a gRPC error, this is called again with the next
-        node.
+        """Send the requests of caller `number` over `channel`.
+
+        After a gRPC error, this is called again with the next node.
         """
 
     @abstractmethod
     def describe_effect(self) -> str:
-        """Describe the load that the nodes have handled. Return an empty string while it is too little to count as a
-        test.
-        """
+        """Describe the load that the nodes have handled. Return "" while it is too little to count as a test."""
 
 
 class Batches(Load):

@@ -33,8 +33,6 @@ class Stall(Fault):
         self.proof = "; ".join(each for each in node.threads.read_effects() if each != HELD)
 
     async def _wait_for_stall_reports(self, node: Node, lines: int) -> None:
-        """Wait until the node has written `lines` reports. It writes one when its thread stalls, and one when it
-        resumes.
-        """
+        """Wait until the node has written `lines` reports. It writes one whenever its thread stalls or resumes."""
         if not await poll_until(REPORT_TIMEOUT_S, lambda: len(node.threads.read_effects()) >= lines):
             raise ClusterFailed(f"{node.id} did not stall or resume its thread within {REPORT_TIMEOUT_S:g} s")

@@ -1,6 +1,4 @@
-"""Mutants (deliberate bugs that the chaos tests must detect) in workers, and in the leader's code that gives them
-tasks.
-"""
+"""Mutants in workers, and in the leader's code that gives them tasks."""
 
 from typing import Any
 

@@ -106,9 +106,7 @@ class UnreliableClocks:
             return self._system.wall_ns() + self._off_ns
 
     def _apply_requested_clock_fault(self) -> None:
-        """Read the file that requests a clock fault, unless it was just read, and apply the requested offset or
-        drift.
-        """
+        """Read the file that requests a clock fault, unless it was just read, and apply its offset or drift."""
         now_ns = self._system.monotonic_ns()
         if now_ns - self._order_read_ns < ORDER_POLL_NS:
             return

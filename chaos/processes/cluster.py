@@ -200,9 +200,7 @@ class Cluster:
 
     @property
     def vault(self) -> Path:
-        """The folder of the vault, a test store that enforces fencing tokens. The `vault` handler deletes objects
-        there.
-        """
+        """The folder of the vault, in which the `vault` handler deletes objects."""
         return self.folder / "vault"
 
     @property

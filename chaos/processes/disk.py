@@ -25,9 +25,7 @@ SYNC_ERRORS = {READ_ONLY: errno.EROFS, SYNC_FAILS: errno.EIO}
 
 
 class DiskOrders:
-    """Reads which disk fault the test currently requests, and makes the node's disk operations fail or wait
-    accordingly.
-    """
+    """Reads which disk fault the test requests, and makes the node's disk operations fail or wait accordingly."""
 
     def __init__(self, orders: Orders) -> None:
         self._orders = orders

@@ -37,8 +37,9 @@ class Orders:
     # -- the driver's side ---------------------------------------------------------------------------------------------
 
     def write_order(self, order: str) -> None:
-        """Request a new fault, and clear the effects of the previous one. The write is atomic, as the node may be
-        reading.
+        """Request a new fault, and clear the effects of the previous one.
+
+        The write is atomic, as the node may be reading.
         """
         self._effects_path.unlink(missing_ok=True)
         unfinished = self._path.with_name(self._path.name + ".new")

@@ -224,9 +224,7 @@ class _End(asyncio.Protocol):
         self._pair.close_if_finished()
 
     def forward_held_data(self) -> None:
-        """Forward the held data and resume reading, unless this direction is blocked or the other end is not
-        connected.
-        """
+        """Forward held data and resume reading, unless the direction is blocked or the other end is not connected."""
         if self._conditions.blocked or self.other.transport is None:
             return
         while self._held:

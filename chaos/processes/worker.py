@@ -45,9 +45,7 @@ class Trap(aio.UnaryUnaryClientInterceptor):
         self._is_ready = self._has_stopped = False
 
     def suspend_if_at_requested_step(self, step: Step, *path: str) -> None:
-        """Suspend this process with SIGSTOP if the test chose this cleanup step and file path. This happens at most
-        once.
-        """
+        """Suspend this process with SIGSTOP if the test chose this step and path. This happens at most once."""
         if not self._has_stopped and self._orders.read_requested_fault() == [step, *path]:
             self._has_stopped = True
             self._orders.record_effect(step)

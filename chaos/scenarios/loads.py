@@ -111,9 +111,7 @@ async def run_load_until_done_or_stuck(stage: Stage, load: Batches) -> None:
 
 
 async def measure_batch_acquire_ms(stage: Stage) -> float:
-    """Return the median duration of a batch acquire from a single caller in milliseconds, to gauge the machine's
-    speed.
-    """
+    """Return the median duration of a batch acquire from one caller in milliseconds, to gauge the machine's speed."""
     batches = Batches(1, total=TIMED_BATCHES * BATCH)
     await run_load_until_done_or_stuck(stage, batches)
     if not batches.calls_ms:

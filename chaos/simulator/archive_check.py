@@ -84,9 +84,7 @@ class ArchiveCheck:
         self.history.on_cluster_restored(incarnation)
 
     def is_backup_complete_up_to(self, index: int) -> bool:
-        """Return True if both the log archive and the stored history of cleanups are complete up to the log index
-        `index`.
-        """
+        """Return True if both the log archive and the stored history of cleanups are complete up to `index`."""
         self._compare_entries()
         return min(self.archived_index, self.history.recorded_index) >= index
 

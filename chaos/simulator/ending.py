@@ -51,9 +51,7 @@ class Ending:
         """The highest index that any node had applied, sampled after each second of waiting."""
 
     def finish_run(self, are_episodes_over: Callable[[], bool], programs: Collection[Program]) -> None:
-        """Wait for the operator, the jobs and the cleanups to finish, terminate the programs, and run the final
-        checks.
-        """
+        """Wait for the operator, jobs and cleanups to finish, terminate the programs, and run the final checks."""
         world = self._world
         operator = self._operator
         left_over = self._oracle.find_leftovers

@@ -236,9 +236,7 @@ class SimulatedNode(RaftNode):
 
 @dataclass(frozen=True, slots=True)
 class _LogTap(LogListener):
-    """A log listener that reports each callback to the simulated node, and then forwards it to the product's
-    listener.
-    """
+    """A log listener that reports each callback to the simulated node, and forwards it to the product's listener."""
 
     node: SimulatedNode
     listener: LogListener

@@ -314,9 +314,7 @@ class Oracle:
         return None if found is None else found[0]
 
     def check_restored_digest(self, node: str, index: int, digest: int) -> None:
-        """Check that a node which loaded a snapshot at `index` has the same state hash as other nodes at that index
-        (I3).
-        """
+        """Check that a node which loaded a snapshot at `index` has the same digest as other nodes there (I3)."""
         known = max((each for each in self._digests if each <= index), default=0)
         if known and self._digests[known][0] != digest:
             self.fail(

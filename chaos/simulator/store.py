@@ -85,9 +85,7 @@ class ObjectStore:
         return True
 
     def identity(self, key: str) -> str:
-        """Return the object's version, `KEPT` if the application has made it permanent, or `ABSENT` if it does not
-        exist.
-        """
+        """Return the object's version, `KEPT` if it is permanent, or `ABSENT` if it does not exist."""
         if key in self.confirmed:
             return KEPT
         return f"v{self.objects[key]}" if key in self.objects else ABSENT
@@ -198,8 +196,7 @@ class StoreHandler(Handler):
         return self._store
 
     async def _send_request(self, effect: Callable[[ObjectStore], str]) -> str | None:
-        """Send a request to the store, and return the response. Raise `Keep` if the application has made the key
-        permanent.
+        """Send a request to the store, and return the response. Raise `Keep` if the key is permanent.
 
         Return None on a timeout. In that case the request may have taken effect, or still may.
         """

@@ -113,9 +113,7 @@ class RecordingCaller:
         return await self._send_and_record(pending, lambda stubs: stubs.lease.Release, request)
 
     async def read(self, lease_id: str, node: str = "") -> Attempt:
-        """Read a lease linearizably. If the lease has ended, the attempt is recorded as refused with the reason
-        "ended".
-        """
+        """Read a lease linearizably. If it has ended, the attempt is recorded as refused with the reason "ended"."""
         pending = replace(self.begin_attempt(Verb.READ, node), lease_id=lease_id)
         return await self._send_and_record(
             pending,

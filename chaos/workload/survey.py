@@ -52,9 +52,7 @@ async def check_final_leases(context: RunContext, seed: int) -> None:
 
 
 async def _check_listed_leases(context: RunContext, caller: RecordingCaller) -> None:
-    """List the namespace's leases, and check that no request created two (I6), and no failed request created one
-    (I11).
-    """
+    """List the leases, and check that no request created two (I6), and no failed request created one (I11)."""
     by_request: dict[str, list[str]] = defaultdict(list)
     for _ in range(TRIES_MAX):
         try:

@@ -142,9 +142,7 @@ def check_grants_file(path: Path) -> None:
 
 
 def _parse_setting_flags(arguments: list[str]) -> dict[str, str]:
-    """Parse flags such as `--raft-heartbeat 50ms` or `--raft-heartbeat=50ms`, and return their values by setting
-    key.
-    """
+    """Parse flags such as `--raft-heartbeat 50ms`, also with `=`, and return their values by setting key."""
     from garbagetruck.cluster.config.loading import list_settings
 
     keys = {leaf.flag: leaf.key for leaf in list_settings()}

@@ -1,6 +1,4 @@
-"""`garbagetruck worker`: runs a handler's cleanups on this machine, by calling a program or by deleting files
-itself.
-"""
+"""`garbagetruck worker`: runs a handler's cleanups on this machine, by calling a program or deleting files itself."""
 
 import logging
 import re

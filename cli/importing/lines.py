@@ -211,9 +211,7 @@ def _parse_line(number: int, raw: bytes, ttl_ms: int, grace_ms: int | None) -> I
 
 
 def _copy_listed_grace_and_holds(line: ImportLine, fields: Fields) -> ImportLine:
-    """Complete `line` from `fields`, which `resource list` or `resource get` printed, preserving its grace and
-    holds.
-    """
+    """Complete `line` from the `fields` that `resource list` or `resource get` printed, with its grace and holds."""
     if fields["state"] == ResourceState.CLEANED:
         raise InvalidLine("was cleaned, so its target may be somebody else's by now; leave it out")
     try:

@@ -112,9 +112,7 @@ class OperatorFolder(ABC):
 
     @abstractmethod
     def _generate_files(self) -> Iterator[tuple[str, bytes]]:
-        """Validate the files that the operator may edit, and yield the name and content of each file derived from
-        them.
-        """
+        """Validate the files that the operator may edit, and yield the name and content of each derived file."""
 
     # -- Sources -------------------------------------------------------------------------------------------------------
 

@@ -477,9 +477,7 @@ class Connection:
         return len(self._endpoints) > 0 and (self._portal is None or self._portal.is_open)
 
     def create_fallback_time_limit(self, *, falls_back: bool = False) -> BriefWait:
-        """Create the short time limit on waiting for the cluster that `temp_file` and `temp_dir` use with
-        `fallback=True`.
-        """
+        """Create the short time limit for which `temp_file` and `temp_dir` wait with `fallback=True`."""
         return BriefWait(self.outage, falls_back=falls_back, is_simulated=bool(self.observer.outage))
 
     def run(self, work: Awaitable[T]) -> Awaitable[T]:

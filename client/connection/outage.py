@@ -267,8 +267,7 @@ class Outage:
             self.record_cluster_available()
 
     def _keep_thread_alive_for_probe(self, probing: asyncio.Task[None]) -> None:
-        """Keep the client's background thread running until the task `probing`, which polls for the outage's end, is
-        done.
+        """Keep the client's thread running until the task `probing`, which polls for the outage's end, is done.
 
         If no client is open, a fork or the program's exit stops that task.
         """
@@ -292,9 +291,7 @@ class Outage:
 
 @lru_cache(CLUSTERS_REMEMBERED_MAX)
 def get_shared_outage_tracker(_route: Hashable, timeout_s: float, *, fail_fast: bool) -> Outage:
-    """Return the `Outage` that this process's clients share if they have the same endpoints, credentials and
-    settings.
-    """
+    """Return the `Outage` that this process's clients share if they have equal endpoints, credentials and settings."""
     return Outage(timeout_s, fail_fast=fail_fast, is_shared=True)
 
 

@@ -258,8 +258,7 @@ class NodeStatus:
 
 @dataclass(frozen=True, slots=True)
 class FleetBrake:
-    """The settings and state of the cluster-wide brake, which pauses cleanups when many holders' leases expire
-    together.
+    """The settings and state of the cluster-wide brake, which pauses cleanups when many holders expire together.
 
     Unlike the brake of a namespace, it counts the holders of all namespaces whose own brake is enabled.
     """

@@ -211,9 +211,7 @@ class Registration:
         return isinstance(error, SessionNotFound) and incarnation_from_error(error).follows(self._last_synced[1])
 
     def _has_expired(self, error: SessionEnded | SessionNotFound) -> bool:
-        """Return True if the error shows that the session has expired, rather than being closed or lost in a
-        restore.
-        """
+        """Return True if the error shows that the session has expired, and was not closed or lost in a restore."""
         if isinstance(error, SessionEnded):
             return error.metadata.get("end_reason") == "expired"
         # The session ended so long ago that the cluster forgot it. How its leases ended is found out later,
@@ -376,8 +374,7 @@ class Registration:
             self._untracked_lease_count = max(0, lease_count - len(still_active))
 
     def _find_unused_leases(self, clock_ms: int) -> list[TrackedLease]:
-        """Return the leases to release: those marked with `Wish.RELEASE`, and lost leases that no open `with` block
-        uses.
+        """Return the leases to release: those with `Wish.RELEASE`, and lost leases that no open `with` block uses.
 
         If the whole session is lost, its leases are left out until the time at which the session would have expired
         without heartbeats. Until then, the program may still make their resources permanent.

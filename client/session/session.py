@@ -119,8 +119,7 @@ class Session(Openable):
 
     @property
     def in_doubt(self) -> bool:
-        """True if the session's deadline has passed, and the cluster has not yet confirmed whether the session is
-        alive.
+        """True if the session's deadline has passed, and the cluster has not yet confirmed whether it is alive.
 
         This can be True only for a session that was opened with `resume`. Any other session is lost at its deadline.
         """

@@ -92,9 +92,7 @@ class SessionState:
         return self.phase not in (OPEN, FINISHING)
 
     def note_renewal(self, sent_ns: int, remaining_ms: int) -> None:
-        """Extend `deadline` and `heartbeat_deadline` after the cluster acknowledged a renewal that was sent at
-        `sent_ns`.
-        """
+        """Extend `deadline` and `heartbeat_deadline` for an acknowledged renewal that was sent at `sent_ns`."""
         self.deadline.extend(sent_ns, remaining_ms)
         self.heartbeat_deadline.extend(sent_ns, remaining_ms)
 

@@ -116,9 +116,7 @@ class Stream:
             self._open(expects_failure=True)
 
     async def wait_until_answered(self) -> None:
-        """If a stream is being opened, wait for its first response, but at most until `OPEN_S_MAX` after it was
-        opened.
-        """
+        """If a stream is being opened, wait for its first response, but at most until it is `OPEN_S_MAX` old."""
         while self._route and not self._answered.is_set() and _now_s() < self._opened_s + OPEN_S_MAX:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._opened_s + OPEN_S_MAX):

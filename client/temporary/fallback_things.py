@@ -127,9 +127,7 @@ class Scratch:
         return self._blocks > 1
 
     def require_lease(self) -> None:
-        """Raise `LeaseLost` if the lease on the file or folder is lost, unless a test has simulated the holder's
-        crash.
-        """
+        """Raise `LeaseLost` if the lease is lost, unless a test has simulated the holder's crash."""
         block = self._block
         if block is not None and block.lease.lost.is_set() and not block.has_crashed:
             raise block.lease.loss()

@@ -196,8 +196,7 @@ class Access:
     async def reload_periodically(
         self, run_blocking: Callable[[Callable[[], None]], Awaitable[None]], has_caught_up: Callable[[], bool]
     ) -> None:
-        """Reload the grants and certificates periodically until cancelled. Return immediately if there are no such
-        files.
+        """Reload the grants and certificates periodically until cancelled. Return at once if there are no such files.
 
         Warnings about useless entries in a grant's `cleanups` list are delayed until the node has caught up with the
         Raft log. An entry may refer to a store that has moved, and only the log records such moves.
@@ -271,8 +270,7 @@ class Access:
         return self._own_expiries | dict(self._caller_expiries.credentials_in_use(self.wall_ms())[:ROWS_MAX])
 
     def log_urgent_expiries(self) -> None:
-        """Log each token or certificate whose expiry has become more urgent, and stop tracking those that are not in
-        use.
+        """Log each token or certificate whose expiry has become more urgent, and stop tracking those no longer in use.
 
         This does nothing if it already ran within the last minute.
         """
@@ -391,8 +389,7 @@ class Access:
     # -- Callers -------------------------------------------------------------------------------------------------------
 
     def identify(self, credentials: Credentials, *, is_use: bool = True) -> Caller:
-        """Authenticate a caller by its credentials. If it has both a token and a certificate, the token selects the
-        grant.
+        """Authenticate a caller. If it has both a token and a certificate, the token selects the grant.
 
         If `is_use` is True, also record that the credentials are still in use, for the expiry warnings.
         """
@@ -506,9 +503,7 @@ class Access:
             _log.warning(event, grant=grant, method=method, reason=message, count=count + 1)
 
     def status(self) -> AccessFacts | None:
-        """Return the access control part of the node's status, or None if the node has no grants and no
-        certificates.
-        """
+        """Return the access control part of the node's status, or None if the node has no grants or certificates."""
         if not (self.identifies_callers or self._path or self._other_certificates):
             return None
         since_ms = self.wall_ms() - RECENT_MS

@@ -136,9 +136,7 @@ class Spellings:
 
 
 def _extract_file_path(entry: str) -> str:
-    """Return the file system path in an entry of a grant's `cleanups`, or "" unless it is an absolute path or `file://`
-    URL.
-    """
+    """Return the path in an entry of a grant's `cleanups`, or "" unless it is an absolute path or `file://` URL."""
     if entry.startswith(_FILE_URL):
         return unquote(entry.removeprefix("file://"))
     return entry if entry.startswith("/") else ""

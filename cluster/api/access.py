@@ -442,9 +442,7 @@ async def check_grants(call: Call, request: access_pb2.CheckGrantsRequest) -> ac
 
 
 def _credentials_by_grant(grants: Grants) -> defaultdict[str, dict[str, int]]:
-    """Return, for each grant name, the grant's credentials (token hashes and certificate names) and their expiry
-    times.
-    """
+    """Return, by grant name, the credentials (token hashes and certificate names) and their expiry times."""
     found: defaultdict[str, dict[str, int]] = defaultdict(dict)
     for proof, (grant, expires_ms) in grants.by_proof.items():
         found[grant.name][proof] = expires_ms

@@ -191,9 +191,7 @@ class Call:
         self.restart_timeout()
 
     def restart_timeout(self) -> None:
-        """Set `deadline` from the caller's remaining time, or from the default timeout if the caller has no
-        deadline.
-        """
+        """Set `deadline` from the caller's remaining time, or from the default timeout if the caller has none."""
         limits = self.node.limits
         remaining_s = self._remaining_s()
         if remaining_s is None:

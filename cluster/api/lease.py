@@ -315,9 +315,7 @@ async def _release_leases(
 
 
 async def _refuse_keeps_in_contested_roots(call: Call, ids: tuple[str, ...]) -> dict[int, Refused]:
-    """Return a refusal, by position, for each lease whose file cannot be kept because another cluster cleans its
-    root.
-    """
+    """Return a refusal, by position, for each file that cannot be kept because another cluster cleans its root."""
     machine = (await call.read()).machine
     found = {}
     for position, lease_id in enumerate(ids):
@@ -379,8 +377,7 @@ def _require_operator(call: Call, action: str) -> None:
 
 
 def _is_revocation(call: Call, *, on_behalf: bool, foreign: bool) -> bool:
-    """Return True if someone other than the holder is ending the lease, and all nodes are new enough to record that
-    fact.
+    """Return True if someone other than the holder is ending the lease, and all nodes are new enough to record that.
 
     The cleanup must then wait for the lease's deadline, because the holder may still be using the resource.
     """

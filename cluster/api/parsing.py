@@ -287,9 +287,7 @@ def _content_offset(raw: bytes, begin: int) -> int:
 
 
 def _find_value_end(raw: bytes, begin: int, kind: int) -> int | str:
-    """Return the offset at which the value of wire type `kind` at `begin` ends, or an error message if it is
-    invalid.
-    """
+    """Return the offset at which the value of wire type `kind` at `begin` ends, or a message if it is invalid."""
     number = _read_varint(raw, begin) if kind in (VARINT, DELIMITED) else (0, begin)
     if number is None:
         return "ends in the middle of a number"

@@ -193,8 +193,7 @@ def explain_root_conflict(call: Call, cleanups: Sequence[CleanupSpec]) -> str:
 
 
 def root_conflict_refusal(call: Call, cleanups: Sequence[CleanupSpec]) -> Refused | None:
-    """Return the refusal for keeping a file in a root that another cluster cleans, or None if there is no such
-    conflict.
+    """Return the refusal for keeping a file in a root that another cluster cleans, or None if there is none.
 
     Although the caller gets this refusal, the keep is still recorded. It protects the file in case this cluster cleans
     that root again later (I12).
@@ -301,8 +300,7 @@ def _refuse_name_of_resource(call: Call, url: ObjectUrl) -> None:
 
 
 async def require_no_missing_bucket_handler(call: Call, place: temporary_pb2.Place, *, to_keep: bool = False) -> str:
-    """Raise `CallError` if no handler on this node matches an object's key, but one that this node lacks might delete
-    it.
+    """Raise `CallError` if no handler here matches an object's key, but one that this node lacks might delete it.
 
     Return "" if no such missing handler could delete the object.
 
@@ -345,8 +343,7 @@ async def _fetch_voter_stores(call: Call) -> list[Sights | None]:
 
 
 def mount_may_hide_root(call: Call, mount_point: str) -> bool:
-    """Return True if the folder that a client has mounted may lie inside a root, so that the client cannot see the
-    root.
+    """Return True if a client's mounted folder may lie inside a root, so that the client cannot see the root.
 
     A mount that contains a root cannot also be inside one, because roots are never nested.
     """

@@ -41,9 +41,7 @@ class Poller:
                 self._threads = set(threading.enumerate()) - before
 
     def update_policy(self) -> None:
-        """Use `SCHED_BATCH` if the server has been under load since the previous call, and the default policy
-        otherwise.
-        """
+        """Use `SCHED_BATCH` if the server has been under load since the last call, and the default policy otherwise."""
         is_crowded = self.saw_crowd
         self.saw_crowd = False
         if is_crowded == self._uses_batch_policy:

@@ -92,8 +92,7 @@ class SignsOfLife:
         return self._waiting[sign, owns]
 
     async def report_lockouts(self, access: Access) -> None:
-        """If a client CA was removed or a certificate is invalid, record in the cluster that holders cannot connect
-        here.
+        """If a client CA was removed or a certificate is invalid, record that holders cannot connect here.
 
         These holders would otherwise look dead, because the node never sees their failed TLS handshakes.
         """
@@ -165,8 +164,7 @@ class SignsOfLife:
         return features.wide_lockouts if sign.resources or sign.prefixes or sign.cause else features.lockouts
 
     def _would_change_state(self, sign: NoteRefusal) -> bool:
-        """Return True if committing this `NoteRefusal` (a record that a refused caller is alive) would change the
-        state.
+        """Return True if committing this `NoteRefusal` would change the state.
 
         If the cluster does not support the operation, a pause of cleanups would be committed instead. In that case,
         return True if the pause would change the state.

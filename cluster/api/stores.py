@@ -57,9 +57,7 @@ class StoreReport:
                 yield WarningDetail(node.node_id, reason, warning), advice
 
     def advice(self, handler: str) -> str:
-        """Return the command that would unblock the cleanups of a handler that is disabled on the leader, or "" if
-        none.
-        """
+        """Return the command that would unblock the cleanups of a handler that is disabled on the leader, or ""."""
         if self._has_store_moved(handler):
             all_handlers = next(iter(self._voters.values()))
             return encode_words(("handler", "accept", *argument_words(*filter(self._has_store_moved, all_handlers))))

@@ -192,9 +192,7 @@ def _choose_resource_name_prefix(call: Call, folder: Match) -> str:
 
 @dataclass(frozen=True, slots=True)
 class _Thing:
-    """A file, folder or object that a request refers to, with its cleanup and its owner (the resource that tracks
-    it).
-    """
+    """A file, folder or object that a request refers to, with its cleanup and its owner."""
 
     place: temporary_pb2.Place
     cleanup: CleanupSpec | None = None

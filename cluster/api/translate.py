@@ -285,9 +285,7 @@ def _describe_last_handler_result(resource: Resource, answer: HandlerAnswer | No
 
 
 def describe_obstacle(obstacle: Obstacle) -> str:
-    """Return the text that says why a resource is not being cleaned, without the trailing colon left by an empty
-    reason.
-    """
+    """Say why a resource is not being cleaned, without the trailing colon left by an empty reason."""
     return obstacle.description.removesuffix(": ")
 
 
@@ -522,9 +520,7 @@ ONLY_PROTECTS = "the resource only protects the file, and has no cleanup"
 def build_explain_response(
     story: Story, view: ReadView, missing: Obstacle | None, question: Question | None = None
 ) -> resource_pb2.ExplainResponse:
-    """Build the `Explain` response from a resource's record, leases and events, and the reasons why it is not
-    cleaned.
-    """
+    """Build the `Explain` response from a resource's record, leases and events, and its obstacles."""
     machine = view.machine
     if isinstance(story.record, Resource) and story.record.erasure_id:
         story = replace(story, kept_ms=None, kept_targets=())  # Its keeps are on record, but no longer protect it.
@@ -681,9 +677,7 @@ def _find_last_order(story: Story) -> Event | None:
 
 
 def _describe_why_use_ended(story: Story, conjunction: str) -> str:
-    """Return a clause, starting with `conjunction`, that says what ended the resource's use, or "" if that is
-    unknown.
-    """
+    """Return a clause, starting with `conjunction`, that says what ended the resource's use, or "" if unknown."""
     last = story.ended_leases[-1] if story.ended_leases else None
     order = _find_last_order(story)
     if order and order.type is EventType.ERASURE_REQUESTED:

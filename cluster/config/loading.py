@@ -324,9 +324,7 @@ def _make_path_absolute(value: object, origin: Origin) -> object:
 def _collect_handler_tables(
     raw: object, origin: Origin, file: Path | None, problems: list[Problem]
 ) -> dict[str, tuple[object, Origin]]:
-    """Return (table, origin) by handler name, for the handlers in the main configuration and in the additional
-    `file`.
-    """
+    """Return (table, origin) by handler name, for the handlers in the configuration and in the additional `file`."""
     tables: Mapping[str, object] = {}
     further: Mapping[str, object] = {}
     with _catch_invalid_value_as_problem(problems, "handlers", origin):

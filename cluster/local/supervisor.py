@@ -76,9 +76,7 @@ def set_up_postgres(options: UpOptions, folder: Path) -> Iterator[Mapping[str, o
 
 
 def _configure_external_postgres(dsn: str, folder: Path) -> Mapping[str, object]:
-    """Return the `[storage]` table for an external PostgreSQL server, and move any password in `dsn` to a private
-    file.
-    """
+    """Return the `[storage]` table for an external PostgreSQL, and move any password in `dsn` to a private file."""
     try:
         settings = PostgresSettings(dsn=dsn)
     except ValueError as error:
@@ -239,9 +237,7 @@ class Supervisor:
         self._announced = False
 
     async def run(self) -> int:
-        """Start the nodes, report when they are ready, monitor them until a signal, and stop them. Return the exit
-        code.
-        """
+        """Start the nodes, report when they are up, watch them until a signal, and stop them. Return the exit code."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGINT, signal.SIGTERM):
             loop.add_signal_handler(number, self._on_signal)
@@ -366,8 +362,7 @@ class Supervisor:
                 layout.write_cluster_json(self.cluster, self._get_node_pids())
 
     def _needs_bootstrap(self, node: LocalNode) -> bool:
-        """Return True if restarting this node must bootstrap it, because it has no identity and the cluster was never
-        ready.
+        """Return True if a restart must bootstrap this node, as it has no identity and the cluster was never ready.
 
         Once the cluster has been ready, an empty data folder means a lost disk. If a majority of the nodes lost their
         disks and were bootstrapped, they would found a second, empty cluster under the same id.

@@ -103,9 +103,7 @@ class MemberDirectory(ApplyListener):
         """The API address of each member, by node id. It is updated in place, so others may keep a reference to it."""
 
     def add_listener(self, listener: AddressListener) -> None:
-        """Add a callback that is called when the members' addresses or disk ids change. Call this before the log
-        starts.
-        """
+        """Add a callback for when the members' addresses or disk ids change. Call this before the log starts."""
         self._listeners.append(listener)
 
     def mark_caught_up(self) -> None:

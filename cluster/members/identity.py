@@ -189,9 +189,7 @@ class DataFolder:
         return noted
 
     def record_removal(self, identity: NodeIdentity) -> None:
-        """Record in `node.json` that this node was removed from the cluster, so that it cannot start on this folder
-        again.
-        """
+        """Record in `node.json` that this node was removed, so that it cannot start on this folder again."""
         self._write_identity(replace(identity, has_journal=True, removed=True))
 
     def record_api_exposure(self, *, loopback_only: bool) -> None:

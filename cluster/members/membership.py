@@ -185,9 +185,7 @@ class MembershipDriver(LeadershipObserver, ApplyListener):
         return ""
 
     async def _record_change_completed(self, member: MemberRecord) -> str:
-        """Record in the state that `member` is now a voter, or is gone. Return the refusal's message, or an empty
-        string.
-        """
+        """Record in the state that `member` is now a voter, or is gone. Return the refusal's message, or ""."""
         is_joining = member.role is MemberRole.LEARNER
         operation = SettleMember(member.id, "voter" if is_joining else "gone")
         (outcome,) = await self.queue.submit((operation,), timeout_s=SETTLE_TIMEOUT_S)
@@ -407,8 +405,7 @@ class Enrolment(ApplyListener):
             _log.info("waiting_for_the_cluster", reason=reason)
 
     def _check_identity(self) -> None:
-        """Raise `IdentityError` if the replicated state is another cluster's, or records another data folder for this
-        node.
+        """Raise `IdentityError` if the state is another cluster's, or records another data folder for this node.
 
         The data folder is not checked if this node joined an existing cluster.
         """

@@ -147,9 +147,7 @@ class NodeStatusBoard(PeerStatus):
     async def run_health_checks(
         self, status: NodeStatus, nodes: Iterable[str], check_s: float = CHECK_S_MAX
     ) -> NodeStatus:
-        """Run the health checks, and return `status` with their failures and with any problem that would prevent a
-        restart.
-        """
+        """Return `status` with the failures of the health checks, and with any problem that would prevent a restart."""
         vitals = self._check_disk_and_links(status, nodes, check_s)
         if self.check_restart is None:
             return await vitals

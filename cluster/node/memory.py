@@ -98,9 +98,7 @@ class ProcessMemory(Memory):
         self.trim()
 
     def _cgroup_limit_files(self) -> Iterator[Path]:
-        """Yield the files that may hold a memory limit for this process's cgroup or its ancestors, in cgroup v2 and
-        v1.
-        """
+        """Yield the files that may hold a memory limit for this process's cgroup or its ancestors, in v2 and v1."""
         mount = self._root / "sys/fs/cgroup"
         for line in (self._root / "proc/self/cgroup").read_bytes().splitlines():
             _, controllers, path = os.fsdecode(line).split(":", 2)
@@ -115,9 +113,7 @@ class ProcessMemory(Memory):
 
 
 def cap_raft_log_size_settings(limit_bytes: int, settings: NodeSettings) -> NodeSettings:
-    """Return `settings` with the size limits of the Raft log lowered to fit `limit_bytes`, since the log is kept in
-    memory.
-    """
+    """Return `settings` with the Raft log's size limits lowered to fit `limit_bytes`, since the log is in memory."""
     raft = settings.raft
     storage = settings.storage
     backlog_bytes = min(storage.archive_backlog_bytes_max, int(limit_bytes * BACKLOG_SHARE))

@@ -195,9 +195,7 @@ def check_api_certificate(settings: NodeSettings) -> Iterator[Problem]:
 
 
 def _duplicate_database_warnings(settings: NodeSettings) -> Iterator[str]:
-    """Yield a warning for each pair of `sql` handlers that use the same database, but name it differently in
-    targets.
-    """
+    """Yield a warning for each pair of `sql` handlers that use one database, but name it differently in targets."""
     stores = list_configured_stores({name: each for name, each in settings.handlers.items() if each.kind == "sql"})
     for place, first, second in find_duplicate_handlers(stores):
         yield (

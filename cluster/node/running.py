@@ -117,8 +117,7 @@ class Node(NodeParts):
         on_stopping: Callable[[], None],
         on_removed: Callable[[], None],
     ) -> bool:
-        """Serve until `stop` is set or the cluster removes this node, and then shut down. The process must exit
-        afterwards.
+        """Serve until `stop` is set or the cluster removes this node, and shut down. The process must exit afterwards.
 
         Return True if the node was removed. In that case, `on_removed` is called once the node's vote is no longer
         needed. Raise `IdentityError` if the node cannot register with the cluster.
@@ -167,8 +166,9 @@ class Node(NodeParts):
         _log.info("ready", leader=status.leader, term=status.term, applied_index=self.core.applier.applied_index)
 
     async def drain(self) -> None:
-        """Prepare for shutdown: refuse new work, finish running cleanups, and hand over leadership. Each step has a
-        timeout.
+        """Prepare for shutdown: refuse new work, finish running cleanups, and hand over leadership.
+
+        Each step has a timeout.
         """
         timeout_s = self.settings.node.drain_timeout_ms / 1_000
         deadline_s = asyncio.get_running_loop().time() + timeout_s

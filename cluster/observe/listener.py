@@ -204,9 +204,7 @@ class Listener:
                 await _cancel_and_wait(oldest)
 
     async def _serve_connection(self, accepted: socket.socket, connection: _Connection) -> None:
-        """Detect from the first byte whether the client uses TLS, and then serve the connection until it closes or
-        times out.
-        """
+        """Detect from the first byte whether the client uses TLS, and serve the connection until it ends."""
         # A timeout, a connection reset or a failed TLS handshake only ends this connection, so the error is ignored.
         with accepted, suppress(OSError):
             async with asyncio.timeout(CONNECTION_S_MAX):

@@ -66,9 +66,7 @@ def _collect_node_metrics(status: NodeStatus) -> Iterable[Metric]:
 
 
 def _collect_health_metrics(status: NodeStatus) -> Iterable[Metric]:
-    """Yield the metrics for this node's disk space, memory, feature level (log format version) and state hash
-    checks.
-    """
+    """Yield the metrics for this node's disk space, memory, feature level and digest checks."""
     yield _build_gauge(
         "storage_low",
         "Whether the free space on this node's disk is below raft.free_bytes_alarm. If so, the cluster refuses new "
@@ -516,9 +514,7 @@ def _collect_history_metrics(history: HistoryFacts) -> Iterable[Metric]:
 
 
 def _build_counter(name: str, documentation: str, value: float) -> CounterMetricFamily:
-    """Build a counter metric with a single sample. `value` must never decrease, but need not start at 0 in this
-    process.
-    """
+    """Build a counter with one sample. `value` must never decrease, but need not start at 0 in this process."""
     return CounterMetricFamily(f"garbagetruck_{name}", documentation, float(value))
 
 
@@ -750,9 +746,7 @@ class LogMetrics(ApplyListener):
 
     @override
     def on_progress(self) -> None:
-        """Count the new events by type. Skip the events that are replayed from the log before the node first becomes
-        ready.
-        """
+        """Count the new events by type. Skip those that are replayed before the node first becomes ready."""
         machine = self._machine
         last = machine.event_index
         if self._events_seen is None:

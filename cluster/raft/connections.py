@@ -247,9 +247,7 @@ The limit equals the largest possible number of voters.
 
 
 class PeerConnection:
-    """The state of one connection to a peer. For an incoming connection, `peer_id` is None until its `Hello` is
-    accepted.
-    """
+    """The state of one connection to a peer. If it is incoming, `peer_id` is None until its `Hello` is accepted."""
 
     def __init__(self, link: Link, *, opened_ns: int) -> None:
         self.link = link

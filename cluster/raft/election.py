@@ -98,9 +98,7 @@ class Election:
         self._reset_timer(self._heard_ns)
 
     def is_leader_alive(self, leader: str) -> bool:
-        """Return True if the last leader message came from `leader`, and arrived within the maximum election
-        timeout.
-        """
+        """Return True if the last leader message came from `leader`, within the maximum election timeout."""
         return leader == self._leader and self._monotonic_ns() - self._heard_ns < self._maximum_ns
 
     def on_peer_disconnected(self, peer_id: str) -> None:
@@ -137,9 +135,7 @@ class Election:
         return True
 
     def is_election_for_transfer(self, term: int) -> bool:
-        """Return True if this node started the election for `term` because the previous leader is transferring its
-        leadership.
-        """
+        """Return True if this node started the election for `term` because of a transfer of leadership."""
         return term == self._transfer_term
 
     # -- This node's rounds --------------------------------------------------------------------------------------------

@@ -80,9 +80,7 @@ slow at the same time.
 
 @dataclass(slots=True, eq=False)
 class LivenessPing:
-    """A ping that checks whether the main loop is responsive. The main loop sets `answered`, and the Raft thread polls
-    it.
-    """
+    """A ping that checks whether the main loop responds. The loop sets `answered`, and the Raft thread polls it."""
 
     answered: bool = False
 
@@ -210,9 +208,7 @@ class _PendingTransfer:
 
 
 class Exchange:
-    """The link between the Raft thread and the node's main loop. It queues the loop's requests and collects the
-    results.
-    """
+    """The link between the Raft thread and the main loop. It queues the loop's requests and collects the results."""
 
     def __init__(
         self,
@@ -253,9 +249,7 @@ class Exchange:
         return self._round is not None or self._transfer is not None or self._changer.is_waiting
 
     def put(self, request: Request) -> bool:
-        """Queue a request for the next tick. Return False if it is a proposal and was dropped because the queue is
-        full.
-        """
+        """Queue a request for the next tick. Return False if it is a proposal that was dropped as the queue is full."""
         if isinstance(request, Propose) and len(self._requests) >= self._settings.proposals_waiting_max:
             self.dropped_proposals += 1
             return False

@@ -368,9 +368,7 @@ class StockTransport(Transport):  # type: ignore[misc]  # pysyncobj is published
         assert consensus.has_expected_voters, "pysyncobj did not adopt the list of voters from the snapshot"
 
     def deliver(self, node_id: str, message: wire.RaftMessage) -> None:
-        """Pass a peer's message to pysyncobj, unless it is an acknowledgement from a peer that pysyncobj does not
-        track.
-        """
+        """Pass a message to pysyncobj, unless it is an acknowledgement from a peer that pysyncobj does not track."""
         consensus = self._consensus
         is_answer = isinstance(message, wire.NextIndex)
         if not is_answer or node_id in consensus.sendable or consensus.is_other_voter(node_id):

@@ -329,8 +329,9 @@ class Replica:
         return self._engine
 
     def _call_on_raft_thread(self, callback: "Callable[[Engine], None]") -> None:
-        """Schedule `callback` on the Raft thread, to run once the log is open. Do nothing if that thread is not
-        running.
+        """Schedule `callback` on the Raft thread, to run once the log is open.
+
+        Do nothing if that thread is not running.
         """
         if self._raft_loop is not None:
             self._raft_loop.call_soon_threadsafe(lambda: callback(self._running_engine))
@@ -520,9 +521,7 @@ class RaftLoop:
                 self.end(error)
 
     def _log_error(self, _loop: asyncio.AbstractEventLoop, context: dict[str, object]) -> None:
-        """Log an error that asyncio passes to the loop's exception handler, which happens when connections open or
-        close.
-        """
+        """Log an error that asyncio passes to the loop's exception handler when connections open or close."""
         _log.warning("raft_connection_trouble", reason=str(context.get("exception") or context.get("message")))
 
 
@@ -744,9 +743,7 @@ class Engine:
         self.exchange.process_requests(self.consensus, self.transport)
 
     def _on_journal_progress(self) -> None:
-        """Notify the Raft thread that journal records became durable, or that a write failed. Runs on the writing
-        thread.
-        """
+        """Tell the Raft thread that records became durable, or that a write failed. Runs on the writing thread."""
         if not self._advance_due:
             self._advance_due = True
             self._loop.call_soon_threadsafe(self._process_completed_writes)

@@ -202,9 +202,7 @@ class RaftSettings:
 
     @property
     def leadership_transfer_timeout_ms(self) -> int:
-        """The timeout for a leadership transfer, within which the target must catch up, win the election and report
-        back.
-        """
+        """The time in which the target of a leadership transfer must catch up, win the election and report back."""
         return 2 * self.election_timeout_ms_max
 
 
@@ -242,9 +240,7 @@ class RaftMember:
 
     @property
     def is_loopback(self) -> bool:
-        """True if the address is a loopback IP address or `localhost`. Other host names are not resolved, and give
-        False.
-        """
+        """True if the address is a loopback IP address or `localhost`. Other host names are not resolved."""
         try:
             return ipaddress.ip_address(self.host).is_loopback
         except ValueError:

@@ -409,9 +409,7 @@ class Origin:
         return self._founding.founders_digest
 
     def on_applied(self, entries: Sequence[Entry]) -> None:
-        """If `entries` starts with the log's first payload, store its hash, which identifies the log. Raises
-        DiskFailed.
-        """
+        """If `entries` starts with the log's first payload, store its hash as the log's origin. Raises DiskFailed."""
         if self._awaits_first and entries:
             self._awaits_first = False
             salt = entries[0].index.to_bytes(8, "big")
@@ -437,8 +435,7 @@ class Origin:
         return bool(self.name and name) and name != self.name
 
     def on_duplicate_bootstrap(self, by: str) -> None:
-        """Handle a report from the peer `by`, which already has a log, that it knows this node with another data
-        folder.
+        """Handle a report from the peer `by`, which has a log, that it knows this node with another data folder.
 
         If this node is one of the initial voters, the report shows that it was bootstrapped twice, so raise
         FoundedTwice. If this node does not yet know the hash that identifies its log, store the report before raising,

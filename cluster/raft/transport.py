@@ -141,9 +141,7 @@ def _drop_entries_up_to(message: AppendEntries, log: Journal, index: int) -> App
 
 
 class SentEntries:
-    """Tracks the last entry that was sent to a follower on one connection and in one term, to avoid sending it
-    twice.
-    """
+    """Tracks the last entry sent to a follower on one connection and in one term, to avoid sending it twice."""
 
     def __init__(self) -> None:
         self._term = -1

@@ -127,9 +127,7 @@ class Applier(LogListener):
 
     @property
     def backlog_entries(self) -> int:
-        """The number of queued items: committed entries to apply, and placeholders that only advance the applied
-        index.
-        """
+        """The number of queued items: committed entries, and placeholders that only advance the applied index."""
         return len(self._backlog)
 
     def age_ms(self) -> int:

@@ -330,8 +330,7 @@ class CommitQueue:
         self._schedule_next_batch()
 
     async def probe(self) -> None:
-        """Test whether renewals get through: wait in the queue like a renewal, and return when it would have been
-        applied.
+        """Test whether renewals get through: queue like a renewal, and return when it would have been applied.
 
         Nothing is written to the log. The call returns together with the batch that the renewal would have joined, or
         with the last batch in flight. Raise `Overloaded` if a renewal would be refused, and `NotLeader` if leadership
@@ -427,8 +426,7 @@ class CommitQueue:
     def _gather_more_calls(
         self, steps: float = GATHER_STEPS_MAX, waiting_before: int = -1, due_s: float = math.inf
     ) -> None:
-        """Keep the next batch open for another timer step, if new calls have arrived or a batch is still being
-        committed.
+        """Keep the next batch open for another timer step, if new calls have arrived or a batch is being committed.
 
         `steps` is the number of steps left. `waiting_before` is the number of operations that were waiting at the
         previous step, and `due_s` is when this step was scheduled to run.
@@ -490,9 +488,7 @@ class CommitQueue:
         self._keep_next_batch_open_if_busy(parts)
 
     def _keep_next_batch_open_if_busy(self, parts: list[Part]) -> None:
-        """Keep the next batch open for more calls, if the batch just proposed suggests that many small calls are
-        coming.
-        """
+        """Keep the next batch open for more calls, if the last batch suggests that many small calls are coming."""
         if any(len(part.operations) >= OWN_ENTRY_OPERATIONS_MIN for part in parts):
             self._concurrent_batches = 0
             return
@@ -506,9 +502,7 @@ class CommitQueue:
     # -- outcomes ---------------------------------------------------------------------------------------------
 
     def _deliver_outcomes(self, batch: _Batch, applied: Applied) -> None:
-        """Give each caller in an applied batch its outcomes, or fail all callers if the batch came from an outdated
-        leader.
-        """
+        """Give each caller in an applied batch its outcomes, or fail them all if it came from an outdated leader."""
         if applied.refused is not None:
             assert applied.refused.reason is Reason.STALE_EPOCH, f"this node's batch was refused: {applied.refused}"
             self._fail_batch(batch, _build_leadership_lost_error)
@@ -547,9 +541,7 @@ class CommitQueue:
             submission.future.set_exception(error())
 
     def _time_out_submission(self, submission: Submission, timeout_s: float) -> None:
-        """Fail a submission whose timeout has passed: with `OutcomeUnknown` if any part was proposed, else
-        `NotSealed`.
-        """
+        """Fail a submission that has timed out: with `OutcomeUnknown` if any part was proposed, else `NotSealed`."""
         if submission.future.done():
             return
         self._room.withdraw(submission)

@@ -168,9 +168,7 @@ class DigestWatch(ApplyListener):
     # -- comparing -----------------------------------------------------------------------------------------------------
 
     def _compare_digests(self, noted: DigestNote, own: int) -> None:
-        """Stop cleanups if this node's state hash, or one that a node reported, differs from the leader's in
-        `noted`.
-        """
+        """Stop cleanups if this node's digest, or one that a node reported, differs from the leader's in `noted`."""
         if own != noted.digest:
             self._stop_cleanups_for_mismatch(noted, self._node_id, own)
         elif noted.noted_by != self._node_id:
@@ -195,8 +193,7 @@ class DigestWatch(ApplyListener):
         )
 
     def _release_cleanups_if_resolved(self, notes: Sequence[DigestNote]) -> None:
-        """Allow this node to start cleanups again if the mismatch between the nodes' digests (state hashes) is
-        resolved.
+        """Allow this node to start cleanups again if the mismatch between the nodes' digests is resolved.
 
         Normally an operator resolves a mismatch by resuming cleanups. But if no report of the mismatch reached the log,
         the cluster never paused. The mismatch then counts as resolved once a later digest from another node matches, or
@@ -226,9 +223,7 @@ class DigestWatch(ApplyListener):
         return True
 
     def _find_overdue_report(self, notes: Sequence[DigestNote]) -> ReportDigest | None:
-        """Return a follower's report of its state hash, if the report is still not in the log after
-        `REPORT_WAIT_MS`.
-        """
+        """Return a follower's report of its digest, if the report is still not in the log after `REPORT_WAIT_MS`."""
         if self._forwarded_report is None:
             return None
         report, received_ns = self._forwarded_report
@@ -240,9 +235,7 @@ class DigestWatch(ApplyListener):
         return report if is_overdue else None
 
     def _should_report_mismatch(self, noted: DigestNote, own: int) -> bool:
-        """Return True if the state hashes differ at `noted.index`, and the log lacks this node's hash for that
-        index.
-        """
+        """Return True if the digests differ at `noted.index`, and the log lacks this node's digest for that index."""
         reported = digests.digests_by_node(noted).get(self._node_id)
         return reported != own and (own != noted.digest or noted.has_mismatch)
 
@@ -266,8 +259,6 @@ class DigestWatch(ApplyListener):
         return NoteDigest(index, self._own_digests[index])
 
     def _is_majority_digest_known(self) -> bool:
-        """Return True if the nodes' state hashes have an unresolved mismatch, but a majority of the voters agree on
-        one.
-        """
+        """Return True if the nodes' digests have an unresolved mismatch, but a majority of the voters agree on one."""
         noted = self._machine.latest_digest_mismatch()
         return noted is not None and digests.majority_digest(noted, self._machine.voters()) is not None

@@ -148,9 +148,7 @@ class Leadership(ApplyListener):
 
     @property
     def leading(self) -> bool:
-        """True if this node is the serving leader, so that it may advance cluster time, expire leases and start
-        cleanups.
-        """
+        """True if this node is the serving leader, which may advance cluster time, expire leases and start cleanups."""
         return self._epoch != 0
 
     @property

@@ -161,9 +161,7 @@ class NodeGateway(Gateway):
         return await self.call_at_leader(request_transfer, timeout_s=timeout_s)
 
     async def call_at_leader(self, call: Callable[[str, float], Awaitable[AnswerT]], *, timeout_s: float) -> AnswerT:
-        """Call `call` with the leader's id and the remaining seconds, and retry if that node cannot serve as the
-        leader.
-        """
+        """Call `call` with the leader's id and the seconds left, and retry if that node cannot serve as leader."""
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + timeout_s
         leader_deadline_s = loop.time() + min(timeout_s * LEADER_WAIT_SHARE, LEADER_WAIT_S_MAX)

@@ -1,5 +1,6 @@
-"""Gives each test a real GarbageTruck node and a database. TEST_DATABASE_URL must name a PostgreSQL server, and a role
-that may create databases there.
+"""Gives each test a real GarbageTruck node and a database.
+
+TEST_DATABASE_URL must name a PostgreSQL server, and a role that may create databases there.
 
 The bucket and the queue are mocks.
 """

@@ -346,8 +346,9 @@ class EmbeddedPostgres:
         return self._folder / _DATA
 
     def _ensure_data_folder(self, account: Account) -> None:
-        """Create the data folder if it is missing. Raise PostgresNotStarted if it is inaccessible or of another
-        version.
+        """Create the data folder if it is missing.
+
+        Raise PostgresNotStarted if it is inaccessible or of another version.
         """
         self._folder.mkdir(parents=True, exist_ok=True)
         if account.user is not None:
@@ -476,9 +477,7 @@ class EmbeddedPostgres:
             return None
 
     def _is_our_server(self, pid: int) -> bool | None:
-        """Return whether process `pid` is the server of our data folder, or None if it is gone or cannot be
-        inspected.
-        """
+        """Return whether `pid` is the server of our data folder, or None if it is gone or cannot be inspected."""
         process = Path(f"/proc/{pid}")
         try:
             if (process / "comm").read_bytes().strip() != b"postgres":

@@ -387,9 +387,7 @@ def _combine_errors(failures: Mapping[Host, Exception]) -> Exception:
 
 
 def _build_set_config_sql(settings: Mapping[str, str], *, local: bool) -> str:
-    """Return a statement that applies `settings` to the current transaction if `local`, and otherwise to the
-    session.
-    """
+    """Return a statement that applies `settings` to the current transaction if `local`, or else to the session."""
     calls = (
         f"pg_catalog.set_config({_quote_literal(name)}, {_quote_literal(value)}, {local})"
         for name, value in settings.items()

@@ -95,8 +95,7 @@ async def _lock_for_snapshot_write(session: Session, cluster_id: str, incarnatio
 
 
 async def _lock_for_archive_write(session: Session, cluster_id: str, writer: Writer) -> None:
-    """Until the transaction ends, lock out other writers of the archived log, and any restore that would replace
-    `writer`.
+    """Until the transaction ends, lock out other writers of the archive, and any restore that would replace `writer`.
 
     Raise Fenced if a newer leader or a restore has already replaced `writer`.
     """
@@ -403,8 +402,7 @@ class PostgresArchive(ArchiveStorage):
         return await self.spans(own)
 
     async def _delete_batch_of_old_entries(self, writer: Writer, number: int, needed_index: int) -> bool:
-        """Delete one batch of archived log entries below `needed_index`, and return True if there may be more to
-        delete.
+        """Delete one batch of archived entries below `needed_index`, and return True if there may be more to delete.
 
         A snapshot that finishes concurrently may need the deleted entries. Losing them is harmless, because a newer
         snapshot exists.

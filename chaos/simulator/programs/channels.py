@@ -83,9 +83,7 @@ class Transport:
         return listening[next(self._turns) % len(listening)] if listening else None
 
     def reset_streams(self, name: str) -> None:
-        """Reset all streams of the client process `name` at both ends, as if it had died or a keepalive had timed
-        out.
-        """
+        """Reset all streams of the client `name` at both ends, as if it had died or a keepalive had timed out."""
         for stream in [each for each in self.streams if each.client.name == name]:
             stream.reset()
 
@@ -322,9 +320,7 @@ class UnaryCall:
 
 @dataclass(slots=True)
 class Context:
-    """A simulated `grpc.aio.ServicerContext` for a caller on loopback without TLS, with the methods that the API
-    uses.
-    """
+    """A simulated `grpc.aio.ServicerContext` for a caller on loopback without TLS, with what the API uses."""
 
     now_s: Callable[[], float]
     deadline_s: float | None

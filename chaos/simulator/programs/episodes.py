@@ -217,9 +217,7 @@ class Episodes:
             return await self._wait_and_transfer_leader_if_advised()
 
     async def move(self) -> bool:
-        """Move the store to a new address on purpose, and have the operator accept it once all nodes use that
-        address.
-        """
+        """Move the store to a new address, and have the operator accept it once all nodes use that address."""
         self._stores.places[STORE] = f"moved-{self._world.now_ns}"
         had_effect = await self._wait_and_transfer_leader_if_advised()
         await retry_until_answered(partial(self._truck.cleanups.accept_stores, STORE), despite=Refused)
@@ -246,9 +244,7 @@ class Episodes:
         return len(self._application.oracle.written) > written
 
     def _is_store_recorded(self) -> bool:
-        """Return True if a leader has recorded which store the handler deletes in. Only then can it detect a wrong
-        store.
-        """
+        """Return True if a leader has recorded the handler's store. Only then can it detect a wrong store."""
         leaders = (node_of(host) for host in self._hosts if is_running_leader(host))
         records = (node.machine.stores().get(STORE) for node in leaders if node is not None)
         return any(each and each.stores for each in records)

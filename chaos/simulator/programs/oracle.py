@@ -306,8 +306,7 @@ class ApplicationOracle:
         )
 
     def find_leftovers(self, named: Collection[str]) -> list[str]:
-        """Return the objects that still exist but should be deleted by the end of the run (rule 3 in this module's
-        docstring).
+        """Return the objects that still exist but should be deleted by the end of the run (rule 3 above).
 
         `named` lists the objects and folders that `status` reports as blocked, which may remain.
         """
@@ -324,9 +323,7 @@ class ApplicationOracle:
         return [thing for thing in tracked if not self._may_object_remain(thing) and not is_at_or_below(thing, held)]
 
     def _must_object_exist(self, thing: str) -> bool:
-        """Return True if the application's database has committed the object, or it was surely kept and not unkept
-        since.
-        """
+        """Return True if the application has committed the object, or it was surely kept and not unkept since."""
         erasures = _find_intents_covering_object(thing, self.erasures)
         keeps = _find_intents_covering_object(thing, self.confirmations)
 
@@ -340,8 +337,7 @@ class ApplicationOracle:
         )
 
     def _must_survive_restore(self, thing: str) -> bool:
-        """Return True if this temporary object was kept before a restore, and must survive even if the backup lacks the
-        keep.
+        """Return True if this object was kept before a restore, and must survive even if the backup lacks the keep.
 
         The object's name is random, so no later job leases it. The object can therefore be deleted only if an operator
         ends the waiting period that the restore imposes on cleanups.
@@ -371,9 +367,7 @@ class ApplicationOracle:
 
 
 def _certainly_took_effect_after(intent: Intent, others: Sequence[Intent]) -> bool:
-    """Return True if the keep or unkeep `intent` surely took effect, and was sent after all `others` had been
-    answered.
-    """
+    """Return True if `intent` surely took effect, and was sent after all `others` had been answered."""
     is_certain = intent.answered_ns < math.inf and not intent.may_be_undone_by_restore
     return is_certain and all(each.answered_ns <= intent.sent_ns for each in others)
 

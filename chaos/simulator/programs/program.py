@@ -203,9 +203,7 @@ class Program:
             self._given_up_until_ns = self._alone_until_ns
 
     def terminate(self) -> None:
-        """Shut down as a SIGTERM handler would: start no more jobs, and close the session while jobs are still
-        running.
-        """
+        """Shut down as on SIGTERM: start no more jobs, and close the session while jobs are still running."""
         self.stopped_ns = self.now_ns
         self._closing = self._closing or self.process.loop.create_task(self._close())
 
@@ -234,9 +232,7 @@ class Program:
             await self.session.close()
 
     async def _run_random_jobs(self) -> None:
-        """Run random jobs one after another, until the program is terminated, loses its session, or it is time to
-        quit.
-        """
+        """Run random jobs in turn, until the program is terminated, loses its session, or it is time to quit."""
         application = self.application
         while self._closing is None and not self.session.lost.is_set() and self._world.now_ns < application.quit_ns:
             job = self.chance.choice(application.jobs)

@@ -50,9 +50,7 @@ def key_of_target(target: str) -> str:
 
 
 class BucketRegistry(HandlerRegistry):
-    """A handler registry that adds `path` to S3-style cleanups, since simulated handlers and workers read only
-    `path`.
-    """
+    """A registry that adds `path` to S3-style cleanups, since simulated handlers and workers read only `path`."""
 
     @override
     def resolve_cleanup(self, name: str, parameters: Mapping[str, str]) -> CleanupSpec:
@@ -84,9 +82,7 @@ class Stores:
         """The handler names that programs may use in the cleanups of their files."""
 
     def start_handlers(self, node: SimulatedNode) -> HandlerRegistry:
-        """Build the handlers of a starting node, and start the task that reloads them when their configuration
-        changes.
-        """
+        """Build the handlers of a starting node, and the task that reloads them when the configuration changes."""
         places = self._configured_store_locations(node)
         node.process.loop.start(self._reload_on_change(node, places))
         return self._build_registry(node, places)

@@ -42,9 +42,7 @@ class WorkerOracle:
             self.fail(f"I5: {worker} began to delete {path} after its claim {token} had ended")
 
     def on_delete_arrived(self, token: int, path: str) -> None:
-        """Record that a delete request has reached the store, and fail if it hits an object newer than its claim
-        (I1).
-        """
+        """Record that a delete has reached the store, and fail if it hits an object newer than its claim (I1)."""
         self._arrived.add(token)
         for thing, written_token in self.objects.items():
             if written_token > token and f"{thing}/".startswith(f"{path}/"):
@@ -66,9 +64,7 @@ class WorkerOracle:
             self._check_claim_end(event, used_an_attempt)
 
     def on_cluster_restored(self) -> None:
-        """Let every open claim count as an attempt, because a restored cluster cannot know whether a worker began
-        it.
-        """
+        """Let every open claim count as an attempt, since a restored cluster cannot know whether a worker began it."""
         self.asked_to_begin.update(self._failures_before)
 
     def fail(self, violation: str) -> None:

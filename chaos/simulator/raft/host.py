@@ -126,15 +126,11 @@ class Host:
 
     @property
     def is_bootstrapped_a_second_time(self) -> bool:
-        """True if this machine replaces an earlier one with the same name, but was wrongly bootstrapped as a founding
-        member.
-        """
+        """True if this machine replaces one of the same name, but was wrongly bootstrapped as a founding member."""
         return self.founders is not None and self.generation > 1
 
     def start(self) -> None:
-        """Restore power and start the node, unless it is already running or this machine has been taken out of
-        service.
-        """
+        """Restore power and start the node, unless it is running or this machine has been taken out of service."""
         if self.node is not None or self.is_retired:
             return
         if self.station.is_powered_off:

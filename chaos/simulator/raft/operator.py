@@ -82,9 +82,7 @@ class Operator:
         self._world.after(FIRST_MS * NS_PER_MS, self._advance_membership_changes)
 
     def _advance_membership_changes(self) -> None:
-        """Advance the pending membership changes, perhaps begin a new one, and schedule the next call of this
-        method.
-        """
+        """Advance the pending membership changes, perhaps begin a new one, and schedule the next call."""
         for host in [*self._suspects]:
             self._replace_damaged_host_if_needed(host)
         for task in [*self._tasks]:
@@ -194,8 +192,9 @@ class Operator:
         host.start()
 
     def _replace_damaged_host_if_needed(self, host: Host) -> None:
-        """Replace a host whose disk was corrupted if its node refuses to run. Stop watching the host if its node
-        recovers.
+        """Replace a host whose disk was corrupted if its node refuses to run.
+
+        Stop watching the host if its node recovers.
         """
         if host.refuses and host.is_bootstrapped_a_second_time:
             self._suspects.remove(host)

@@ -689,9 +689,7 @@ class Archiver(LeadershipObserver):
         self.progress.record_applied((await self.cursor.read(INTEGER_MAX)).applied_index, self.monotonic_ns())
 
     async def _sleep_until_woken(self, delay_s: float) -> None:
-        """Sleep for `delay_s`, but wake early if leadership has changed or `catch_up` was called since the last
-        sleep.
-        """
+        """Sleep for `delay_s`, but wake early if leadership has changed or `catch_up` was called since the last one."""
         with suppress(TimeoutError):
             async with asyncio.timeout(delay_s):
                 await self._changed.wait()

@@ -68,8 +68,7 @@ def report(restored: Restored[Any], level: int) -> dict[str, Any]:
 
 
 def reword_data_loss_warning(may_be_missing: str) -> str:
-    """Reword the report's warning about lost data, for a cluster that holds back resources whose keep may have been
-    lost.
+    """Reword the warning about lost data, for a cluster that holds back resources whose keep may have been lost.
 
     Such a cluster does not clean those resources merely because cleanups resume. So the reworded warning tells the
     operator to take precautions before approving their cleanup with `--end-wait`. The report's own `may_be_missing`

@@ -216,8 +216,7 @@ class Point:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The snapshots that a restore could start from, newest first, and the ranges of archived entries that go with
-    them.
+    """The snapshots to restore from, newest first, and the ranges of archived entries that go with them.
 
     A snapshot of None means starting from the empty state, and replaying the archive from entry 1.
     """

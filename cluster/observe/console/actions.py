@@ -106,9 +106,7 @@ def _make_api_call_runner(visit: Visit, summary: str, method: str, **fields: Any
 
 
 def _get_selected_scope(visit: Visit) -> tuple[str, dict[str, Any]]:
-    """Return a description of the selected namespace, or of the whole cluster, and the request fields that select
-    it.
-    """
+    """Describe the selected namespace, or of the whole cluster, and return the request fields that select it."""
     name = visit.get("ns")
     fields = {"namespace": name, "all_namespaces": not name, "reason": visit.get("reason")}
     where = f"namespace {name}" if name else "the whole cluster"
@@ -131,9 +129,7 @@ async def plan_pause(visit: Visit) -> Plan:
 
 
 async def plan_resume(visit: Visit, *, release_brake: bool = False) -> Plan:
-    """Build the plan for ending a pause or releasing a brake, with a preview of what will be deleted within the
-    hour.
-    """
+    """Plan the end of a pause or the release of a brake, with a preview of what will be deleted within the hour."""
     where, fields = _get_selected_scope(visit)
     namespaces = await visit.fetch_namespaces()
     status = (await visit.call("ClusterService.GetStatus")).status

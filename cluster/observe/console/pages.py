@@ -367,9 +367,7 @@ def _describe_early_purges(roots: list[tuple[str, Space]]) -> Iterator[Problem]:
 
 
 async def cleanups(visit: Visit) -> Context:
-    """Fetch the cleanups page: one list if the `view` parameter selects a tab, or else the first rows of each main
-    list.
-    """
+    """Fetch the cleanups page: one list if `view` selects a tab, or else the first rows of each main list."""
     view = FORMER_VIEWS.get(visit.get("view"), visit.get("view"))
     namespaces = await visit.fetch_namespaces()
     if view and view not in SECTIONS:

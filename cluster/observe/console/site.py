@@ -249,8 +249,9 @@ class Console:
             raise
 
     def _cookie_name(self) -> str:
-        """Return the name of the login cookie. It contains the node id, because browsers share cookies between a host's
-        ports.
+        """Return the name of the login cookie.
+
+        It contains the node id, because browsers share cookies between a host's ports.
         """
         return f"garbagetruck-{self._status().node_id.encode().hex()}"
 
@@ -323,9 +324,7 @@ async def _parse_request_fields(request: web.Request) -> list[tuple[str, str]]:
 
 
 def _parse_host_header(request: web.Request) -> str:
-    """Return the lowercase host name or IP address from the `Host` header, or "" if the header is missing or
-    malformed.
-    """
+    """Return the lowercase host name or IP address from the `Host` header, or "" if it is missing or malformed."""
     found = HOST.fullmatch(request.headers.get("Host", "").lower())
     return (found[1] or found[2]) if found else ""
 
@@ -361,8 +360,9 @@ def _is_same_origin(request: web.Request) -> bool:
 
 
 def _get_read_only_reason(request: web.Request, visit: Visit) -> str:
-    """Return the reason why this visitor cannot run actions, or "" if the visitor may try. The API still checks each
-    action.
+    """Return the reason why this visitor cannot run actions, or "" if the visitor may try.
+
+    The API still checks each action.
     """
     if visit.who is None:
         return "You are not logged in."

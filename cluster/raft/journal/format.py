@@ -231,9 +231,7 @@ class Tip:
         self.metadata = metadata or Metadata()
 
     def apply(self, kind: int, index: int, term: int, payload: bytes) -> None:
-        """Validate the next journal record and advance past it. If it is invalid, raise InvalidRecord and change
-        nothing.
-        """
+        """Validate the next record and advance past it. If it is invalid, raise InvalidRecord and change nothing."""
         match kind:
             case RecordKind.ENTRY:
                 if index != self.next_index or term < self.previous_term or term > self.metadata.term:

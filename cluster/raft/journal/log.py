@@ -346,9 +346,7 @@ class Journal:
             self._metadata = Metadata(self._metadata.term, self._metadata.vote, raftCommitIndex)
 
     def store_commit_index(self, *, even_if_same: bool = False) -> None:
-        """Queue the commit index to be written now, so that a restart does not undo an applied change to the set of
-        voters.
-        """
+        """Queue the commit index to be written now, so that a restart does not undo an applied change of voters."""
         if even_if_same or self._metadata.commit_index != self._stored_commit_index:
             self._queue_metadata_write(self._metadata)
 

@@ -137,9 +137,7 @@ class SnapshotStore:
                     self._disk.unlink(self._folder / name)
 
     def create_writer_if_newer(self, header: SnapshotHeader) -> "SnapshotWriter | None":
-        """Start writing a snapshot file, or return None if the store already has a snapshot at this or a later
-        index.
-        """
+        """Start writing a snapshot file, or return None if the store already has one at this or a later index."""
         if self.newest is not None and header.index <= self.newest.index:
             return None
         return self.create_writer(header)

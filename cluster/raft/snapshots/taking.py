@@ -108,9 +108,7 @@ class SnapshotSchedule:
             self._waiting.append(answer)
 
     def keep_from(self, index: int, journal_bytes_max: int) -> None:
-        """Keep the entries from `index` onwards from being compacted, unless the journal exceeds
-        `journal_bytes_max`.
-        """
+        """Keep the entries from `index` on from being compacted, unless the journal exceeds `journal_bytes_max`."""
         self._unarchived_from = index
         self._journal_bytes_max = journal_bytes_max
 
@@ -138,9 +136,7 @@ class SnapshotSchedule:
         waiting.clear()
 
     def _compact_if_allowed(self) -> None:
-        """Drop the log entries before the second-newest snapshot, once they are archived or the journal is too
-        large.
-        """
+        """Drop the entries before the second-newest snapshot, once they are archived or the journal is too large."""
         index = self._compact_before_index
         if index is None:
             return

@@ -231,9 +231,7 @@ class Sender:
         return frozenset(self._sendings)
 
     def get_snapshot_index(self, peer_id: str) -> int | None:
-        """Return the log index of the snapshot that is being sent to a peer, or None if no file is open for that
-        peer.
-        """
+        """Return the index of the snapshot that is being sent to a peer, or None if no file is open for that peer."""
         sending = self._sendings.get(peer_id)
         return None if sending is None or sending.header is None else sending.header.index
 

@@ -74,8 +74,7 @@ class PeerRuns:
         self._runs: dict[str, list[str]] = {}
 
     def detect_duplicate_process(self, disk_id: str, run: str) -> bool:
-        """Record a request from the process with the id `run`. Return True if another process also uses the disk
-        `disk_id`.
+        """Record a request from the process `run`. Return True if another process also uses the disk `disk_id`.
 
         True is returned only once for each duplicate, because a process exits when it is told that it is a duplicate.
         """
