@@ -1,4 +1,4 @@
-"""Writes many keeps (records of permanent files) into a snapshot, which is far faster than making them by API."""
+"""Writes many keeps into a snapshot, which is far faster than making them by API."""
 
 from collections.abc import Callable
 from contextlib import closing

@@ -45,7 +45,7 @@ class Comparison:
     """The result of comparing one handler's stores on this node with the stores that the cluster has recorded."""
 
     stores: Stores = ()
-    """The handler's stores on this node, each with the `spelling` (target prefix) that the cluster uses for it."""
+    """The handler's stores on this node, each with the `spelling` that the cluster uses for it."""
     problem: str = ""
     """How the stores differ from the recorded ones, or "".
 

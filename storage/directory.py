@@ -429,7 +429,7 @@ _ENTRY = struct.Struct(f"<QQQI{CHECKSUM_BYTES}s")
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One file of archived log entries. All of its entries belong to the same span (contiguous range of entries)."""
+    """One file of archived log entries. All of its entries belong to the same span."""
 
     first_index: int
     last_index: int

@@ -52,7 +52,7 @@ class IncarnationTaken(StorageRefused):
 
 
 class ArchiveMoved(StorageRefused):
-    """The appended log entries do not directly follow the last entry in the archive (the storage's copy of the log).
+    """The appended log entries do not directly follow the last entry in the archive.
 
     `next_index` is the index that the archive expects, or None if the archive has no range of entries yet.
     """
@@ -66,7 +66,7 @@ class ArchiveMoved(StorageRefused):
 
 
 class SpanUncovered(StorageRefused):
-    """A new span (contiguous range of archived entries) cannot start at this index.
+    """A new span cannot start at this index.
 
     A new span must leave a gap after the previous span, and a complete snapshot must cover that gap.
     """

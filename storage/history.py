@@ -17,7 +17,7 @@ from garbagetruck.storage.errors import HistoryMoved
 from garbagetruck.storage.records import INTEGER_MAX, Incarnation
 
 GAPS_MAX = 256
-"""The most gaps (periods with missing rows) that the history lists.
+"""The most gaps that the history lists.
 
 Beyond this, the two oldest gaps are merged into one, which also covers the time between them.
 """

@@ -80,7 +80,7 @@ class SnapshotStorage(Protocol):
     async def list_complete(self) -> Sequence[StoredSnapshot]:
         """List the complete snapshots, newest first.
 
-        They are ordered by incarnation (a number that each restore increases), and then by log index.
+        They are ordered by incarnation, and then by log index.
         """
 
     def read(self, snapshot_id: str) -> AsyncIterator[bytes]:
@@ -109,12 +109,12 @@ class SnapshotStorage(Protocol):
 class ArchiveStorage(Protocol):
     """Stores the committed log entries, in contiguous ranges called spans.
 
-    Each incarnation (the cluster from its founding or a restore until the next restore) has its own spans. Each entry
-    is stored exactly once, in order, and never changes. Only the last span of the newest incarnation grows.
+    Each incarnation has its own spans. Each entry is stored exactly once, in order, and never changes. Only the last
+    span of the newest incarnation grows.
     """
 
     async def resume(self, writer: Writer) -> Span | None:
-        """Make `writer` the only writer of the archived log, and return the last span (contiguous range of entries).
+        """Make `writer` the only writer of the archived log, and return the last span.
 
         Return None if nothing was archived since the cluster's founding or its latest restore. Afterwards no write from
         a lower Raft term succeeds, not even one that is in flight. A new leader must call this, and so must any leader
@@ -122,11 +122,10 @@ class ArchiveStorage(Protocol):
         """
 
     async def begin_span(self, writer: Writer, first_index: int) -> Span:
-        """Start a new, empty span (contiguous range of archived entries) at `first_index`.
+        """Start a new, empty span at `first_index`.
 
-        Two conditions apply to the writer's incarnation (the cluster since its founding or its latest restore). If it
-        already has a span, the new one must leave a gap after it. And unless `first_index` is 1, it must have a
-        complete snapshot at index `first_index - 1` or later.
+        Two conditions apply to the writer's incarnation. If it already has a span, the new one must leave a gap after
+        it. And unless `first_index` is 1, it must have a complete snapshot at index `first_index - 1` or later.
 
         Raises SpanUncovered if a condition is not met, and Fenced if the writer has been superseded.
         """
@@ -151,20 +150,19 @@ class ArchiveStorage(Protocol):
     def read(self, incarnation: int, from_index: int, to_index: int | None = None) -> AsyncIterator[ArchivedEntry]:
         """Yield the archived log entries from `from_index` to `to_index` inclusive.
 
-        The archive consists of spans (contiguous ranges of entries), and reading stops at the end of the span that
-        contains `from_index`. If `from_index` directly follows a span, nothing is yielded. Any other index outside the
-        spans raises EntriesMissing. Raises ArchiveDamaged at the first entry that is damaged or lost.
+        The archive consists of spans, and reading stops at the end of the span that contains `from_index`. If
+        `from_index` directly follows a span, nothing is yielded. Any other index outside the spans raises
+        EntriesMissing. Raises ArchiveDamaged at the first entry that is damaged or lost.
         """
 
     async def trim(self, writer: Writer, below_index: int) -> Sequence[Span]:
         """Delete the archived log entries below `below_index` that no complete snapshot needs.
 
-        Once the writer's incarnation (the cluster since its founding or latest restore) has a complete snapshot, the
-        entries of earlier incarnations are also deleted, unless their snapshots need them. A backend may keep more than
-        it must.
+        Once the writer's incarnation has a complete snapshot, the entries of earlier incarnations are also deleted,
+        unless their snapshots need them. A backend may keep more than it must.
 
-        Returns the remaining spans (contiguous ranges of entries) of the writer's incarnation. The last span is kept
-        even if it is empty. Raises Fenced if the writer has been superseded.
+        Returns the remaining spans of the writer's incarnation. The last span is kept even if it is empty. Raises
+        Fenced if the writer has been superseded.
         """
 
 
@@ -225,7 +223,7 @@ class IncarnationStorage(Protocol):
     """
 
     async def reserve(self, incarnation: Incarnation, *, by: str) -> None:
-        """Permanently reserve the number of a new incarnation (a cluster after its founding or a restore).
+        """Permanently reserve the number of a new incarnation.
 
         The number must be higher than all reserved ones. Every incarnation, including the first, is reserved before it
         writes. After the call, no write of a lower incarnation succeeds, except a write to the history that is already

@@ -44,7 +44,7 @@ class Incarnation:
 
 @dataclass(frozen=True, slots=True)
 class Reservation:
-    """The record that an incarnation (the cluster since its creation or last restore) has reserved its number.
+    """The record that an incarnation has reserved its number.
 
     From then on, the storage refuses the writes of all incarnations with lower numbers.
     """

@@ -102,10 +102,10 @@ def require_entries_follow_span(writer: Writer, span: Span | None, entries: Sequ
 
 
 def require_valid_span_start(first_index: int, span: Span | None, furthest_snapshot: int | None) -> None:
-    """Raise SpanUncovered unless a new span (contiguous range of archived entries) may start at `first_index`.
+    """Raise SpanUncovered unless a new span may start at `first_index`.
 
     `span` is the last span, and `furthest_snapshot` is the index of the newest complete snapshot. Both belong to one
-    incarnation (the cluster's life between restores).
+    incarnation.
     """
     assert first_index >= 1
     if span is not None and first_index <= span.next_index:
@@ -246,8 +246,7 @@ def _choose_spaced_snapshots_to_keep(newest_first: Sequence[SnapshotHeader], cou
     At most `THINNED_MAX` are dropped, so more than `count` may be kept.
 
     Each round drops the snapshot whose removal leaves the smallest gap, measured in the square root of age. The oldest
-    snapshot of each incarnation (the cluster's life between restores) is dropped last, because it determines how far
-    back the archived log reaches.
+    snapshot of each incarnation is dropped last, because it determines how far back the archived log reaches.
     """
     oldest = {each.incarnation.number: each.snapshot_id for each in newest_first}.values()
     kept = sorted(newest_first, key=lambda each: -each.taken_at_ms)
@@ -263,7 +262,7 @@ def _choose_spaced_snapshots_to_keep(newest_first: Sequence[SnapshotHeader], cou
 def _find_previous_incarnation_snapshots(newest_first: Sequence[StoredSnapshot]) -> list[StoredSnapshot]:
     """Return the snapshots from before the last restore.
 
-    They are those of the second-newest incarnation (the cluster's life between restores) that has any snapshots.
+    They are those of the second-newest incarnation that has any snapshots.
 
     The newest of them are kept regardless of age. If a restore used the wrong node's disk or the wrong time, they are
     the only copies of the lost data. The new cluster's snapshots would otherwise displace them within hours, perhaps
@@ -305,7 +304,7 @@ def find_first_indexes_to_keep(
 
 
 def trim_spans(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool) -> list[Span]:
-    """Return `spans` (contiguous ranges of archived log entries) without the entries below `needed_from_index`.
+    """Return `spans` without the entries below `needed_from_index`.
 
     Spans that become empty are dropped, except the last span if `keep_last` is set.
     """

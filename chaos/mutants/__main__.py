@@ -1,4 +1,4 @@
-"""The child process that tests one mutant (a deliberately planted bug): `python -m garbagetruck.chaos.mutants NAME`.
+"""The child process that tests one mutant: `python -m garbagetruck.chaos.mutants NAME`.
 
 It prints the result as one line of JSON, which the `run` module reads. With `--control NAME...`, it runs the
 simulations for those mutants without planting any bug.

@@ -1,4 +1,4 @@
-"""Mutants (deliberate bugs that the chaos tests must detect) in final erasures."""
+"""Mutants in final erasures."""
 
 from dataclasses import replace
 

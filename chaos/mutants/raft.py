@@ -1,4 +1,4 @@
-"""Mutants (deliberate bugs that each switch off one safety check) that the Raft simulator must catch.
+"""Mutants that the Raft simulator must catch.
 
 The hazard numbers refer to the list of unsafe behaviours of pysyncobj in cluster/raft/README.md.
 

@@ -25,7 +25,7 @@ It is twice the time that running all seeds takes on an idle machine.
 
 @dataclass(frozen=True, slots=True)
 class Judged:
-    """A mutant (a deliberate bug), whether the simulator caught it, and how long that test took."""
+    """A mutant, whether the simulator caught it, and how long that test took."""
 
     mutant: Mutant
     trial: Trial

@@ -1,4 +1,4 @@
-"""All mutants (deliberate bugs that the tests must detect), by name.
+"""All mutants, by name.
 
 `garbagetruck chaos mutants --list` prints them.
 """

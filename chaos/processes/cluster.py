@@ -90,7 +90,7 @@ class Node:
     """The node's id and addresses, in the form that `AddMember` takes."""
     stubs: Stubs
     feature_level: int | None = None
-    """The feature level (version of the log's format) to start the node with, or None for the newest."""
+    """The feature level to start the node with, or None for the newest."""
     process: asyncio.subprocess.Process | None = None
     awaited_process: asyncio.subprocess.Process | None = None
     """The last process that was meant to exit and was waited for. Its exit is not reported as unexpected."""

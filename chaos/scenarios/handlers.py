@@ -91,7 +91,7 @@ async def _check_next_leader_finishes(stage: Stage, key: str, point: Point) -> N
 async def _block_cleanup_at(stage: Stage, key: str, point: Point) -> tuple[Vault, int]:
     """Create an object, let its lease expire, and wait until the handler is held up at `point` of the object's cleanup.
 
-    Return the vault (the test store that has the object), and the pid of the node that runs the handler.
+    Return the vault, and the pid of the node that runs the handler.
     """
     vault = Vault(stage.cluster.vault)
     vault.close_gate(point, key)

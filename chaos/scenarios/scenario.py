@@ -31,7 +31,7 @@ class Outline:
     spare: int = 0
     """The number of extra nodes that the scenario can add as members."""
     feature_level: int | None = None
-    """The feature level (the data format version) to start the nodes with, or None for the newest level."""
+    """The feature level to start the nodes with, or None for the newest level."""
     covers: tuple[int, ...] = ()
     """The failure modes that this scenario tests specifically, by their numbers in chaos/README.md's list of
     dangers.

@@ -242,7 +242,7 @@ class Simulation:
             hand_off_ms=HAND_OFF_MS,
             settings=raft_settings(self._settings.for_node(names[0], names)),
         )
-        # The oracle (the checker of invariants) is looked up for each message, because a restore replaces it.
+        # The oracle is looked up for each message, because a restore replaces it.
         cluster.wires.tap = lambda *frame: cluster.oracle.check_message(*frame)  # noqa: PLW0108 - see above
         cluster.hosts.update({name: Host(cluster, name, founders=names) for name in names})
         return cluster
@@ -267,7 +267,7 @@ class Simulation:
         return SimulatedNode(self._context, host, cluster, number)
 
     def _on_object_removed(self, key: str, object_token: int, token: int, asked_ns: int) -> None:
-        """Report a deletion to both oracles (the checkers of invariants).
+        """Report a deletion to both oracles.
 
         During the first cleanup that has several steps, also kill the leader after each step.
         """

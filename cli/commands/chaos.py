@@ -218,7 +218,7 @@ def _print_mutant_list(chosen: Iterable["Mutant"], output: Shape) -> None:
 
 
 async def _run_mutants(chosen: Sequence["Mutant"], jobs: int) -> tuple[str | None, list["Judged"]]:
-    """Run the checks on the unchanged code as a control, and then with each mutant (a deliberately planted bug).
+    """Run the checks on the unchanged code as a control, and then with each mutant.
 
     Return the control's failure, or None if it passed, and the mutants' results. If the control fails, no mutant is
     run.

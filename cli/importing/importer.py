@@ -74,7 +74,7 @@ class ImportReport:
     refused: int = 0
     bad: int = 0
     kept: int = 0
-    """The number of imported resources that had been kept (made permanent) before."""
+    """The number of imported resources that had been kept before."""
     contains_kept: int = 0
     """The number of imported folders that contain something that was kept."""
     similar: int = 0

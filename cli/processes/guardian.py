@@ -74,7 +74,7 @@ IS_FROZEN = bool(getattr(sys, "frozen", False))
 
 
 class Order(IntEnum):
-    """The messages that the parent sends to the guardian (the command's supervisor). Each has one integer argument."""
+    """The messages that the parent sends to the guardian. Each has one integer argument."""
 
     SIGNAL = auto()
     """Send the given signal to the command."""
@@ -95,7 +95,7 @@ class Order(IntEnum):
     The parent sends this message after the command has exited.
     """
     LINGER = auto()
-    """Tells the guardian (the command's supervisor) to stop the command gracefully if the socket to the parent closes.
+    """Tells the guardian to stop the command gracefully if the socket to the parent closes.
 
     The guardian then acts as for `END`. Without this message, it would kill the command immediately. SIGKILL is still
     sent no later than the initial deadline plus the kill delay.
@@ -114,7 +114,7 @@ class Order(IntEnum):
 
 
 class GuardianReport(IntEnum):
-    """The messages that the guardian (the command's supervisor) sends to its parent. Each has one integer argument."""
+    """The messages that the guardian sends to its parent. Each has one integer argument."""
 
     STARTED = auto()
     """The command has started. The argument is its process id."""
@@ -127,7 +127,7 @@ class GuardianReport(IntEnum):
     KILLED = auto()
     """The command did not exit after SIGTERM, so the process that supervises it is sending SIGKILL."""
     SENT_TO_ALL = auto()
-    """The guardian (the command's supervisor) itself received the given signal.
+    """The guardian itself received the given signal.
 
     This shows that the signal was sent to every process, including the command, as Slurm and systemd do.
     """

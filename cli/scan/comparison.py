@@ -211,7 +211,7 @@ class Comparison:
         return target
 
     async def read_references(self, rows: Iterator[Row], truck: Truck, advance: Advance) -> None:
-        """Match one list of the application's references (names in use) to the scanned files or objects.
+        """Match one list of the application's references to the scanned files or objects.
 
         Each reference is converted to a target with the --cleanup template, and the targets are compared.
         """

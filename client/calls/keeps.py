@@ -101,7 +101,7 @@ class Keeps:
     def remember(self, key: Key, kept: Kept, incarnation: int = 0) -> None:
         """Remember a keep that has just succeeded, so that it can be sent again after a restore.
 
-        `incarnation` is the cluster's incarnation number (which each restore raises) as known before the keep was sent.
+        `incarnation` is the cluster's incarnation number as known before the keep was sent.
         """
         kept.incarnation = max(incarnation, kept.token >> TOKEN_COUNTER_BITS)
         self.latest.pop(key, None)

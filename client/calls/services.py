@@ -49,9 +49,9 @@ from garbagetruck.client.world import user_at_host
 from garbagetruck.v1 import access_pb2, cleanup_pb2, cluster_pb2, history_pb2, namespace_pb2, resource_pb2, session_pb2
 
 END_WAIT_LEVEL = 10
-"""The lowest feature level (version of the cluster's features) that supports `Cleanups.resume(end_wait=True)`."""
+"""The lowest feature level that supports `Cleanups.resume(end_wait=True)`."""
 IF_SILENT_LEVEL = 12
-"""The lowest feature level (version of the cluster's features) that supports `Sessions.close(if_silent=True)`."""
+"""The lowest feature level that supports `Sessions.close(if_silent=True)`."""
 PAGE_ROWS_MAX = 1_000
 
 logger = get_client_logger("cleanups")

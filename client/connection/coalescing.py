@@ -38,7 +38,7 @@ WAIT_S_MAX = 0.02
 WAIT_SHARE_MAX = 0.1
 """The largest fraction of its timeout that a call spends waiting for an earlier batch."""
 ITEM_FIELDS_LEVEL = 7
-"""The lowest feature level (version of the cluster) that supports `existing`, `cleanups` and per-item request ids.
+"""The lowest feature level that supports `existing`, `cleanups` and per-item request ids.
 
 Older nodes silently ignore these fields of an acquire.
 """
@@ -64,7 +64,7 @@ class BatchedCall(Generic[ResponseT]):
     Its second argument is the number of items.
     """
     feature_level: int = 0
-    """The lowest feature level (version of the cluster) at which these calls can be batched."""
+    """The lowest feature level at which these calls can be batched."""
 
 
 @dataclass(slots=True)

@@ -188,7 +188,7 @@ UNKNOWN_INCARNATION = Incarnation("", 0)
 
 
 def incarnation_from_response(message: object) -> Incarnation:
-    """Return the cluster id and the incarnation number (which each restore raises) from a response's header.
+    """Return the cluster id and the incarnation number from a response's header.
 
     Return `UNKNOWN_INCARNATION` if the response has no header.
     """
@@ -203,7 +203,7 @@ def is_from_empty_node(message: object) -> bool:
 
 
 def incarnation_from_error(error: GarbageTruckError) -> Incarnation:
-    """Return the cluster id and the incarnation number (which each restore raises) from an error's metadata.
+    """Return the cluster id and the incarnation number from an error's metadata.
 
     Only errors about a missing lease, session or namespace have these values. For others, return `UNKNOWN_INCARNATION`.
     """
@@ -901,7 +901,7 @@ class Connection:
         return error
 
     def _record_response(self, endpoint: Endpoint, response: Any) -> None:
-        """Record the leader and the cluster's feature level (its log format version) from a response's header.
+        """Record the leader and the cluster's feature level from a response's header.
 
         Also start discovering the cluster's other nodes.
         """

@@ -221,7 +221,7 @@ class _Process:
         """The number of forks for which the `before` hook has run, but the `after` hook has not."""
 
     def add(self, portal: object) -> ClientThread:
-        """Register an open portal (a client's handle on the background thread), and return that thread.
+        """Register an open portal, and return that thread.
 
         The thread is started if necessary. The caller must hold `lock`. Raises `RuntimeError` where the client would
         hang: after an unsafe fork, or with green threads.
@@ -238,7 +238,7 @@ class _Process:
         return self.thread
 
     def remove(self, portal: object) -> bool:
-        """Unregister a portal (a client's handle on the background thread), and return True if it was the last one.
+        """Unregister a portal, and return True if it was the last one.
 
         The caller must hold `lock`, and must stop the thread if the result is True.
         """

@@ -93,7 +93,7 @@ class Registration:
         """The pending calls that heartbeats retry until they succeed. Each takes a timeout in seconds."""
         self._recovery = self._create_recovery("")
         self._last_synced = ("", UNKNOWN_INCARNATION)
-        """The session id and the cluster's `Incarnation` (which changes with each restore from a backup).
+        """The session id and the cluster's `Incarnation`.
 
         Both date from the last time that the cluster was known to have all the session's leases.
         """

@@ -23,9 +23,9 @@ from garbagetruck.client.session.state import SessionState
 from garbagetruck.v1.session_pb2 import AttachSessionRequest, AttachSessionResponse
 
 STREAMS_LEVEL = 10
-"""The lowest feature level (version of the cluster) at which an open gRPC stream can keep a session alive."""
+"""The lowest feature level at which an open gRPC stream can keep a session alive."""
 SILENCE_WAITS_LEVEL = 11
-"""The lowest feature level (version of the cluster) at which the cluster waits for a silent holder.
+"""The lowest feature level at which the cluster waits for a silent holder.
 
 It then delays the expiry of the holder's session, because the holder may still be running.
 """

@@ -40,8 +40,8 @@ class Spellings:
     stores: Mapping[str, Sequence[StoreRecord]] = field(default_factory=dict)
     """The records of each handler's stores, by handler name.
 
-    If a record has no `prefix`, the store's location is unknown. The record's `spelling` (the prefix of the store's
-    canonical targets) then applies to only some of those targets.
+    If a record has no `prefix`, the store's location is unknown. The record's `spelling` then applies to only some of
+    those targets.
     """
     routes: Mapping[str, Sequence[str]] = field(default_factory=dict)
     """For each `cleanups` entry that is a path, the steps of resolving its symlinks. See `trace_symlinks`."""

@@ -177,7 +177,7 @@ API_ERRORS: Mapping[str, StatusCode] = MappingProxyType(
 REASONS_WITH_INCARNATION = frozenset(
     {"LEASE_NOT_FOUND", "LEASE_ENDED", "SESSION_NOT_FOUND", "SESSION_ENDED", "NAMESPACE_NOT_FOUND"}
 )
-"""The error reasons for which the error includes the cluster's id and incarnation (a number that each restore raises).
+"""The error reasons for which the error includes the cluster's id and incarnation.
 
 A client needs both to interpret the error. The same error means something else if it comes from a restored cluster, or
 from the wrong cluster.

@@ -43,7 +43,7 @@ def warn_of_reused_roots(settings: NodeSettings) -> None:
 
 
 def _warn_of_abandoned_files(files: list[Path]) -> None:
-    """Log a warning for each progress file (where a leader records its log position) that is no longer being updated.
+    """Log a warning for each progress file that is no longer being updated.
 
     A file that still changes needs no warning: it is written by the new cluster itself, whose other nodes are already
     running.

@@ -45,7 +45,7 @@ class LogStatus:
     last_index: int
     """The index of the last entry in this node's log, whether or not it is committed."""
     connected: frozenset[str]
-    """The ids of the connected peers that have the expected node id and disk id (the id of their data folder)."""
+    """The ids of the connected peers that have the expected node id and disk id."""
     low_on_space: frozenset[str] = frozenset()
     """Ids of the nodes that are low on disk space. Covers this node and, on a leader, its connected peers."""
     voters: frozenset[str] = frozenset()
@@ -187,8 +187,8 @@ class ReplicatedLog(Protocol):
         - The call does not change which nodes vote.
         - Without TLS or `insecure_plaintext`, members that are not on loopback are left out and logged.
         - A change of this node's own address takes effect at its next start.
-        - If a non-voting member is listed with a disk id (the random id of its data folder), it is admitted only with
-          that id. Otherwise any id is accepted.
+        - If a non-voting member is listed with a disk id, it is admitted only with that id. Otherwise any id is
+          accepted.
         """
 
     async def change_voters(self, change: Change, *, term: int) -> None:

@@ -57,7 +57,7 @@ class Membership:
         self.voters.set_initial(dict.fromkeys(founding.voters, ""), is_founder=founding.is_founder)
         self._identity = identity
         self._recorded: Mapping[str, str] = {}
-        """The disk id (the random id of the data folder) of each member, according to the cluster's member records."""
+        """The disk id of each member, according to the cluster's member records."""
         self.recheck_admission: Callable[[], None] = lambda: None
         """A callback that checks whether each open connection is still allowed.
 

@@ -163,7 +163,7 @@ REMOVED_MAX = 256
 
 
 class PeerDisks:
-    """A persistent record of the disk ids (random ids of data folders) of the initial voters and of removed voters.
+    """A persistent record of the disk ids of the initial voters and of removed voters.
 
     `peers.json` has the disk id with which each initial voter first connected, as in `{"n2": "6f0c…", "": CHECKSUM}`.
     It is synced before that voter is first admitted. `removed.json` lists the removed voters as pairs of name and disk
@@ -261,12 +261,12 @@ class VoterDisks:
     a leader that lacks committed entries. The rules are therefore:
 
     - A voter must have the disk that is named in the applied configuration of voters.
-    - If the configuration names no disk, the voter is a founder (one of the cluster's initial voters). It must have the
-      disk with which it first connected (`met`).
+    - If the configuration names no disk, the voter is a founder. It must have the disk with which it first connected
+      (`met`).
     - A founder that has never connected may have any disk, except the disk of a node that joined the cluster later.
       Such a node could be the same founder after losing its disk. Together with another founder that is starting for
       the first time, it would form a majority and write a second, conflicting log.
-    - A learner (a non-voting node) must have the disk that its member record (`record_of`) names, if it names one.
+    - A learner must have the disk that its member record (`record_of`) names, if it names one.
 
     If a new node reuses a removed voter's name, that name still cannot vote twice. A candidate that has not applied the
     removal expects the old disk, and so ignores the new node. A candidate that has applied the removal counts the name

@@ -3,9 +3,8 @@
 Every majority is counted by the configuration that this node has applied, never by a configuration file. A change takes
 effect when its entry is applied, as in etcd/raft.
 
-Invariants: a voter is identified by its name and its disk id (the random id of its data folder). The same name on
-another disk is not a voter, because it lacks the earlier votes and entries. A node that has applied its own removal
-stays removed.
+Invariants: a voter is identified by its name and its disk id. The same name on another disk is not a voter, because it
+lacks the earlier votes and entries. A node that has applied its own removal stays removed.
 
 This module does no I/O, and is used only on the Raft thread.
 """

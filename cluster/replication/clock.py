@@ -27,12 +27,12 @@ from garbagetruck.base.units import NS_PER_MS
 
 PPM = 1_000_000
 LATE_STEPS = 4
-"""The number of `clock.step` intervals after which a probe (the leader's test that renewals get through) is late.
+"""The number of `clock.step` intervals after which a probe is late.
 
 Such a delay indicates a stall or an overload rather than network latency, so cluster time must not count all of it.
 """
 RECENT_PROBES = 8
-"""How many of the leader's recent probes (tests that renewals get through) are used to estimate the round-trip time."""
+"""How many of the leader's recent probes are used to estimate the round-trip time."""
 
 
 class NotLeadingError(AssertionError):
@@ -43,8 +43,8 @@ class ClusterClock:
     """The clock that advances cluster time while this node is the leader. It runs on the node's main loop.
 
     `monotonic_ns` is read again on every call, because a cached value could date from before a pause of the process.
-    `step_ms` is how far the clock may advance after each successful probe (a test that renewals get through).
-    `drift_ppm` is how much too fast this machine's hardware clock may run, in parts per million.
+    `step_ms` is how far the clock may advance after each successful probe. `drift_ppm` is how much too fast this
+    machine's hardware clock may run, in parts per million.
     """
 
     def __init__(self, *, monotonic_ns: Callable[[], int], step_ms: int, drift_ppm: int) -> None:
@@ -57,7 +57,7 @@ class ClusterClock:
         self._credited_ns = 0
         self._credited_at_ns = 0
         self._proved_at_ns = 0
-        """When the leader sent its last successful probe (a test that renewals get through).
+        """When the leader sent its last successful probe.
 
         The response's arrival time would not prove leadership, because this process may have been paused in between.
         """
@@ -71,7 +71,7 @@ class ClusterClock:
 
     @property
     def round_trip_ns(self) -> int:
-        """The shortest round-trip time of the recent probes (tests that renewals get through), at most `clock.step`."""
+        """The shortest round-trip time of the recent probes, at most `clock.step`."""
         return min(*self._recent_round_trips_ns, self._step_ns)
 
     def start_at(self, clock_ms: int) -> None:
@@ -92,7 +92,7 @@ class ClusterClock:
         return self._now_ns(self._monotonic_ns()) // NS_PER_MS
 
     def is_waiting_for_probe(self) -> bool:
-        """Return True if the clock is stopped until the next probe (a test that renewals get through) succeeds.
+        """Return True if the clock is stopped until the next probe succeeds.
 
         Each probe lets the clock advance only so far. Raise `NotLeadingError` if this node does not lead.
         """
@@ -100,7 +100,7 @@ class ClusterClock:
         return self._now_ns(now_ns) >= self._credited_ns + self._grant_ns
 
     def time_since_last_probe_ms(self) -> int:
-        """Return the milliseconds since the leader sent its last recorded probe (a test that renewals get through).
+        """Return the milliseconds since the leader sent its last recorded probe.
 
         If there is none yet, count from `start_at`. Raise `NotLeadingError` if this node does not lead.
         """
@@ -109,7 +109,7 @@ class ClusterClock:
         return (now_ns - self._proved_at_ns) // NS_PER_MS
 
     def record_probe(self, sent_ns: int) -> bool:
-        """Record a successful probe (a test that renewals get through), which lets the clock advance further.
+        """Record a successful probe, which lets the clock advance further.
 
         `sent_ns` is when the probe was sent. Return False, and change nothing, if the probe is outdated. It is outdated
         if a probe that was sent later has already been recorded. A late probe (see `LATE_STEPS`) is also outdated if

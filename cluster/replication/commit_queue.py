@@ -452,8 +452,7 @@ class CommitQueue:
     def _propose_waiting_batches(self) -> None:
         """Build and propose batches from the waiting operations for as long as that is allowed.
 
-        No batch is proposed if only probes (markers that test whether renewals get through) are waiting. They join the
-        newest batch in flight, or complete immediately.
+        No batch is proposed if only probes are waiting. They join the newest batch in flight, or complete immediately.
         """
         self._batch_scheduled = False
         while self._can_propose_batch():
@@ -643,7 +642,7 @@ class WaitingRoom:
         return submission
 
     def admit_probe(self, probe: Probe) -> None:
-        """Queue a probe (a marker that tests whether renewals get through) where a new renewal would wait.
+        """Queue a probe where a new renewal would wait.
 
         Raise `Overloaded` if a renewal would be refused.
         """
@@ -658,7 +657,7 @@ class WaitingRoom:
     def take_batch(self) -> tuple[list[Part], list[Probe]]:
         """Remove and return the waiting operations that fit into one batch, as a list of `Part`s.
 
-        Also remove and return the probes (markers that wait like renewals) that have no heartbeat left ahead of them.
+        Also remove and return the probes that have no heartbeat left ahead of them.
         """
         parts: list[Part] = []
         operations = size_bytes = items = 0

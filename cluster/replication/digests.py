@@ -104,7 +104,7 @@ class DigestWatch(ApplyListener):
         return self._mismatch_index is not None
 
     def on_forwarded_report(self, report: ReportDigest) -> None:
-        """On the leader, handle a follower's report of its digest (state hash), before the report is in the log.
+        """On the leader, handle a follower's report of its digest, before the report is in the log.
 
         If the digests differ, the leader stops its own cleanups immediately, which needs no majority. If the follower
         dies before the report commits, the leader proposes the report itself, so that all nodes pause and an operator

@@ -153,7 +153,7 @@ class Leadership(ApplyListener):
 
     @property
     def epoch(self) -> int:
-        """The epoch (Raft term) in which this node is the serving leader, or 0 if it does not lead."""
+        """The epoch in which this node is the serving leader, or 0 if it does not lead."""
         return self._epoch
 
     @property

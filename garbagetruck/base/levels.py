@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 LOW_LEVEL_REMEDY = "upgrade every node, or if the cluster is new, start each of its nodes once"
-"""The advice to show if the cluster's feature level (the format version that all nodes can read) is too low.
+"""The advice to show if the cluster's feature level is too low.
 
 This generic text is for callers that have no list of the cluster's members.
 """

@@ -28,7 +28,7 @@ def redact_secrets(text: str, secrets: Iterable[str]) -> str:
 
 
 def without_tickets(text: str) -> str:
-    """Redact each ticket (a secret handover token) in the text, keeping only its prefix and a part of its checksum."""
+    """Redact each ticket in the text, keeping only its prefix and a part of its checksum."""
     return _TICKET.sub(rf"\1{HIDDEN}", text)
 
 

@@ -25,7 +25,7 @@ TEMPORARY_HOLDER = "temp@"
 FORMAT: the cluster stores these holder names, so this value must not change.
 """
 TICKET_PREFIX = "gtt_"
-"""The prefix of every ticket (a secret handover token). It lets secret scanners find a leaked ticket."""
+"""The prefix of every ticket. It lets secret scanners find a leaked ticket."""
 DRAWN_NAME = re.compile(r"gt0[a-z2-7]{13}")
 """Matches the random part that clients put into the name of each new temporary file, folder or object."""
 BUCKET_SCHEME = S3.url_start

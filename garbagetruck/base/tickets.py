@@ -10,7 +10,7 @@ from garbagetruck.base.printing import without_tickets
 from garbagetruck.base.roots import TICKET_PREFIX
 
 _BEGINNING = re.compile(rf"{TICKET_PREFIX}[\w-]{{5}}[JZp5]bEE", re.ASCII)
-"""Matches the first 13 characters of a ticket (a secret handover token).
+"""Matches the first 13 characters of a ticket.
 
 FORMAT: a ticket is `TICKET_PREFIX` followed by base64. The encoded data starts with a 4-byte checksum. Next comes the
 msgpack header of a 6-element list, whose first element is a 16-byte secret.

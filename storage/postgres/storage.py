@@ -109,7 +109,7 @@ async def _lock_for_archive_write(session: Session, cluster_id: str, writer: Wri
 async def _fetch_reserved_id_and_highest_number(
     session: Session, cluster_id: str, incarnation: Incarnation
 ) -> tuple[str | None, int]:
-    """Return two values that show whether an incarnation (the cluster between two restores) may still write.
+    """Return two values that show whether an incarnation may still write.
 
     The first is the id that is recorded for this incarnation's number, or None. The second is the highest incarnation
     number that has been taken.
@@ -419,10 +419,9 @@ class PostgresArchive(ArchiveStorage):
         return index < needed_index
 
     async def _fetch_last_span(self, session: Session, writer: Writer) -> tuple[int, Span | None]:
-        """Return the number and the range of the last span (unbroken run of log entries) in the archive.
+        """Return the number and the range of the last span in the archive.
 
-        Only the writer's incarnation (the cluster since its founding or last restore) counts. Return (0, None) if it
-        has no span.
+        Only the writer's incarnation counts. Return (0, None) if it has no span.
         """
         row = await session.fetch_row("span_last", self._cluster_id, writer.incarnation.number)
         return (0, None) if row is None else (row["span"], _span_from_row(row))

@@ -29,7 +29,7 @@ STORE_EPISODES = ("other_store", "no_store", "reload", "reconfigure", "no_handle
 RESTORE = "restore"
 EPISODES = (*PRESSURES, *STORE_EPISODES, RESTORE)
 LANES = (ALARMS, QUOTAS, (*STORE_EPISODES, *(RESTORE,) * len(STORE_EPISODES)))
-"""The groups of episodes (multi-step faults). Within a group, only one episode runs at a time.
+"""The groups of episodes. Within a group, only one episode runs at a time.
 
 `RESTORE` is repeated so that a restore is as likely as all handler changes together.
 """
@@ -52,7 +52,7 @@ SECOND_NAME = "second"
 
 
 class Episodes:
-    """Runs random episodes (multi-step faults) in the operator's process.
+    """Runs random episodes in the operator's process.
 
     Only the episodes in `kinds` are run. Each is the method of this class with that name.
     """

@@ -1,4 +1,4 @@
-"""Flips one bit in a stopped node's journal (its Raft log on disk), newest snapshot or metadata files.
+"""Flips one bit in a stopped node's journal, newest snapshot or metadata files.
 
 A node must refuse to start with a damaged journal. The last group of records in each journal file is an exception, so
 this module never damages that group. In the newest file, the damage would look like a write that a crash interrupted

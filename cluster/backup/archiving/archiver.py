@@ -1,8 +1,8 @@
 """Writes backups to the storage: `Archiver` appends committed log entries, and `SnapshotCopier` copies snapshots.
 
 A new leader takes over the archive, continues after its last index, and appends entries in batches of limited size. If
-the log has already been compacted past the next entry, the archive gets a gap. A new span (a contiguous range of
-entries) then begins once a snapshot covers the gap. A follower only tracks the archive's progress.
+the log has already been compacted past the next entry, the archive gets a gap. A new span then begins once a snapshot
+covers the gap. A follower only tracks the archive's progress.
 
 Invariants:
 
@@ -151,7 +151,7 @@ class IncarnationKeeper:
 
     @property
     def current_incarnation(self) -> Incarnation | None:
-        """The current incarnation (life of the cluster between restores) in the log, or None if it has no id yet."""
+        """The current incarnation in the log, or None if it has no id yet."""
         machine = self.machine
         return Incarnation(machine.incarnation, machine.incarnation_id) if machine.incarnation_id else None
 
@@ -617,7 +617,7 @@ class Archiver(LeadershipObserver):
         return span
 
     async def _begin_span(self, writer: Writer, run: Run) -> Span:
-        """Start a new span (contiguous range of archived entries) at the first entry that the log still has.
+        """Start a new span at the first entry that the log still has.
 
         A snapshot is stored first if necessary, to cover the entries that are missing before the new span.
         """

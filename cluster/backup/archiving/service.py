@@ -347,7 +347,7 @@ class NodeSnapshots(SnapshotSource):
     """Creates, lists and verifies stored snapshots, and raises the API's errors. Runs on the node's main loop.
 
     `service` is None if the node has no storage. A request is forwarded to a peer only if the peer's recorded feature
-    level (its protocol version) is new enough for that request.
+    level is new enough for that request.
     """
 
     def __init__(

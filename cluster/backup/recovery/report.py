@@ -36,7 +36,7 @@ NO_REPEATS = (
 
 
 def report(restored: Restored[Any], level: int) -> dict[str, Any]:
-    """Return the report of a restore. `level` is the restored node's feature level (the version of its log format).
+    """Return the report of a restore. `level` is the restored node's feature level.
 
     If the node must still replay archived log entries, the report's counts are None, because the replay will change
     them.

@@ -203,8 +203,8 @@ def restore(
         # The source has no record of later restores, but `cluster.incarnation` in the configuration may reflect them.
         next_number = max(highest, settings.cluster.incarnation) + 1
         number = choose_incarnation(incarnation or next_number, highest)
-        # If the feature level (the data format version) is too low for an incarnation id, the id stays empty.
-        # The first leader that has a storage then generates it later.
+        # If the feature level is too low for an incarnation id, the id stays empty. The first leader that has a storage
+        # then generates it later.
         supports_ids = features.for_level(settings.node.feature_level).incarnation_ids
         incarnation_id = random.randbytes(ID_BYTES).hex() if supports_ids else ""
         new = Incarnation(number, incarnation_id)
@@ -249,7 +249,7 @@ def build_identity_and_restore_record(
 
 
 def require_feature_level(settings: NodeSettings, needed: int) -> None:
-    """Raise RecoveryError if the node's configured feature level (its data format version) is below `needed`."""
+    """Raise RecoveryError if the node's configured feature level is below `needed`."""
     if settings.node.feature_level < needed:
         raise RecoveryError(
             f"node.feature_level is {settings.node.feature_level}, but a restored state needs {needed}: set it to"
@@ -276,7 +276,7 @@ def choose_incarnation(wanted: int | None, highest: int) -> int:
 def _build_founder_record(settings: NodeSettings, identity: NodeIdentity) -> MemberRecord:
     """Build the member record of the restored cluster's first node, as that node will report it when it starts.
 
-    The cluster admits the node because the record has the node's disk id (the random id of its data folder).
+    The cluster admits the node because the record has the node's disk id.
     """
     own = settings.member
     level = settings.node.feature_level

@@ -98,8 +98,7 @@ class Source:
 def read_source(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Iterator[Source]:
     """Read a snapshot file or a data folder. A data folder stays locked during the block. Raises RecoveryError.
 
-    `level` is the highest feature level (version of the cluster's features) to accept. `skips` lists the log entries to
-    skip, as on a running node.
+    `level` is the highest feature level to accept. `skips` lists the log entries to skip, as on a running node.
     """
     if path.is_file():
         yield _read_snapshot_file(path, cluster_id, level)
@@ -233,7 +232,7 @@ class StoredSource:
     location: str
     """The storage's address or folder, for display."""
     incarnation: int
-    """The number of the incarnation (life of the cluster between restores) that wrote the snapshot and the entries."""
+    """The number of the incarnation that wrote the snapshot and the entries."""
     snapshot: StoredSnapshot | None
     """The snapshot that the restore starts from, or None if it replays the archive from entry 1."""
     found: Inspection | None
@@ -335,9 +334,9 @@ async def read_stored_source(
 ) -> StoredSource:
     """Verify the snapshot and the archived entries up to `point`, and return a description of them.
 
-    `level` is the highest feature level (version of the cluster's features) to accept. `skips` lists the log entries to
-    skip, as on a running node. `base` is a snapshot that was verified earlier. It is reused if the plan still lists the
-    same snapshots to start from. Raises SourceDamaged, NothingToRestore and StorageError.
+    `level` is the highest feature level to accept. `skips` lists the log entries to skip, as on a running node. `base`
+    is a snapshot that was verified earlier. It is reused if the plan still lists the same snapshots to start from.
+    Raises SourceDamaged, NothingToRestore and StorageError.
     """
     if base is None or (base.plan.incarnation, base.plan.snapshots) != (plan.incarnation, plan.snapshots):
         base = await find_base_snapshot(storage, plan, level)
@@ -427,9 +426,8 @@ async def find_longest_omitted_ttls(storage: Storage, plan: Plan, source: Stored
     """Return each namespace's longest known TTL among the leases that the restore omits.
 
     Such a lease may still be held, and its holder need not renew it until most of the TTL has passed. The omitted
-    leases include all those of later incarnations (lives of the cluster that began with a later restore). The TTLs come
-    from the requests in the archive. In case the archive was trimmed or has a gap, the leases in a later snapshot are
-    counted too.
+    leases include all those of later incarnations. The TTLs come from the requests in the archive. In case the archive
+    was trimmed or has a gap, the leases in a later snapshot are counted too.
     """
     ttls = await _find_longest_ttls_in_snapshot(storage, plan.incarnation, source.last_index)
     bounds = Bounds() if source.found is None else source.found.header.bounds
@@ -454,7 +452,7 @@ async def find_longest_omitted_ttls(storage: Storage, plan: Plan, source: Stored
 async def _find_longest_ttls_in_snapshot(storage: Storage, incarnation: int, after_index: int) -> set[lost_ttls.Ttl]:
     """Return the longest lease TTLs in the newest snapshot after `after_index`, if there is such a snapshot.
 
-    Only the snapshots of `incarnation` (one life of the cluster, between restores) are considered.
+    Only the snapshots of `incarnation` are considered.
     """
     ttls: set[lost_ttls.Ttl] = set()
     for each in await storage.snapshots.list_complete():

@@ -110,7 +110,7 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True):
     sequence: Natural
     """The number of this journal file. A journal's files are numbered consecutively, starting at 1."""
     first_index: Natural
-    """The index that the next log entry would get when this segment (journal file) was created.
+    """The index that the next log entry would get when this segment was created.
 
     After the log is truncated, a later segment may have a lower value.
     """
@@ -168,7 +168,7 @@ def decode_header(page: bytes) -> tuple[SegmentHeader, int]:
 
 
 def encode_group(records: Iterable[Record], *, number: int, offset: int, chain: int, seed: int) -> tuple[bytes, int]:
-    """Encode records as one group (the data of one disk sync), to be written at `offset`.
+    """Encode records as one group, to be written at `offset`.
 
     Return the bytes, and the checksum of the last record.
     """
@@ -184,7 +184,7 @@ def encode_group(records: Iterable[Record], *, number: int, offset: int, chain: 
 
 @dataclass(frozen=True, slots=True)
 class GroupMark:
-    """The decoded header of a group (the records that are written with one sync).
+    """The decoded header of a group.
 
     It holds the group's number, the checksum that precedes the header, and the header's own checksum.
     """
@@ -195,7 +195,7 @@ class GroupMark:
 
 
 def decode_group_mark(data: bytes, at: int, *, offset: int, seed: int) -> GroupMark | None:
-    """Decode the header of a group (the records that one disk sync wrote) at `data[at:]`.
+    """Decode the header of a group at `data[at:]`.
 
     Return None unless the header is valid for this journal file, and for this `offset` in the file.
     """

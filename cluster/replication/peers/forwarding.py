@@ -123,8 +123,7 @@ class ForwardKind(enum.Enum):
     NONE = "none"
     """Calls that belong to none of the other kinds.
 
-    Each is sent in its own message, because such calls are rare, and may differ in the feature level (the version of
-    the log's format) that they require.
+    Each is sent in its own message, because such calls are rare, and may differ in the feature level that they require.
     """
     BULK = "bulk"
     """Large calls. Each is sent in its own message."""

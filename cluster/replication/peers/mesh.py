@@ -2,7 +2,7 @@
 
 `PeerMesh` sends requests over these connections, and answers the peers' requests. The connections follow the same rules
 as Raft's. They need mutual TLS, loopback or `insecure_plaintext`, and have bounded queues. They begin with a handshake
-that identifies the cluster, its incarnation (which changes with each restore), the node's disk and the format.
+that identifies the cluster, its incarnation, the node's disk and the format.
 
 Invariants:
 - Both nodes send requests over the same connection, so a follower does not have to connect when the leader changes.
