@@ -12,13 +12,14 @@ from garbagetruck.cluster.machine.records import ORPHANED
 from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.indexes import Lane, TimerKind
 
+# This alias speeds up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
 CLEANUP_DUE = TimerKind.CLEANUP_DUE
 
 
 def list_lanes_with_work(state: State) -> list[Lane]:
-    """Return the lanes (per-namespace timer queues) that have due work, in a pseudo-random order seeded by the clock.
+    """Return the lanes that have due work, in a pseudo-random order seeded by the clock.
 
-    One call of `sweep` may not get through all lanes, so the order must vary to let every lane have its turn.
+    One sweep may not get through all lanes, so the order must vary to let every lane have its turn.
     """
     lanes = {lane for lane in state.timers.due_lanes(state.clock_ms) if _has_state_changing_timer_due(state, lane)}
     lanes.update(state.timers.lane_for_timer(namespace, "") for namespace in state.draining.ids)
@@ -34,13 +35,13 @@ def blocks_all_claims(state: State) -> bool:
     """Return True if no cleanup may be claimed until the backlog of due timers has been processed.
 
     If the `fair_sweep` feature is on, a backlog never blocks all claims, so the result is always False. In that case
-    `delays.may_engage` decides which claims must wait.
+    `may_engage` in `holders/brakes/delays.py` decides which claims must wait.
     """
     return not state.features.fair_sweep and has_backlog(state)
 
 
 def _has_state_changing_timer_due(state: State, lane: Lane) -> bool:
-    """Return True if the lane (a namespace's timer queue) has a due timer that would change the replicated state.
+    """Return True if the lane has a due timer that would change the replicated state.
 
     A timer that only ends a cleanup's retry delay changes no record. This function processes such timers itself, and
     does not count them.

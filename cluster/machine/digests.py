@@ -15,7 +15,7 @@ from garbagetruck.cluster.machine.state import State
 from garbagetruck.cluster.machine.state.tables import DIGEST_MASK
 
 NOTES_MAX = 8
-"""How many of the leader's latest digests (hashes of the state) are stored.
+"""How many of the leader's latest digests are stored.
 
 A node's report about an older digest is refused.
 """
@@ -23,7 +23,7 @@ INDEX_MAX = (1 << 63) - 1
 
 
 def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
-    """Record the leader's digest (hash of its state) at a log index, so that the other nodes can compare theirs."""
+    """Record the leader's digest at a log index, so that the other nodes can compare theirs."""
     index = operation.index
     noted_indexes = tuple(state.digest_notes)
     last = noted_indexes[-1] if noted_indexes else 0
@@ -36,7 +36,7 @@ def note_digest(state: State, operation: NoteDigest) -> Acknowledged | Refused:
 
 
 def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refused:
-    """Record a node's digest (a hash of its state) at a log index for which the leader has published its own digest.
+    """Record a node's digest at a log index for which the leader has published its own digest.
 
     Nothing is recorded as long as all digests for that index agree. The first mismatch pauses all cleanups.
     """
@@ -65,7 +65,7 @@ def report_digest(state: State, operation: ReportDigest) -> Acknowledged | Refus
 
 
 def latest_digest_mismatch(state: State) -> DigestNote | None:
-    """Return the latest record in which a node's hash of the state differs from the leader's.
+    """Return the latest record in which a node's digest differs from the leader's.
 
     Return None if there is no such record, or if an operator has resumed cleanups since.
     """
@@ -88,7 +88,7 @@ def digests_by_node(noted: DigestNote) -> dict[str, int]:
 
 
 def majority_digest(noted: DigestNote, voters: frozenset[str]) -> int | None:
-    """Return the state hash that more than half of the voters are known to have, or None if there is no such hash."""
+    """Return the digest that more than half of the voters are known to have, or None if there is no such digest."""
     counts = Counter(digest for node_id, digest in digests_by_node(noted).items() if node_id in voters)
     for digest, number in counts.items():
         if 2 * number > len(voters):
@@ -97,7 +97,7 @@ def majority_digest(noted: DigestNote, voters: frozenset[str]) -> int | None:
 
 
 def _pause_cleanups_for_digest_mismatch(state: State, detail: str) -> None:
-    """Pause all cleanups because the nodes' state hashes differ. The reason of any earlier pause is preserved."""
+    """Pause all cleanups because the nodes' digests differ. The reason of any earlier pause is preserved."""
     earlier_reason = state.cleanups_pause_reason if state.cleanups_paused else ""
     reason = sentences.combine_pause_reasons(detail, earlier_reason)
     state.cleanups_pause_reason = reason

@@ -1,4 +1,4 @@
-"""What a mark for erasure means for the leases, keeps and operators' calls that come after it: see `erasures`.
+"""What a mark for erasure means for the leases, keeps and operators' calls that come after it: see `erasing`.
 
 A lease *finishes first* if a running program may rely on it. The others, tickets and long timers, are *set aside*: they
 stay active, but leave `Resource.leases`, and so protect nothing unless the erasure is cancelled.

@@ -1,8 +1,8 @@
 """Limits the records of what has ended, by their age and by their memory.
 
 Each history table has a maximum number of rows, and evicts its oldest rows first. The `BoundStories` operation adds a
-maximum age. The age limit never evicts the event history (chronicle) of a resource that still exists. It also keeps
-an ended lease or session for at least one more TTL, because the wait after a restore is computed from those records.
+maximum age. The age limit never evicts the chronicle of a resource that still exists. It also keeps an ended lease or
+session for at least one more TTL, because the wait after a restore is computed from those records.
 """
 
 from collections.abc import Callable
@@ -119,7 +119,7 @@ def _evict_expired_rows(state: State, table: Table[Any, R], kept_until_ms: Calla
         key, record = first
         table.pop(key)
         if isinstance(record, Chronicle) and key in state.resources:
-            # The resource still exists, and may for years. Move its stored events (its chronicle) to the end
-            # of the table, so that they do not block eviction. Only one chronicle is moved per batch.
+            # The resource still exists, and may for years. Move its chronicle to the end of the table, so that it does
+            # not block eviction. Only one chronicle is moved per batch.
             table.put(*first)
             return

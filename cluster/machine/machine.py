@@ -82,7 +82,7 @@ SKIPPED_MAX = 64
 class Machine(Queries):
     """The state machine of one replica. It is not thread-safe: apply entries and run queries on the same event loop.
 
-    `level` is the highest feature level (version of the log's operations) that this node can read: see `features`.
+    `level` is the highest feature level that this node can read: see `records/features.py`.
     """
 
     def __init__(self, state: State | None = None, *, level: int = features.LEVEL_NEWEST) -> None:
@@ -106,7 +106,7 @@ class Machine(Queries):
 
     @property
     def level_to_adopt(self) -> int | None:
-        """The feature level (log format version) that the leader should switch to, or None if there is no newer one.
+        """The feature level that the leader should switch to, or None if there is no newer one.
 
         It is the highest level that all members can read. The leader switches with the operation `AdoptLevel`. Levels
         that predate that operation (see `Features.adoption`) are never returned.
@@ -139,8 +139,8 @@ class Machine(Queries):
                 Reason.STALE_EPOCH, f"the batch is from epoch {batch.epoch}, but the log is in epoch {state.epoch}"
             )
             return Applied(batch.proposer, batch.sequence, batch.epoch, (), stale)
-        # Set the epoch (the leader's term) before processing expiries. That step uses it to record whether an expired
-        # claim belongs to an earlier leader.
+        # Set the epoch before processing expiries. That step uses it to record whether an expired claim belongs to an
+        # earlier leader.
         state.epoch = batch.epoch
         moved = batch.at_ms > state.clock_ms
         state.clock_ms = max(state.clock_ms, batch.at_ms)
@@ -148,7 +148,7 @@ class Machine(Queries):
         record_wall_clock_time(state, batch.unix_ms, moved=moved)
         leasing.evict_requests(state)
         is_sweep_behind = sweep.sweep(state)
-        # If the cluster already uses the batch's format (feature level), every member can read it, so skip that check.
+        # If the cluster already uses the batch's feature level, every member can read it, so skip that check.
         apply_one = _apply if batch.format <= state.features.level else _apply_if_feature_enabled
         outcomes = tuple([apply_one(state, operation) for operation in batch.operations])
         state.digest.flush_if_needed()
@@ -160,9 +160,7 @@ class Machine(Queries):
 
     @override
     def check_feature_level(self, operations: Sequence[Operation]) -> Refused | None:
-        """Return a refusal if the cluster, or this node, cannot read one of these operations yet. Otherwise return
-        None.
-        """
+        """Return a refusal if the cluster or this node cannot read one of these operations yet, or else None."""
         if self._state.level_used == features.LEVEL_NEWEST:
             return None
         needed = features.required_batch_format(operations)
@@ -191,9 +189,7 @@ class Machine(Queries):
         return Applied("", 0, 0, (), Refused(Reason.INVALID_ARGUMENT, detail))
 
     def _has_valid_epoch(self, batch: Batch) -> bool:
-        """Return True if the batch belongs to the current leader's term (epoch), or starts a later one with
-        `EnterEpoch`.
-        """
+        """Return True if the batch belongs to the current epoch, or starts a later one with `EnterEpoch`."""
         if batch.epoch == self._state.epoch:
             return True
         starts_epoch = bool(batch.operations) and isinstance(batch.operations[0], EnterEpoch)
@@ -206,8 +202,8 @@ class Machine(Queries):
 def _apply_if_feature_enabled(state: State, operation: Operation) -> Outcome:
     """Apply an operation if all members can read it.
 
-    Each operation requires a certain feature level (log format version). If the operation succeeds, the level that the
-    cluster uses is raised to that level.
+    Each operation requires a certain feature level. If the operation succeeds, the level that the cluster uses is
+    raised to that level.
     """
     outcome = features.refuse_if_not_enabled(state.members.values(), state.level_used, operation) or _apply(
         state, operation
@@ -299,8 +295,7 @@ EFFECTS: dict[type, Callable[[State, Any], Outcome]] = {
 }
 """The function that applies each type of operation.
 
-`KeepChronicles` and `AdoptLevel` do nothing themselves. Their only purpose is to raise the feature level in use, which
-is the version of the log's operations that every node must be able to read.
+`KeepChronicles` and `AdoptLevel` do nothing themselves. Their only purpose is to raise the feature level in use.
 """
 _CLIENT_OPERATION_TYPES = frozenset(get_args(ClientOperation))
 assert frozenset(EFFECTS) == frozenset(get_args(Operation)), "every operation type must have an entry in EFFECTS"

@@ -41,7 +41,7 @@ _INCARNATION_ID = re.compile(r"[A-Za-z0-9]{1,64}", re.ASCII)
 
 
 def create_cluster(state: State, operation: CreateCluster) -> Acknowledged | Refused:
-    """Record a new cluster's id, its founding members, and its incarnation number (which each restore raises)."""
+    """Record a new cluster's id, its founding members, and its incarnation number."""
     if state.cluster_id:
         return Refused(Reason.CLUSTER_EXISTS, f"this log belongs to cluster {state.cluster_id!r} already")
     names = {member.id for member in operation.members}
@@ -60,7 +60,7 @@ def create_cluster(state: State, operation: CreateCluster) -> Acknowledged | Ref
 
 
 def set_incarnation_id(state: State, operation: NameIncarnation) -> Acknowledged | Refused:
-    """Set the random id of the cluster's current incarnation (its life since the founding or the last restore).
+    """Set the random id of the cluster's current incarnation.
 
     Only the first id is accepted, in case two leaders have each generated one.
     """
@@ -128,7 +128,7 @@ def add_member(state: State, operation: AddMember) -> MemberChanged | Refused:
 
 
 def _cancel_removal(state: State, operation: AddMember, existing: MemberRecord) -> MemberChanged | Refused:
-    """Cancel a member's removal, by making it a learner (a non-voting member) again.
+    """Cancel a member's removal, by making it a learner again.
 
     The leader then restores the member's vote if necessary. The request must name the id of the member's data folder. A
     request with another id is about a different node, which has to wait until the leaving member is gone.
@@ -254,7 +254,7 @@ def _count_voters(state: State) -> int:
 
 
 def enter_epoch(state: State, operation: EnterEpoch) -> Acknowledged:
-    """Record which node leads the new epoch (leadership term) that this batch starts."""
+    """Record which node leads the new epoch that this batch starts."""
     state.leader = operation.leader
     state.emit(EventType.LEADER_CHANGED, detail=sentences.describe_leader_changed(operation.leader, state.epoch))
     return Acknowledged()

@@ -1,4 +1,4 @@
-"""Migrates the existing state when the cluster moves to a higher feature level (version of what all nodes can read).
+"""Migrates the existing state when the cluster moves to a higher feature level.
 
 Each migration runs once. An upgrade never lets a cleanup start that an engaged brake has paused. Where an older level
 did not record a fact, a migration assumes the safer value.
@@ -14,7 +14,7 @@ from garbagetruck.cluster.machine.state import State, transitions
 
 
 def migrate(state: State, level: int) -> None:
-    """Raise the feature level (version of the cluster's operations) to `level`, and migrate the state accordingly.
+    """Raise the feature level to `level`, and migrate the state accordingly.
 
     This runs the migration step of each feature that the new level enables. Nothing changes if `level`, or a higher
     level, is already in use.
@@ -83,8 +83,8 @@ def _set_default_keep_budget(state: State) -> None:
 def _put_restored_resources_in_doubt(state: State) -> None:
     """Require an operator's approval to clean restored resources, in each namespace still waiting after a restore.
 
-    This is for a restore that happened before the cluster's version had such approvals: see `doubts`. While a namespace
-    is still waiting, none of its resources from the backup has been cleaned.
+    This is for a restore that happened before the cluster's version had such approvals: see `lost_writes/doubts.py`.
+    While a namespace is still waiting, none of its resources from the backup has been cleaned.
     """
     lost_writes.put_namespaces_in_doubt(
         state, [name for name in state.namespaces if lost_writes.wait_left_ms(state, name) is not None]

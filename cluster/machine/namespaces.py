@@ -147,8 +147,8 @@ def set_limits(state: State, operation: SetLimits) -> Acknowledged:
 def _apply_settings(namespace: Namespace, operation: SetNamespace) -> Namespace:
     """Return the namespace with the operation's settings applied, at its next revision.
 
-    Raising the minimum grace also unsets `scratch_grace_ms` (a shorter grace for temporary files), unless the operation
-    sets that too. An operator who raises the grace wants more time before every deletion.
+    Raising the minimum grace also unsets `scratch_grace_ms`, unless the operation sets that too. An operator who raises
+    the grace wants more time before every deletion.
     """
     cleanup = _merge_settings(namespace.cleanup, operation.cleanup, "cleanup.", operation.given)
     if cleanup.grace_ms_min > namespace.cleanup.grace_ms_min:

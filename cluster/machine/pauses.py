@@ -1,6 +1,6 @@
 """Pauses and resumes cleanups, in one namespace or in the whole cluster.
 
-Resuming can also release a brake, or end the waiting period that delays a namespace's cleanups after a restore.
+Resuming can also release a brake, or end a namespace's quarantine.
 """
 
 from msgspec.structs import replace
@@ -69,8 +69,8 @@ def _resume_cluster(state: State, operation: ResumeCleanups) -> Acknowledged | R
 def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
     """Lift the pause of a namespace, or of the whole cluster if the operation names no namespace.
 
-    With `release_brake`, also release the brake. With `end_wait`, do neither, and instead end the waiting period that
-    delays the namespace's cleanups after a restore.
+    With `release_brake`, also release the brake. With `end_wait`, do neither, and instead end the namespace's
+    quarantine.
     """
     if not operation.namespace:
         return _resume_cluster(state, operation)
@@ -102,7 +102,7 @@ def resume_cleanups(state: State, operation: ResumeCleanups) -> Acknowledged | R
 
 
 def _end_restore_wait(state: State, operation: ResumeCleanups) -> Acknowledged | Refused:
-    """End the waiting period that delays a namespace's cleanups after a restore. Refuse if there is no such period.
+    """End a namespace's quarantine. Refuse if it has none.
 
     If cleanups are also paused, they stay paused, so that the preview of deletions that the operator has seen remains
     accurate.

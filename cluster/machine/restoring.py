@@ -1,15 +1,16 @@
 """Restoring from a backup: turns the recovered state into the first state of the cluster's next incarnation.
 
-An incarnation is the life of a cluster from its founding or a restore until the next restore. The restore itself
-deletes nothing (I9). The recovered state may lack the latest log entries, so the restore takes these precautions:
+The restore itself deletes nothing (I9). The recovered state may lack the latest log entries, so the restore takes these
+precautions:
 
 - Fencing tokens begin at `incarnation * 2^40`, above every token of an earlier incarnation.
 - Every active lease and session gets its full TTL again. Ended ones stay ended, and a late renewal is refused.
-- All cleanups are paused until an operator resumes them. They then wait for lost holders (see `quarantine`).
-- Every recovered resource is marked as "in doubt", because a request to keep it may have been lost (see `doubts`).
-  This needs the feature `doubts`.
+- All cleanups are paused until an operator resumes them. They then wait for lost holders (see
+  `lost_writes/quarantine.py`).
+- Every recovered resource is marked as "in doubt", because a request to keep it may have been lost (see
+  `lost_writes/doubts.py`). This needs the feature `doubts`.
 - An open claim is cancelled, and counts as an attempt. Its resource is not claimed again before the claim's deadline.
-- A cleanup that had begun must not delete a newer thing of the same name (see `restored.mark_restored`).
+- A cleanup that had begun must not delete a newer thing of the same name (see `cleaning/restored.py`).
 - The membership is replaced by the founding members, whatever other nodes have on their disks.
 - The digests that were recorded for comparison between nodes are dropped.
 
@@ -58,8 +59,7 @@ D = TypeVar("D", Lease, Session)
 def begin_incarnation(state: State, succession: Succession) -> None:
     """Modify a state that was recovered from a backup, so that the restored cluster can start from it.
 
-    Each restore begins a new, numbered life of the cluster, called an incarnation. The number in `succession` must be
-    higher than the state's, and at most `INCARNATION_MAX`.
+    The incarnation number in `succession` must be higher than the state's, and at most `INCARNATION_MAX`.
     """
     incarnation = succession.incarnation
     incarnation_id = succession.incarnation_id
@@ -122,7 +122,7 @@ def _restart_all_ttls(state: State) -> None:
 def _restart_ttls(table: DeadlineTable[str, D], ids: Sequence[str], clock_ms: int) -> None:
     """Restart the TTLs of the given leases or sessions.
 
-    They are updated in batches, to avoid copying the whole table.
+    They are updated in slices, to avoid copying the whole table.
     """
     for batch in batched(ids, TTL_RESTART_BATCH_SIZE):
         rows = [table[each] for each in batch]
@@ -140,8 +140,8 @@ def _pause_cleanups(state: State, source: str) -> None:
 
 
 # -- Snapshots with a succession ---------------------------------------------------------------------------------------
-# The restore command does not load the state, which may be large. Instead it writes a snapshot with a `Succession`
-# (the description of the next incarnation), from which the node builds the state when it starts. The format is:
+# The restore command does not load the state, which may be large. Instead it writes a snapshot with a `Succession`,
+# from which the node builds the state when it starts. The format is:
 #
 # 1. A header that contains the `Succession`.
 # 2. The whole snapshot from the backup, called the former snapshot. It may have this format itself.
@@ -172,8 +172,7 @@ def encode_end_marker(count: int) -> bytes:
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
     """Load a snapshot and return its state. If a restore wrote the snapshot, finish the restore (`begin_incarnation`).
 
-    Raises `Unreadable` if the snapshot is damaged, and `FormatTooNew` if its format version (feature level) is above
-    `level`.
+    Raises `Unreadable` if the snapshot is damaged, and `FormatTooNew` if its feature level is above `level`.
     """
     former, succession = read_without_finishing_restore(chunks, level)
     if succession is not None:
@@ -247,8 +246,8 @@ def _replay_entry(machine: Machine, entry: LaterEntry) -> None:
 def _finish_restore(state: State, succession: Succession) -> None:
     """Finish a restore by applying `succession`, the settings of the restored cluster, to the recovered state.
 
-    Raise `Unreadable` if the state has no cluster id, or if the incarnation number (which each restore must increase)
-    is not higher in `succession` than in the state.
+    Raise `Unreadable` if the state has no cluster id, or if the incarnation number is not higher in `succession` than
+    in the state.
     """
     if not state.cluster_id or succession.incarnation <= state.incarnation:
         raise Unreadable(

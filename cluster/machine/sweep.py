@@ -46,7 +46,7 @@ def sweep(state: State) -> bool:
 
 
 def _sweep_lane(state: State, lane: Lane, budget: int, namespaces_to_check: set[str]) -> tuple[int, bool]:
-    """Process up to `budget` due items of one lane (a namespace's timer queue).
+    """Process up to `budget` due items of one lane.
 
     Return the remaining budget, and whether any orphan's grace ended. If a holder may have stopped renewing or lost a
     lease, its namespace is added to `namespaces_to_check`.

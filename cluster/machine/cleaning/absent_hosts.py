@@ -66,7 +66,7 @@ def may_discard(state: State, resource: Resource, absent_ms_max: int, clock_ms: 
     """Return True if the resource may be discarded because its host has no worker.
 
     The host must have been absent, and the resource unused, for more than `absent_ms_max`. A hold, a running cleanup, a
-    lease that is being renewed, or a pause, brake or other stop (see `stopping.find_stops`) prevents the discard.
+    lease that is being renewed, or a stop (see `stopping.find_stops`) prevents the discard.
     """
     host = common_handler_and_host(resource)
     if host is None or host not in state.absent_hosts:

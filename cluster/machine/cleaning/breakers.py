@@ -25,7 +25,7 @@ No real configuration has this many handlers. Beyond the limit, a failing handle
 PAUSE_MS_MIN = 100
 PAUSE_MS_MAX = 86_400_000
 SUCCESSFUL_RESULTS = frozenset({ReportResult.DONE, ReportResult.ALREADY_GONE, ReportResult.GOES_ON})
-"""The results that close an open circuit breaker, if the one cleanup that it allows as a test reports them."""
+"""The results that close an open circuit breaker, if its trial reports them."""
 
 
 def open_breaker(state: State, operation: OpenBreaker) -> Acknowledged | Refused:
@@ -56,7 +56,7 @@ def close_breaker(state: State, operation: CloseBreaker) -> Acknowledged | Refus
 
 
 def breaker_allows(state: State, handler: str) -> bool:
-    """Return True if the handler's breaker is closed, or is open but ready to test the handler with one cleanup."""
+    """Return True if the handler's breaker is closed, or is open but ready for a trial."""
     breaker = state.breakers.get(handler)
     return breaker is None or (not breaker.trial_token and breaker.trial_ms <= state.clock_ms)
 
@@ -71,14 +71,14 @@ def refuse_if_breaker_open(state: State, handler: str) -> Refused | None:
 
 
 def begin_trial(state: State, handler: str, token: int) -> None:
-    """If the handler's circuit breaker is open, use the claim with this token to test whether the handler works."""
+    """If the handler's circuit breaker is open, use the claim with this token as its trial."""
     breaker = state.breakers.get(handler)
     if breaker is not None:
         state.breakers.put(handler, replace(breaker, trial_token=token))
 
 
 def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_target: bool = False) -> None:
-    """Update the handler's open breaker if this attempt was its trial, the one attempt allowed to test the handler.
+    """Update the handler's open breaker if this attempt was its trial.
 
     Pass `FAILED` for an attempt that timed out. `of_target` means that the failure was specific to this cleanup's
     target, and so is no evidence against the handler.
@@ -109,7 +109,7 @@ def end_trial(state: State, claimed: Resource, result: ReportResult, *, of_targe
             EventType.BREAKER_OPENED, detail=sentences.describe_trial_failed(handler, changed.failed_trials, pause_ms)
         )
     else:
-        # This test of the handler was inconclusive, for example because the handler did not run, so allow another.
+        # This trial was inconclusive, for example because the handler did not run, so allow another.
         state.breakers.put(handler, replace(breaker, trial_token=0))
 
 

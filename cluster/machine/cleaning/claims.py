@@ -5,7 +5,7 @@ A claim is refused for the first of these reasons that applies:
 2. The resource is not due: it is leased, kept, in its grace, waiting for a retry, claimed, or a dead letter.
 3. The resource has a hold.
 4. The cleanup's target is kept, or contains something that is kept, and the resource is not marked for erasure.
-5. A stop applies, such as a pause or a brake: see `stopping`.
+5. A stop applies: see `stopping`.
 6. The sweep has a backlog, and the cluster has not enabled `Features.fair_sweep`.
 7. The circuit breaker of the resource's handler is open.
 """
@@ -116,7 +116,7 @@ def _refuse_if_not_claimable(
 
 
 def may_commit_row_batch(state: State, key: ResourceKey, token: int) -> bool:
-    """Return True if the cleanup that was claimed with this token may commit another batch of database deletions.
+    """Return True if the cleanup that was claimed with this token may commit another row batch.
 
     The claim must still be current. Also, nothing may have blocked the cleanup since the claim, such as a hold, a
     pause, a brake or an operator's decision.

@@ -1,4 +1,4 @@
-"""Decides when an erasure is complete, and records how it ended: see `erasures`.
+"""Decides when an erasure is complete, and records how it ended: see `erasing`.
 
 Invariants (I20):
 - A resource counts as erased only once each of its cleanups, in order, has succeeded under a claim that was made for

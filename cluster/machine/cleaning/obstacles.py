@@ -2,6 +2,8 @@
 
 Previews and `explain` show them. They follow the rules by which `claims` refuses a claim. Nothing here changes the
 state.
+
+Callers pass `backlog.blocks_all_claims` in as `sweep_behind`.
 """
 
 from collections import Counter
@@ -124,7 +126,7 @@ def _find_holds_of_guests(state: State, resource: Resource) -> Iterator[Obstacle
 
 
 def _build_hold_obstacle(state: State, resource: Resource, hold: Hold) -> Obstacle:
-    """Return the obstacle (a reason why the resource is not cleaned now) that describes a hold.
+    """Return the obstacle that describes a hold.
 
     If the hold has an end time, the obstacle lasts until the end of the grace that follows the hold.
     """
@@ -159,7 +161,7 @@ def _find_keep_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]
 
 
 def _find_namespace_wide_obstacles(state: State, resource: Resource) -> Iterator[Obstacle]:
-    """Yield an obstacle for each namespace-wide reason, such as a pause or a brake, that blocks this cleanup."""
+    """Yield an obstacle for each stop that blocks this cleanup."""
 
     def cap_at_brake_limit(ends_ms: int) -> int:
         return min(ends_ms, brakes.latest_brake_delay_end_ms(state, resource) or ends_ms)
@@ -279,7 +281,7 @@ def _build_grace_obstacle(state: State, resource: Resource) -> Obstacle:
 
 
 def _build_lease_obstacle(state: State, leases: list[Lease]) -> Obstacle:
-    """Return the obstacle (a reason why the resource is not cleaned now) that describes the resource's leases.
+    """Return the obstacle that describes the resource's leases.
 
     The obstacle states the number of leases of each kind, and lasts until the latest of their deadlines.
     """

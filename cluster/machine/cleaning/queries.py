@@ -25,25 +25,25 @@ class CleanupQueries(StateReader):
         return self._state.answers.get(resource.key)
 
     def batch_progress(self, resource: Resource) -> BatchProgress | None:
-        """Return how many batches of database rows the resource's `sql` cleanup has committed.
+        """Return how many row batches the resource's `sql` cleanup has committed.
 
-        Return None if it is certain that no batch has been committed.
+        Return None if it is certain that no row batch has been committed.
         """
         return self._state.batch_progress.rows.get((resource.namespace, resource.name))
 
     def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
-        """Return True if the `sql` cleanup whose claim has this token may commit another batch of database rows."""
+        """Return True if the `sql` cleanup whose claim has this token may commit another row batch."""
         return claims.may_commit_row_batch(self._state, key, token)
 
     def explain_obstacles(self, resource: Resource) -> list[obstacles.Obstacle]:
-        """Return the obstacles that `build_story` has, without its scans."""
+        """Return the obstacles that a story has, without its scans."""
         state = self._state
         return list(obstacles.explain_obstacles(state, resource, sweep_behind=backlog.blocks_all_claims(state)))
 
     def first_lasting_obstacle(self, resource: Resource, until_ms: int) -> Obstacle | None:
-        """Return the first reason, such as a hold, that would still block the resource's cleanup after `until_ms`.
+        """Return the first obstacle that would still block the resource's cleanup after `until_ms`.
 
-        Return None if there is no such reason.
+        Return None if there is no such obstacle.
         """
         return obstacles.first_lasting_obstacle(self._state, resource, until_ms)
 

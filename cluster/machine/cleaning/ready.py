@@ -22,8 +22,7 @@ T = TypeVar("T")
 def find_claimable_queues(state: State, name: str, host: str = "") -> list[Queue]:
     """Return the namespace's queues of ready cleanups in which the first cleanup is not blocked.
 
-    Only namespace-wide blocks count, such as a pause or a brake. The caller must still check the breakers, and whether
-    the cluster is behind with processing expiries.
+    Only stops count. The caller must still check the breakers, and whether the sweep has a backlog.
     """
     queues = state.ready.queues(name, host)
     namespace = state.namespaces[name]
@@ -35,7 +34,7 @@ def find_claimable_queues(state: State, name: str, host: str = "") -> list[Queue
 
 
 def iter_cleanups_until_blocked(state: State, name: str, queue: Queue, host: str = "") -> Iterator[Resource]:
-    """Iterate over a queue of ready cleanups, up to the first one that a pause, a brake or a similar reason blocks.
+    """Iterate over a queue of ready cleanups, up to the first one that a stop blocks.
 
     The cleanups behind that one became due even later, so they are blocked too.
     """
@@ -75,8 +74,8 @@ class ReadyQueries(StateReader):
     def claimable_by_namespace(self, handler: str, host: str = "") -> dict[str, Iterator[Resource]]:
         """Return the claimable cleanups of this handler and `CleanupSpec.host` by namespace, the earliest due first.
 
-        An open circuit breaker lets one cleanup through to test the handler. For that test, cleanups that were never
-        attempted are preferred, because a cleanup that has failed before may fail for reasons of its own.
+        An open circuit breaker lets one trial through. For that, cleanups that were never attempted are preferred,
+        because a cleanup that has failed before may fail for reasons of its own.
 
         The iterators are lazy, so read them before the state changes.
         """

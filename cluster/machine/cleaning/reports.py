@@ -113,9 +113,9 @@ def _apply_report_without_deletion(
 def _apply_batch_report(
     state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim
 ) -> CleanupReported | None:
-    """Record the batches of database rows that the attempt deleted, and schedule the next batch if one should follow.
+    """Record the row batches that the attempt deleted, and schedule the next one if one should follow.
 
-    Return None if no further batch is scheduled. The caller then handles the report like any other.
+    Return None if no further row batch is scheduled. The caller then handles the report like any other.
     """
     batches = operation.batches
     if batches is None or not state.is_deleting_in_batches(resource):
@@ -140,9 +140,9 @@ def _apply_batch_report(
 def _schedule_next_batch(
     state: State, resource: Resource, current_claim: Claim, batches: BatchReport
 ) -> CleanupReported:
-    """End the current claim between two batches of rows, and make the cleanup due again immediately.
+    """End the current claim between two row batches, and make the cleanup due again immediately.
 
-    If the attempt committed at least one batch, the failure count is reset.
+    If the attempt committed at least one row batch, the failure count is reset.
     """
     if batches.is_untouched:
         targets.lift_embargo(state, resource, current_claim.token)

@@ -21,7 +21,7 @@ from garbagetruck.cluster.machine.state import State, transitions
 def mark_restored(state: State) -> None:
     """Flag the restored resources whose cleanups had already begun, so that their targets are checked again.
 
-    This does nothing unless cleanups are still suspended after a restore (the quarantine).
+    This does nothing unless the cluster is still in quarantine.
     """
     if not state.features.restored_steps or lost_writes.wait_left_ms(state) is None:
         return
@@ -29,7 +29,7 @@ def mark_restored(state: State) -> None:
     waiting = (state.generations.after((name, each), 0) for name in state.namespaces for each in states)
     for resource in map(state.resources.get_by_generation, sorted(chain.from_iterable(waiting))):
         if resource.claims:
-            # None, because the backup does not show how many batches of rows were deleted after it.
+            # None, because the backup does not show how many row batches were committed after it.
             row_batches.record_batches_used_by_claim(state, resource, None)
             recheck_first_step_if_restored(state, transitions.mark_restored(state, resource, restored=True))
 

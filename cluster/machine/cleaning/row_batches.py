@@ -1,13 +1,13 @@
-"""Tracks the progress of SQL cleanups that delete rows in separately committed batches.
+"""Tracks the progress of SQL cleanups that delete rows in separately committed row batches.
 
-A claim reserves a number of batches, and the attempt's report states how many of them it used. If no report arrives,
-all reserved batches count as used. A step therefore never commits more than its `batches_max`, however many leaders
-crash.
+A claim reserves a number of row batches, and the attempt's report states how many of them it used. If no report
+arrives, all reserved row batches count as used. A step therefore never commits more than its `batches_max`, however
+many leaders crash.
 
 Invariants (I13):
-- A resource has a `BatchProgress` if and only if a batch of its current cleanup may have committed. The resource then
-  counts as partly deleted, and can be neither leased nor kept. This also holds while that cleanup is suspended after a
-  restore.
+- A resource has a `BatchProgress` if and only if a row batch of its current cleanup may have committed. The resource
+  then counts as partly deleted, and can be neither leased nor kept. This also holds while that cleanup is suspended
+  after a restore.
 - The number of deleted rows is a lower bound. It is marked as exact only if the outcome of every commit was reported.
 """
 
@@ -28,7 +28,7 @@ from garbagetruck.cluster.machine.state import State
 
 
 def reserve_batches(state: State, resource: Resource, batches: BatchCounts) -> None:
-    """Record how many batches of row deletions a new cleanup claim is allowed to commit."""
+    """Record how many row batches a new cleanup claim is allowed to commit."""
     progress = state.batch_progress.get(resource.key)
     if progress is None:
         had_no_effect = resource.if_gone is ALREADY_GONE
@@ -37,9 +37,10 @@ def reserve_batches(state: State, resource: Resource, batches: BatchCounts) -> N
 
 
 def record_batches_used_by_claim(state: State, resource: Resource, report: BatchReport | None) -> None:
-    """Count the batches of row deletions that a claim has used, when the claim ends.
+    """Count the row batches that a claim has used, when the claim ends.
 
-    The count comes from the attempt's report. If there is no report, all batches that the claim reserved count as used.
+    The count comes from the attempt's report. If there is no report, all row batches that the claim reserved count as
+    used.
     """
     progress = state.batch_progress.get(resource.key)
     if progress is None:
@@ -63,12 +64,12 @@ def record_batches_used_by_claim(state: State, resource: Resource, report: Batch
 
 
 def _add_counts(one: BatchCounts, other: BatchCounts) -> BatchCounts:
-    """Add two tuples of batch counts element by element. The shorter tuple is padded with zeros."""
+    """Add two tuples of row batch counts element by element. The shorter tuple is padded with zeros."""
     return tuple(map(sum, zip_longest(one, other, fillvalue=0)))
 
 
 def has_committed_batch(state: State, resource: Resource) -> bool:
-    """Return True if the resource's current cleanup is known to have committed at least one batch of row deletions."""
+    """Return True if the resource's current cleanup is known to have committed at least one row batch."""
     progress = state.batch_progress.get(resource.key)
     return progress is not None and progress.batches > 0 and resource.interrupted is None
 
@@ -76,8 +77,7 @@ def has_committed_batch(state: State, resource: Resource) -> bool:
 def append_deleted_row_count(state: State, resource: Resource, ending: Ending) -> Ending:
     """Return the history record `ending` with the number of deleted rows appended to its reason.
 
-    This applies only to the record of a cleanup step that deleted rows in batches. Any other record is returned
-    unchanged.
+    This applies only to the record of a cleanup step that deleted row batches. Any other record is returned unchanged.
     """
     progress = state.batch_progress.get(resource.key)
     step = resource.step if resource.interrupted is None else resource.interrupted.step

@@ -27,10 +27,10 @@ def find_namespace_wait_reasons(
     with_wait: bool = True,
     with_reuse: bool = True,
 ) -> list[Wait]:
-    """Return the reasons why cleanups in this namespace are stopped, such as a pause or a brake.
+    """Return the stops of this namespace.
 
-    Some of these reasons apply to only some of the orphans. Set a `with_*` flag to False to leave out the corresponding
-    reason, as `find_stops` does for a single resource.
+    Some of them apply to only some of the orphans. Set a `with_*` flag to False to leave out the corresponding stop, as
+    `find_stops` does for a single resource.
     """
     stops = []
     if state.cleanups_paused or namespace.paused:
@@ -55,7 +55,7 @@ def _is_blocked_after_restore(state: State, name: str) -> bool:
 
 
 def find_stops(state: State, resource: Resource) -> list[Wait]:
-    """Return the namespace-wide reasons, such as a pause or a brake, that block this resource's cleanup."""
+    """Return the stops that block this resource's cleanup."""
     namespace = state.namespaces.rows[resource.namespace]
     if not find_namespace_wait_reasons(state, namespace):
         return []
@@ -71,9 +71,9 @@ def find_stops(state: State, resource: Resource) -> list[Wait]:
 
 
 def build_blocked_claim_refusal(state: State, resource: Resource, stops: list[Wait]) -> Refused:
-    """Return the refusal for a claim that is blocked by these namespace-wide reasons, such as a pause or a brake.
+    """Return the refusal for a claim that is blocked by these stops.
 
-    The refusal suggests a retry delay only if all of the reasons end without an operator's action.
+    The refusal suggests a retry delay only if all of the stops end without an operator's action.
     """
     namespace = state.namespaces[resource.namespace]
     is_braked = Wait.FLEET_BRAKE in stops or (Wait.BRAKE in stops and namespace.brake_engaged)

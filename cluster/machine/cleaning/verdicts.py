@@ -194,7 +194,7 @@ def _refuse_if_attempted_before_restore(state: State, resource: Resource) -> Ref
     """Return a refusal if a cleanup attempt from before a recent restore may still be running, otherwise None.
 
     A restore cancels the claims, but cannot stop the attempts that the old cluster is running. So the refusal lasts
-    until the wait after the restore (the quarantine) has ended.
+    until the quarantine has ended.
     """
     left_ms = lost_writes.wait_left_ms(state)
     if left_ms is None or not resource.claims or resource.drawn_in == state.incarnation:

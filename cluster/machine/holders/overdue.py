@@ -79,8 +79,8 @@ def renew_by_stream(state: State, session: Session) -> int:
 def record_heartbeat(state: State, session: Session) -> None:
     """Record that an overdue session has been renewed by its holder, and so is not overdue any more."""
     state.overdue.pop(session.id)
-    # The session had outlived its TTL, so its timer may be set to the end of the long wait for silent holders.
-    # That would be too late for the new deadline.
+    # The session had outlived its TTL, so its timer may be set to the end of the silence wait. That would be too late
+    # for the new deadline.
     state.timers.schedule(state.clock_ms + session.ttl_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
 
@@ -113,7 +113,7 @@ def _mark_overdue(state: State, session: Session) -> bool:
 
 
 def extend_for_silence_wait(state: State, session: Session) -> bool:
-    """Extend a session whose deadline has passed by the extra time that the cluster waits for a silent holder.
+    """Extend a session whose deadline has passed by the silence wait.
 
     Return True if the session was extended. Return False if it gets no such wait, or the wait is over. The caller must
     then expire the session.
@@ -140,7 +140,7 @@ def _silence_wait_end_ms(state: State, session: Session) -> int:
     restore = state.restores.get(state.incarnation)
     if restore and state.last_heartbeat_ms(session) <= restore.clock_ms:
         # The holder has not renewed since the restore, which may have lost the record of its exit. No wait is needed,
-        # because restored resources are cleaned only after an operator approves: see `doubts`.
+        # because restored resources are cleaned only after an operator approves: see `lost_writes/doubts.py`.
         return 0
     return state.last_heartbeat_ms(session) + session.ttl_ms + state.namespaces[session.namespace].silence_wait_ms
 
@@ -148,7 +148,7 @@ def _silence_wait_end_ms(state: State, session: Session) -> int:
 def cap_deadlines_at_ttl(state: State, session_ids: Iterable[str]) -> None:
     """Cap the deadlines of these sessions, whose heartbeats are late, at one TTL from now.
 
-    When a capped deadline passes, the code that processes expiries recomputes how long to wait for the silent holder.
+    When a capped deadline passes, the sweep recomputes how long to wait for the silent holder.
     """
     for session_id in session_ids:
         session = state.sessions.rows[session_id]
@@ -234,8 +234,7 @@ class Silence(NamedTuple):
     until_ms: int
     """When the cluster stops waiting for the silent holder."""
     has_stream: bool
-    """True if the session's open gRPC stream still keeps it alive, as when a native call blocks the holder's
-    heartbeats.
+    """True if the session's open stream still keeps it alive, as when a native call blocks the heartbeats.
 
     The stream can keep the session alive beyond `until_ms`.
     """
@@ -263,8 +262,8 @@ def find_silence(state: State, session_id: str) -> Silence | None:
         until_ms = session.deadline_ms  # If the wait for the holder has begun, a refused call does not end it.
     if not until_ms or state.clock_ms <= heard_ms + session.ttl_ms:
         return None
-    # The deadline shows what keeps the session alive. An open stream sets it at most one TTL ahead, whereas the wait
-    # for a silent holder sets it to `until_ms`.
+    # The deadline shows what keeps the session alive. An open stream sets it at most one TTL ahead, whereas the silence
+    # wait sets it to `until_ms`.
     has_stream = session.deadline_ms != until_ms and session.deadline_ms <= state.clock_ms + session.ttl_ms
     ends_ms = max(until_ms, session.deadline_ms)
     return Silence(heard_ms, session.namespace, session.holder, session_id, ends_ms, has_stream)

@@ -43,9 +43,7 @@ class HolderQueries(StateReader):
         return None if session is None else overdue.stream_renewal_due_in_ms(self._state, session, clock_ms)
 
     def stream_close_changes_state(self, session_id: str, stream_id: str) -> bool:
-        """Return True if recording the close of this stream would change the state, by showing that its holder
-        exited.
-        """
+        """Return True if recording this stream's close would change the state, by showing that its holder exited."""
         return streams.should_record_close(self._state, session_id, stream_id)
 
     def latest_stream_id(self, session_id: str) -> str:
@@ -72,6 +70,6 @@ class HolderQueries(StateReader):
         """Return how long ago a temporary resource's last lease ended.
 
         The handler uses the result to check whether the target was written to after that. Return 0 if no such check is
-        needed: see the module `witnesses`.
+        needed: see `witnesses`.
         """
         return witnesses.orphaned_for_ms(self._state, resource)

@@ -110,7 +110,7 @@ def is_renewing(state: State, session: Session, since_ms: int) -> bool:
 def is_connected(state: State, session: Session) -> bool:
     """Return True if heartbeats or an open stream keep the session alive.
 
-    Return False if the session survives only because the cluster waits an extra period for silent holders.
+    Return False if the session survives only because of the silence wait.
     """
     if session.id not in state.overdue.rows:
         return True

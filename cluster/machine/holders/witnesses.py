@@ -43,8 +43,8 @@ def record_holder_death(state: State, lease: Lease) -> None:
 def on_resource_leased_again(state: State, orphan: Resource) -> Resource:
     """If the orphan's cleanup is waiting for writes to a temporary file to stop, note that in `Resource.quiet_ms`.
 
-    Call this when the orphan gets a new lease, so that the cleanup waits for writes again after that lease has ended.
-    Returns the orphan, which the caller must store.
+    The cleanup then waits for writes again after the new lease has ended. Returns the orphan, which the caller must
+    store.
     """
     answer = state.answers.rows.get(orphan.key)
     waits_for_writer = answer is not None and not answer.is_locked and DRAWN_NAME.search(orphan.name)

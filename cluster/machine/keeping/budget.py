@@ -1,7 +1,7 @@
 """The memory budget of the keeps, and the eviction of old keeps that exceed it.
 
-A keep is never refused for lack of memory, because the target would then be deleted. When the budget is exceeded, the
-oldest keeps of the largest namespace are forgotten. All keeps since `Keeping.since_ms` are remembered.
+When the budget is exceeded, the oldest keeps of the largest namespace are forgotten. All keeps since `Keeping.since_ms`
+are remembered.
 """
 
 from dataclasses import dataclass
@@ -27,9 +27,7 @@ class KeepFacts:
     since_ms: int = 0
     bytes_max: int = 0
     budget_is_set: bool = False
-    """Whether a memory budget has been set, even a budget of 0. An upgraded cluster has none until an operator sets
-    one.
-    """
+    """Whether a memory budget has been set, even of 0. An upgraded cluster has none until an operator sets one."""
     complete_since_ms: int = 0
     """The time since which no keep is missing from the cluster's records.
 

@@ -1,4 +1,4 @@
-"""FORMAT: the short hashes (*fingerprints*) under which kept names and targets are stored.
+"""FORMAT: the fingerprints under which kept names and targets are stored.
 
 A hash collision can only protect too much.
 """
@@ -13,7 +13,7 @@ from garbagetruck.cluster.machine.state.tables.keep_table import FINGERPRINT_BYT
 
 
 class Target(NamedTuple):
-    """The two hashes (fingerprints) of a target: one for the target itself, and one for it as a parent folder."""
+    """The two fingerprints of a target: one for the target itself, and one for it as a parent folder."""
 
     itself: bytes
     as_folder: bytes
@@ -21,7 +21,7 @@ class Target(NamedTuple):
 
 @lru_cache(maxsize=4)
 def _keyed_hasher(cluster_id: str) -> blake2b:
-    """FORMAT: return the hasher for the short hashes under which kept names and targets are stored.
+    """FORMAT: return the hasher for fingerprints.
 
     It is keyed with the cluster id, so the hashes differ from one cluster to another.
     """
@@ -49,7 +49,7 @@ def folder_fingerprints(cluster_id: str, folder: str) -> tuple[bytes, ...]:
 
 
 def name_fingerprint(state: State, namespace: str, name: str) -> bytes:
-    """Return the hash (fingerprint) under which keeps store a resource's name.
+    """Return the fingerprint under which keeps store a resource's name.
 
     The hashed text contains a line break. No target contains one, so a name is never confused with a target.
     """

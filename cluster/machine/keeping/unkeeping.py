@@ -2,7 +2,8 @@
 
 Invariants:
 - A holder may lease a kept name only to read it, and then owns no target. While that lease lasts, the name's targets
-  cannot be unkept under another name (I1). This protection covers up to `keep_table.TARGETS_READ_MAX` targets.
+  cannot be unkept under another name (I1). This protection covers up to `TARGETS_READ_MAX` targets
+  (`state/tables/keep_table.py`).
 - A request for one resource name cannot accidentally undo a keep that was made under another: see `check_unkeep`.
 
 The sweep does two large jobs a part at a time: it unkeeps the contents of a large folder, and it evicts keeps after the

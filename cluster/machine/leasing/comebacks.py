@@ -128,7 +128,7 @@ def may_open_replacement_session(state: State, namespace: str, holder: str) -> b
 
 
 def _is_in_quarantine(state: State, namespace: str) -> bool:
-    """Return True if the namespace's cleanups are still suspended after a restore, and `Features.comebacks` is on."""
+    """Return True if the namespace's quarantine still lasts, and `Features.comebacks` is on."""
     return state.features.comebacks and lost_writes.wait_left_ms(state, namespace) is not None
 
 

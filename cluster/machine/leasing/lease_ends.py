@@ -33,8 +33,8 @@ def end_lease_of_ended_session(state: State, lease: Lease) -> None:
         reason = EndReason.SESSION_CLOSED
         why = Why(Cause.REVOKED, ended_session.actor) if ended_session.relied_until_ms else endings.RELEASED
     if ended_session.was_silent:
-        # The operator closed the session only to stop waiting for a silent holder. So the resource gets the same
-        # protection as if the lease had expired.
+        # The operator closed the session only to end the silence wait. So the resource gets the same protection as if
+        # the lease had expired.
         why = Why(Cause.EXPIRED, ended_session.actor)
         holders.before_lease_expires(state, lease, is_heartbeat=True)
     end_lease(state, lease, reason, why, ended_ms=ended_session.ended_ms, relied_until_ms=ended_session.relied_until_ms)

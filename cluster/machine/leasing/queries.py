@@ -57,9 +57,7 @@ class LeaseQueries(StateReader):
         return is_comeback or comebacks.is_too_late_to_reacquire(state, key, generation)
 
     def needs_session_for_comeback(self, namespace: str, holder: str) -> bool:
-        """Return True if the holder needs a new session to reacquire the resources that it lost when a session
-        expired.
-        """
+        """Return True if the holder needs a new session to reacquire what it lost when a session expired."""
         return comebacks.may_open_replacement_session(self._state, namespace, holder)
 
     def ticket_admits(self, namespace: str, ticket_id: str, resource: str | None, session_id: str = "") -> bool:

@@ -131,8 +131,8 @@ UNSWEPT_OTHERS_MAX = 32
 """Limits how many of a resource's other leases are examined when one lease is released with `keep_resource`.
 
 They are examined in order to end those whose session has ended. If the resource has more other leases than this, none
-is examined, and the regular expiry (`sweep`) ends them later. The limit is needed because one batch may keep a thousand
-resources, and its work delays every other request.
+is examined, and the sweep ends them later. The limit is needed because one batch may keep a thousand resources, and its
+work delays every other request.
 """
 
 
@@ -177,8 +177,8 @@ def _check_repeated_release(state: State, ended: EndedLease, *, keep: bool) -> R
         return None
     key = (ended.namespace, ended.resource)
     record = state.resources.get(key) or state.tombstones.get(key)
-    # Older versions did not record whether the release made the resource permanent. Assume that it did if neither
-    # the resource nor a record of its cleanup (a tombstone) remains for that generation.
+    # Older versions did not record whether the release made the resource permanent. Assume that it did if neither the
+    # resource nor a tombstone remains for that generation.
     if not ended.created_ms and (record is None or record.generation > ended.token):
         return None
     return Refused(

@@ -2,8 +2,8 @@
 
 The request table stores the outcome of each request for `Bounds.request_age_ms_max`, and a retry gets that outcome. The
 table never evicts a row early, because a retry would then be applied as a second operation. Instead, a full table
-refuses new requests. It still accepts three kinds: comebacks (holders that lease a resource again after an expiry),
-requests that a ticket exempts from limits, and administrative requests, which have reserved rows.
+refuses new requests. It still accepts three kinds: comebacks, requests that a ticket exempts from limits, and
+administrative requests, which have reserved rows.
 
 An operation that was delayed for longer than `Bounds.request_age_ms_max` is refused. An operation that removes a
 protection is refused sooner, once the clients' default timeout has passed (I1).

@@ -1,12 +1,11 @@
 """The `KeepTarget` operation, which makes a target permanent without needing a lease on it.
 
-A resource *owns* a target if its cleanup would delete the target. A target without an owner is kept in a single step,
-without first becoming temporary.
+A target without an owner is kept in a single step, without first becoming temporary.
 
 Invariants:
 - If a resource owns the target, the whole resource is kept, as by a release with `keep_resource`. This happens only if
   the node that received the request saw the same owner.
-- No keep is added inside a target that its owner would clean: see `keeps`.
+- No keep is added inside a target that its owner would clean: see `keeping`.
 - When a client repeats a keep that a recent restore has lost, the target is protected from deletion: any other resource
   that owns the target or a folder above it gets a hold. So do the restored resources inside the target (I12).
 - Each keep gets a fencing token, with which the caller can later check whether a restore has lost the keep.
@@ -78,7 +77,7 @@ def _keep_resource_name(state: State, operation: KeepTarget) -> TargetKept | Ref
     """Record a keep for a resource name alone, without a target.
 
     This is for a resource that a restore has lost, when the caller does not know its cleanup. If the resource's creator
-    later registers the cleanups again, their targets are kept too. See `keeps.on_lost_lease_replaced`.
+    later registers the cleanups again, their targets are kept too. See `on_lost_lease_replaced` in `keeping/keeps.py`.
     """
     resource = state.resources.get((operation.namespace, operation.name))
     if resource is not None and resource.cleanup is not None:

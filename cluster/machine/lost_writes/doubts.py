@@ -103,7 +103,7 @@ def update_index(state: State, resource: Resource) -> Resource:
 
 
 def build_index(state: State) -> None:
-    """Build the index `State.in_doubt`, of the resources whose cleanup needs an operator's approval after a restore."""
+    """Build the index `State.in_doubt`."""
     for doubt in state.doubts.values():
         for resource_state in ResourceState:
             generations = state.generations.after((doubt.namespace, resource_state), 0)

@@ -36,12 +36,12 @@ class LostWriteQueries(StateReader):
         return doubts.is_in_doubt(self._state, resource)
 
     def count_in_doubt(self) -> dict[str, int]:
-        """Return for each namespace how many restored resources still need an operator's approval to be cleaned."""
+        """Return for each namespace how many resources are still in doubt."""
         return {name: len(self._state.in_doubt.get(name, ())) for name in self._state.doubts}
 
     @property
     def are_all_namespaces_in_doubt(self) -> bool:
-        """True if the restored resources of every namespace still need an operator's approval to be cleaned."""
+        """True if the restored resources of every namespace are still in doubt."""
         state = self._state
         return sum(each.before_incarnation > 0 for each in state.doubts.values()) == len(state.namespaces)
 
@@ -51,7 +51,7 @@ class LostWriteQueries(StateReader):
     def reused_roots(self) -> list[str]:
         """Return the roots in which an earlier cluster with the same id has run cleanups.
 
-        Each root is given by its progress file, in which a leader records how far its log has got.
+        Each root is given by its progress file.
         """
         return list(self._state.reused_roots)
 

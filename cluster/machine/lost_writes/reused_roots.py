@@ -16,7 +16,7 @@ REUSED_ROOT_MESSAGE = (
     "an earlier cluster had the same id and its keeps are lost, so any older file may be permanent, and the handlers"
     " clean only temporary things that were newly created under a random name"
 )
-"""The explanation that users see when a cleanup waits because an earlier cluster with the same id has used a root."""
+"""The explanation that users see when a cleanup waits because of a reused root."""
 
 
 def record_reuse(state: State, operation: NoteReusedRoot) -> Acknowledged:
@@ -29,5 +29,5 @@ def record_reuse(state: State, operation: NoteReusedRoot) -> Acknowledged:
 
 
 def is_blocked_by_reused_root(state: State, resource: Resource) -> bool:
-    """Return True if the resource's cleanup must wait because an earlier cluster with the same id has used a root."""
+    """Return True if the resource's cleanup must wait because of a reused root."""
     return bool(state.reused_roots.rows) and not resource.drawn_in

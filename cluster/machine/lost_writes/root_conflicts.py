@@ -8,8 +8,7 @@ from garbagetruck.cluster.machine.state import State
 def record_root_conflict(state: State, operation: NoteRootConflict) -> Acknowledged:
     """Record or clear a conflict in a root folder. Nothing is cleaned in a root that has a conflict.
 
-    The leader records its position in a file in each root. There is a conflict if that file shows writes that this
-    cluster's log lacks.
+    There is a conflict if the root's progress file shows writes that this cluster's log lacks.
     """
     state.root_conflicts.discard(operation.root_id)
     if operation.conflict is not None:

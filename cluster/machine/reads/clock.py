@@ -33,7 +33,7 @@ class ClockQueries(StateReader):
         return unix_ms if must_record_wall_clock_time(self._state, at_ms, unix_ms) else 0
 
     def next_deadline_ms(self) -> int | None:
-        """Return the cluster time at which expiries and other timers should next be processed.
+        """Return the cluster time at which the next sweep should run.
 
         Return None if nothing is scheduled. The result may be too early, but is never too late. While due work is
         unfinished, the result is the current time.
@@ -43,7 +43,7 @@ class ClockQueries(StateReader):
         return self._state.timers.earliest_ms()
 
     def has_sweep_backlog(self) -> bool:
-        """Return True if the state machine has timed work that is due but not done yet, such as expiring leases."""
+        """Return True if the sweep has work that is due but not done yet, such as expiring leases."""
         return (
             backlog.has_backlog(self._state) or bool(self._state.retimings.rows) or keeping.has_sweep_work(self._state)
         )

@@ -1,8 +1,8 @@
 """Predicts when a resource will be cleaned if no client renews or changes it again, and gives the reason for that time.
 
-The prediction is computed on demand from the resource's `obstacles` (the reasons why it is not cleaned now). So all
-listings and pages agree, and they reflect every change of a lease, a hold or a setting. The prediction cannot account
-for a brake that has not engaged yet, or for a handler's response.
+The prediction is computed on demand from the resource's obstacles. So all listings and pages agree, and they reflect
+every change of a lease, a hold or a setting. The prediction cannot account for a brake that has not engaged yet, or for
+a handler's response.
 """
 
 from msgspec.structs import replace
@@ -20,10 +20,9 @@ from garbagetruck.cluster.machine.state.reader import StateReader
 def expected_end(state: State, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
     """Return the obstacle that determines when the resource will be cleaned.
 
-    An obstacle is a reason why the resource is not cleaned now, such as a lease or a hold. The result is the first
-    obstacle that has no end time. If all have one, it is the obstacle that ends last. The kinds of obstacle in
-    `PASSING` are ignored. `of_node` is an additional obstacle that only this node knows about, such as a missing
-    worker.
+    The result is the first obstacle that has no end time. If all have one, it is the obstacle that ends last. The kinds
+    of obstacle in `PASSING` are ignored. `of_node` is an additional obstacle that only this node knows about, such as a
+    missing worker.
 
     If the cleanup is already running, its claim is returned instead. This does not apply if the resource has a hold, or
     if an operator's decision on the cleanup is waiting to be applied.
@@ -97,13 +96,13 @@ class ExpectationQueries(StateReader):
     """The questions of when a resource will be cleaned."""
 
     def expected_end(self, resource: Resource, of_node: Obstacle | None = None) -> Obstacle:
-        """Return the reason for waiting (`Obstacle`) that decides when the resource will be cleaned.
+        """Return the obstacle that decides when the resource will be cleaned.
 
-        The result assumes that nobody touches the resource again. `of_node` is an additional reason that only this node
-        knows about, such as a missing worker.
+        The result assumes that nobody touches the resource again. `of_node` is an additional obstacle that only this
+        node knows about, such as a missing worker.
         """
         return expected_end(self._state, resource, of_node)
 
     def expected_end_from_leases(self, resource: Resource) -> Obstacle:
-        """Return a reason for waiting (`Obstacle`) that lasts until a live resource's last lease and grace end."""
+        """Return an obstacle that lasts until a live resource's last lease and grace end."""
         return expected_end_from_leases(self._state, resource)

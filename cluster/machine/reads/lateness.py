@@ -8,7 +8,7 @@ the number of resources, because it reads only the oldest entries of indexes:
 - A cleanup that was delayed individually, for example by a failure or a hold, is in `State.delays`.
 - First attempts with a short claim are only sampled. They either end soon, or move to `State.delays`.
 
-A *stop* is a reason for waiting that affects a whole namespace, such as a pause or a brake: see `stopping.find_stops`.
+The stops come from `cleaning/stopping.py`.
 """
 
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
@@ -49,8 +49,7 @@ def oldest_stuck_times(
 ) -> dict[tuple[str, Wait], int]:
     """Return, for each (namespace, reason for waiting), since when the oldest stuck cleanup has been waiting.
 
-    A cleanup is not stuck if its wait is intended or will end by itself. Time that it spent waiting for a brake, or
-    after a restore, is not counted.
+    Time that a cleanup spent waiting for a brake, or after a restore, is not counted.
 
     `missing` maps each handler that cannot run to the reason why. `discarding` contains the handlers that discard the
     resources of absent hosts. Only the leader knows which handlers do that. Other nodes pass None, which stands for all
@@ -99,10 +98,7 @@ def _is_in_place(resource: Resource, places: tuple[str, ...]) -> bool:
 def _wait_ends_without_operator(
     state: State, resource: Resource, stop: Wait, needs_operator: Callable[[str], bool]
 ) -> bool:
-    """Return True if a namespace-wide delay of cleanups, such as a brake, will end without an operator's action.
-
-    `stop` is the reason for the delay.
-    """
+    """Return True if this stop will end without an operator's action."""
     match stop:
         case Wait.BRAKE:
             return not needs_operator(resource.namespace)
@@ -235,7 +231,7 @@ class LatenessQueries(StateReader):
     ) -> dict[tuple[str, Wait], int]:
         """Return since when the oldest stuck cleanup has been waiting, by (namespace, reason for the delay).
 
-        A cleanup is stuck if its delay is not intended, and will not end by itself. See `lateness` for the parameters.
+        See `oldest_stuck_times` for the parameters.
         """
         return oldest_stuck_times(self._state, missing, discarding, blocked_places)
 

@@ -45,13 +45,13 @@ class MemberQueries(StateReader):
     def voters(self) -> frozenset[str]:
         """Return the ids of all members except learners.
 
-        When the nodes compare hashes of their state, only these members count towards a majority.
+        When the nodes compare their digests, only these members count towards a majority.
         """
         return frozenset(each.id for each in self._state.members.values() if each.role is not MemberRole.LEARNER)
 
     @property
     def feature_level(self) -> int:
-        """The newest version of the log's operations (feature level) that all members can read.
+        """The newest feature level that all members can read.
 
         It is the lowest of the members' levels, but never lower than a level that the cluster has already used.
         """
@@ -59,7 +59,7 @@ class MemberQueries(StateReader):
 
     @property
     def level_used(self) -> int:
-        """The version of the operations' behaviour (feature level) that is in effect: see `AdoptLevel`."""
+        """The feature level that is in effect: see `AdoptLevel`."""
         return self._state.level_used
 
     @property
@@ -99,7 +99,7 @@ class MemberQueries(StateReader):
         return tuple(self._state.digest_notes.values())
 
     def latest_digest_mismatch(self) -> DigestNote | None:
-        """Return the latest hash of the state on which nodes disagree, or None.
+        """Return the latest digest on which nodes disagree, or None.
 
         The mismatch is cleared when cleanups are resumed.
         """

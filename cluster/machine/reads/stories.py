@@ -24,7 +24,7 @@ class Story:
     """Everything that the state records about one generation of a resource. `explain` shows this."""
 
     record: Resource | Tombstone | None
-    """The resource, or the record of its finished cleanup (a tombstone).
+    """The resource, or its tombstone.
 
     It is None if neither is left. `events` may then show why.
     """

@@ -7,7 +7,7 @@ HostKey = tuple[str, str]
 
 
 class AbsentHost(Record, frozen=True):
-    """A host that has resources but no connected worker: see `absent_hosts`.
+    """A host that has resources but no connected worker: see `cleaning/absent_hosts.py`.
 
     Added in feature level 12.
     """

@@ -23,7 +23,7 @@ class Claim(Record, frozen=True):
 
 LONG_CLAIM_MS_MAX = 25 * 3_600_000
 SHORT_CLAIM_MS_MAX = 300_000
-"""The longest time that a claim may last without being tracked as a delay of its cleanup: see `lateness`."""
+"""The longest time that a claim may last without being tracked as a delay of its cleanup: see `reads/lateness.py`."""
 
 NOT_OBSERVED = "not-observed"
 """The value of `Claim.identity` for a handler that does not inspect its targets before it deletes them."""

@@ -5,7 +5,8 @@ from garbagetruck.cluster.machine.records.record import Record
 HISTORY_MIB_DEFAULT = 64
 """The default memory budget, in MiB, for the records of ended leases and cleanups.
 
-This is also the lowest allowed value, because `lockouts` and `quarantine` depend on the records of ended leases.
+This is also the lowest allowed value, because `holders/lockouts.py` and `lost_writes/quarantine.py` depend on the
+records of ended leases.
 """
 
 

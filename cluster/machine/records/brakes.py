@@ -12,8 +12,9 @@ from garbagetruck.cluster.machine.records.record import Record
 class CutVerdict(Record, frozen=True):
     """The decision on whether a network failure is the reason why a holder went silent.
 
-    The question is decided separately for the holder's namespace and for the whole cluster. The `cuts` module decides
-    it when the session's TTL has passed and the cluster starts to wait for the holder. Added in feature level 11.
+    The question is decided separately for the holder's namespace and for the whole cluster. `holders/brakes/cuts.py`
+    decides it when the session's TTL has passed and the cluster starts to wait for the holder. Added in feature level
+    11.
     """
 
     in_namespace: int | None = None
@@ -129,7 +130,7 @@ class Losses(Record, frozen=True):
 
 
 class IdleLoss(Record, frozen=True):
-    """A holder whose session expired while the holder had no leases: see `idle_holders`.
+    """A holder whose session expired while the holder had no leases: see `holders/brakes/idle_holders.py`.
 
     Added in feature level 12.
     """
@@ -147,7 +148,7 @@ class IdleLoss(Record, frozen=True):
 class BrakeReview(Record, frozen=True):
     """The result of checking whether a brake engaged because of an outage, or because of a deliberate shutdown.
 
-    See `scale_ins`.
+    See `holders/brakes/scale_ins.py`.
 
     Added in feature level 12.
     """

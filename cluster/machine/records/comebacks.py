@@ -1,6 +1,6 @@
 """FORMAT: the records of which holders may reacquire a resource after losing a lease.
 
-The rules are in `comebacks`. The records were added in feature level 9.
+The rules are in `leasing/comebacks.py`. The records were added in feature level 9.
 """
 
 from garbagetruck.cluster.machine.records.leases import EndReason

@@ -1,4 +1,4 @@
-"""FORMAT: the records of erasures that stand or have ended: see `erasures`. All were added in feature level 13."""
+"""FORMAT: the records of erasures that stand or have ended: see `erasing`. All were added in feature level 13."""
 
 from enum import StrEnum
 

@@ -150,7 +150,10 @@ class Features:
     callers = Since(7)
     """An operation may include the authenticated `Caller` that requested it."""
     lockouts = Since(7)
-    """If access control rejects a holder, its resources get a hold so that they are not deleted: see `lockouts`."""
+    """If access control rejects a holder, its resources get a hold so that they are not deleted.
+
+    See `holders/lockouts.py`.
+    """
     releases_on_behalf = Since(7)
     lease_ends = Since(7)
     """A resource records how its leases ended."""
@@ -190,7 +193,7 @@ class Features:
     """The state's records of past activity, such as ended leases, are limited by their total size in bytes."""
 
     remembered_keeps = Since(8)
-    """The cluster remembers kept targets after their resources are removed: see `keeps`.
+    """The cluster remembers kept targets after their resources are removed: see `keeping`.
 
     It does so only once a memory budget is set for them. This feature also lets handlers make a resource permanent.
     """
@@ -208,11 +211,13 @@ class Features:
     lasting_erasures = Since(8)
     """Once an operator has ended a resource's grace period, a brief lease by a reader does not bring the grace back."""
     wide_lockouts = Since(8)
-    """When access control rejects a holder's call, more resources can be protected with a hold: see `lockouts`.
+    """When access control rejects a holder's call, more resources can be protected with a hold.
 
     The hold can cover the resources that the call names, the resources of all holders with one grant, or the resources
     of all holders. Also, a rejected call counts as evidence that the holder is alive even if it arrives long after the
     lease expired.
+
+    See `holders/lockouts.py`.
     """
     trash_reports = Since(8)
     """A cleanup report may state until when the target stays in a trash.
@@ -250,7 +255,10 @@ class Features:
     long_claims = Since(9)
     """A cleanup attempt may last up to `LONG_CLAIM_MS_MAX`, and a later leader may report its result."""
     stores = Since(9)
-    """The state records the stores (such as buckets or databases) in which each handler deletes: see `stores`."""
+    """The state records the stores (such as buckets or databases) in which each handler deletes.
+
+    See `targets/stores.py`.
+    """
     tickets = Since(9)
     """A lease may be a ticket, which protects a file on its way to another program.
 
@@ -276,50 +284,61 @@ class Features:
     session_streams = Since(10)
     """A node keeps renewing a session whose heartbeats are late, as long as the session's stream is open.
 
-    See the module `overdue`.
+    See `holders/overdue.py`.
     """
     departures = Since(10)
     """Brakes distinguish holders that exited from holders that went silent, and detect when new holders replace them.
 
-    With this feature, the cluster-wide brake also applies only to namespaces that lost holders. See `departures`.
+    With this feature, the cluster-wide brake also applies only to namespaces that lost holders. See
+    `holders/streams.py`, and `departures.py` and `replacements.py` in `holders/brakes`.
     """
     lease_kinds = Since(10)
-    """Each lease records whether it is a heartbeat, a timer or a ticket: see `kinds`.
+    """Each lease records whether it is a heartbeat, a timer or a ticket: see `state/kinds.py`.
 
     The feature also makes a ticket end immediately when somebody other than its holder releases it.
     """
     ticket_admissions = Since(10)
-    """The receiver of a ticket may take one lease at a time despite alarms, quotas and rate limits: see `comebacks`."""
+    """The receiver of a ticket may take one lease at a time despite alarms, quotas and rate limits.
+
+    See `leasing/admissions.py`.
+    """
     target_keeps = Since(10)
-    """A target can be made permanent without a lease: see `target_keeps`.
+    """A target can be made permanent without a lease: see `leasing/target_keeps.py`.
 
     With this feature, a restore also records where its backup ended.
     """
     namespace_waits = Since(10)
-    """After a restore, each namespace has its own waiting period before cleanups resume: see `quarantine`.
+    """After a restore, each namespace has its own waiting period before cleanups resume.
 
     Resources whose names were generated after the restore do not have to wait.
+
+    See `lost_writes/quarantine.py`.
     """
     trash_bypasses = Since(10)
     """A cleanup report can state why the target was deleted without using the trash, for `explain` and the history."""
     moved_things = Since(10)
     """A release can state that the target was renamed or removed, so that finding nothing raises no alarm."""
     first_due_times = Since(10)
-    """A resource whose cleanup is retried records when the cleanup first became due: see `lateness`."""
+    """A resource whose cleanup is retried records when the cleanup first became due: see `reads/lateness.py`."""
 
     silence_waits = Since(11)
-    """A session that has had a stream survives beyond its TTL, unless the client closed the stream: see `overdue`.
+    """A session that has had a stream survives beyond its TTL, unless the client closed the stream.
 
     The feature makes two further changes. The close of a stream can be recorded more than once, and a brake does not
     count holders that went silent at a different time than the others.
+
+    See `holders/overdue.py`.
     """
     witnesses = Since(11)
     """The state records which cleanups wait for a file lock, and which must check their target for recent writes.
 
-    See the module `witnesses`.
+    See `holders/witnesses.py`.
     """
     doubts = Since(11)
-    """Resources that were restored from a backup are cleaned only after an operator approves: see `doubts`."""
+    """Resources that were restored from a backup are cleaned only after an operator approves.
+
+    See `lost_writes/doubts.py`.
+    """
     root_conflicts = Since(11)
     """The state records the roots whose progress file contradicts the cluster's log.
 
@@ -339,13 +358,25 @@ class Features:
     """
 
     reused_roots = Since(12)
-    """The state records when the cluster was created, and which roots an earlier cluster used: see `reused_roots`."""
+    """The state records when the cluster was created, and which roots an earlier cluster used.
+
+    See `lost_writes/reused_roots.py`.
+    """
     silent_closes = Since(12)
-    """Closing a session can require that its holder has stopped renewing: see `overdue.refuse_unless_silent`."""
+    """Closing a session can require that its holder has stopped renewing.
+
+    See `refuse_unless_silent` in `holders/overdue.py`.
+    """
     absent_hosts = Since(12)
-    """The state records since when a host has had no worker, so its resources can be discarded: see `absent_hosts`."""
+    """The state records since when a host has had no worker, so its resources can be discarded.
+
+    See `cleaning/absent_hosts.py`.
+    """
     row_batches = Since(12)
-    """A cleanup attempt may delete database rows in several transactions, and a hold can stop it: see `row_batches`."""
+    """A cleanup attempt may delete database rows in several transactions, and a hold can stop it.
+
+    See `cleaning/row_batches.py`.
+    """
     timed_waits = Since(12)
     """A handler that postpones a cleanup can state that the delay will end by itself, so that no alert is raised.
 
@@ -353,9 +384,15 @@ class Features:
     does not end that wait.
     """
     scale_ins = Since(12)
-    """If holders were shut down on purpose, a brake delays only the cleanups of their resources: see `scale_ins`."""
+    """If holders were shut down on purpose, a brake delays only the cleanups of their resources.
+
+    See `holders/brakes/scale_ins.py`.
+    """
     idle_holders = Since(12)
-    """Brakes also count holders that have a session but no leases, and track their streams: see `idle_holders`."""
+    """Brakes also count holders that have a session but no leases, and track their streams.
+
+    See `holders/brakes/idle_holders.py`.
+    """
     declared_exits = Since(12)
     """A missing holder counts as exited once an operator has closed its session."""
     doubt_replaces_brakes = Since(12)
@@ -372,16 +409,23 @@ class Features:
     cleanup_notes = Since(13)
     """A handler's note on a finished cleanup is also told if the target was gone, or an operator gave a reason."""
     silent_comebacks = Since(13)
-    """A holder whose session was closed because it was silent may come back, as after an expiry: see `comebacks`."""
+    """A holder whose session was closed because it was silent may come back, as after an expiry.
+
+    See `leasing/comebacks.py`.
+    """
     lasting_losses = Since(13)
     """A resource records whether a renewed lease on it has expired, and an engaged brake then delays its cleanup.
 
-    That is so even after a scale-in, and in every namespace that the cluster-wide brake covers: see `scale_ins`.
+    That is so even after a scale-in, and in every namespace that the cluster-wide brake covers: see
+    `holders/brakes/scale_ins.py`.
     """
     references = Since(13)
-    """The rows of a database can hold files: see `places`, `dropped_rows` and `protections`."""
+    """The rows of a database can hold files.
+
+    See `references/places.py`, `references/dropped_rows.py` and `resources/protections.py`.
+    """
     erasures = Since(13)
-    """A resource can be marked for a final erasure: see `erasures`. A cancelled `cleanup now` leaves an event."""
+    """A resource can be marked for a final erasure: see `erasing`. A cancelled `cleanup now` leaves an event."""
 
 
 @lru_cache(maxsize=16)

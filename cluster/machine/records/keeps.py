@@ -31,7 +31,7 @@ class Keeping(Record, frozen=True):
 
 
 class KeepBlock(Record, frozen=True):
-    """A block of one namespace's keeps, packed into bytes: see `keep_table`.
+    """A block of one namespace's keeps, packed into bytes: see `state/tables/keep_table.py`.
 
     Added in feature level 8.
     """

@@ -48,6 +48,7 @@ class Renewal(IntEnum):
     """The lease belongs to a session, or its holder announced that it would renew the lease."""
 
 
+# This alias speeds up hot paths: in Python 3.11, looking up an enum member is as slow as calling a function.
 UNRENEWED = Renewal.NONE
 
 
@@ -69,7 +70,8 @@ class Lease(Record, frozen=True):
     kind: LeaseKind | None = None
     """Whether the lease is a heartbeat, a timer or a ticket.
 
-    `kind` and `renewal` are set only from feature level 10 on. Read both through `kinds`, which handles older leases.
+    `kind` and `renewal` are set only from feature level 10 on. Read both through `state/kinds.py`, which handles older
+    leases.
     """
     renewal: Renewal = Renewal.UNRECORDED
 

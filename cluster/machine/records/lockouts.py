@@ -20,7 +20,7 @@ class LockoutCause(StrEnum):
 
 
 class Lockout(Record, frozen=True):
-    """Evidence that access control prevents a holder from renewing, or will prevent it: see `lockouts`.
+    """Evidence that access control prevents a holder from renewing, or will prevent it: see `holders/lockouts.py`.
 
     Added in feature level 7.
     """
@@ -38,7 +38,7 @@ class Lockout(Record, frozen=True):
 
 
 class AwaitedHold(Record, frozen=True):
-    """A hold that will be placed as soon as the resource with this name has a cleanup: see `lockouts`.
+    """A hold that will be placed as soon as the resource with this name has a cleanup: see `holders/lockouts.py`.
 
     Added in feature level 10.
     """

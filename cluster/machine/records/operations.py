@@ -53,7 +53,7 @@ class Caller(Record, frozen=True):
     """The identity of the client that made a request, as the receiving node authenticated it.
 
     The state machine uses it in two ways. Acquires and renewals record when the caller's certificate expires (see
-    `lockouts`). And an operation on holds that has a `Caller` may affect only the actor's own holds.
+    `holders/lockouts.py`). And an operation on holds that has a `Caller` may affect only the actor's own holds.
 
     The ownership of a lease or session is checked by the receiving node instead. That is safe, because the owner never
     changes.
@@ -201,9 +201,11 @@ class AcquireLease(Entry, frozen=True):
     lost_generation: int = 0
     """If this acquire replaces a lease that a restore has lost, the generation under that lease. Otherwise 0."""
     only_comeback: bool = False
-    """If True, grant the lease only if it replaces a lost lease, or if the holder presents a ticket: see `comebacks`.
+    """If True, grant the lease only if it replaces a lost lease, or if the holder presents a ticket.
 
     The leader sets this flag when it has no room for new leases.
+
+    See `leasing/comebacks.py` and `leasing/admissions.py`.
     """
     is_ticket: bool = False
     ticket_id: str = ""
@@ -214,7 +216,10 @@ class AcquireLease(Entry, frozen=True):
     Until the cluster has enabled the feature `Features.scratch_graces`, this flag is set only after a recent restore.
     """
     only_protects: bool = False
-    """If True, `cleanup` only names the target that the lease protects, and must not run: see `protections`."""
+    """If True, `cleanup` only names the target that the lease protects, and must not run.
+
+    See `resources/protections.py`.
+    """
 
 
 class RenewLeases(Entry, frozen=True):
@@ -316,7 +321,7 @@ class OpenSession(Entry, frozen=True):
     only_comeback: bool = False
     """If True, open the session only if it is needed to replace lost leases, or if the holder presents a valid ticket.
 
-    See `comebacks`.
+    See `leasing/comebacks.py` and `leasing/admissions.py`.
     """
     ticket_id: str = ""
     """The lease id of a ticket whose resource the holder is about to lease in this session, if there is one."""
@@ -364,9 +369,11 @@ class CloseSession(Entry, frozen=True):
 
 
 class NoteRefusal(Entry, frozen=True):
-    """Record that access control refused a holder's call, which shows that the holder is alive: see `lockouts`.
+    """Record that access control refused a holder's call, which shows that the holder is alive.
 
     Unknown ids are ignored.
+
+    See `holders/lockouts.py`.
     """
 
     entered_ms: int
@@ -446,7 +453,7 @@ class ClaimCleanup(Entry, frozen=True):
     size_bytes: int | None = None
     """The size of the whole target, if the handler observed it."""
     batches: BatchCounts = ()
-    """How many batches of rows the attempt may commit in each step. Empty for a cleanup that does not use batches."""
+    """How many row batches the attempt may commit in each step. Empty for a cleanup that does not use row batches."""
 
 
 class ReportCleanup(Entry, frozen=True):
@@ -488,7 +495,7 @@ class ReportCleanup(Entry, frozen=True):
     requests can still reach the store later.
     """
     batches: BatchReport | None = None
-    """For a cleanup that deletes database rows in batches, how many of the batches allowed by its claim were committed.
+    """For a cleanup that deletes row batches, how many of those allowed by its claim were committed.
 
     None for any other cleanup.
     """
@@ -544,8 +551,9 @@ class OperatorVerdict(StrEnum):
     NOW = "now"
     """End an orphan's grace, or its wait for a retry, immediately. Holds, pauses and brakes still apply.
 
-    This verdict also approves a cleanup that is waiting because a restore may have lost a keep (see `doubts`). It also
-    skips the checks of whether the target is still in use (see `witnesses`).
+    This verdict also approves a cleanup that is waiting because a restore may have lost a keep (see
+    `lost_writes/doubts.py`). It also skips the checks of whether the target is still in use (see
+    `holders/witnesses.py`).
     """
 
 

@@ -4,7 +4,7 @@ from garbagetruck.cluster.machine.records.record import Record
 
 
 class RecordedPlace(Record, frozen=True):
-    """A folder, or a prefix in a bucket, whose files are held by the rows of a database: see `places`.
+    """A folder, or a prefix in a bucket, whose files are held by the rows of a database: see `references/places.py`.
 
     Added in feature level 13.
     """

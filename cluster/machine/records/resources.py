@@ -22,8 +22,8 @@ from garbagetruck.cluster.machine.records.cleanups import (
 from garbagetruck.cluster.machine.records.keys import Labels, ResourceKey
 from garbagetruck.cluster.machine.records.record import Record
 
-# The ids of a resource's leases, oldest first. They are decoded as a tuple, which `lease_ids` may replace with another
-# immutable sequence.
+# The ids of a resource's leases, oldest first. They are decoded as a tuple, which `state/lease_ids.py` may replace with
+# another immutable sequence.
 if TYPE_CHECKING:
     LeaseIds = Sequence[str]
 else:
@@ -210,7 +210,7 @@ class Resource(Record, frozen=True):
     number only if it was recently restored.
     """
     quiet_ms: int = 0
-    """How long the target must stay unmodified before it is deleted: see `witnesses`.
+    """How long the target must stay unmodified before it is deleted: see `holders/witnesses.py`.
 
     Added in feature level 11.
 
@@ -220,13 +220,13 @@ class Resource(Record, frozen=True):
     """Identifies the restore that lost this resource, if a holder has re-created the resource since.
 
     The value is the namespace's `Doubt.token` at the time of the re-creation. It determines whether the cleanup needs
-    an operator's approval: see `doubts`. Added in feature level 11.
+    an operator's approval: see `lost_writes/doubts.py`. Added in feature level 11.
     """
     erased_in: int = 0
     """The cluster's incarnation number when an operator ran `cleanup now` on this resource.
 
-    After a restore, a cleanup needs an operator's approval, and that command counts as the approval: see `doubts`.
-    Added in feature level 11.
+    After a restore, a cleanup needs an operator's approval, and that command counts as the approval: see
+    `lost_writes/doubts.py`. Added in feature level 11.
     """
     is_scratch: bool = False
     """True for a temporary resource that only the program which created it has leased.
@@ -247,7 +247,7 @@ class Resource(Record, frozen=True):
     """True if, when the grace ended, nothing suggested that a missing holder uses the resource.
 
     A brake that engaged because holders were shut down on purpose then does not delay the cleanup. Read the field
-    through `scale_ins`. Added in feature level 12.
+    through `holders/brakes/scale_ins.py`. Added in feature level 12.
     """
     lapse: Lapse = Lapse.UNRECORDED
     """The highest `Lapse` of the leases that have expired on this resource.
@@ -255,17 +255,21 @@ class Resource(Record, frozen=True):
     Added in feature level 13.
     """
     only_protects: bool = False
-    """True if the resource owns its target only to protect it, so that its cleanup never runs: see `protections`.
+    """True if the resource owns its target only to protect it, so that its cleanup never runs.
 
     Added in feature level 13.
+
+    See `resources/protections.py`.
     """
     is_guest: bool = False
-    """True if the resource protects its target without owning it, because another resource had it: see `protections`.
+    """True if the resource protects its target without owning it, because another resource had it.
 
     Only an erasure, or a lease that a restore has lost, changes it. Added in feature level 13.
+
+    See `resources/protections.py`.
     """
     erasure_id: int = 0
-    """The id of the erasure for which the resource is marked, or 0: see `erasures`. Added in feature level 13."""
+    """The id of the erasure for which the resource is marked, or 0: see `erasing`. Added in feature level 13."""
     in_use_until_ms: int | None = None
     """Until when a program may use the resource although it has lost its lease, or None if that was not recorded.
 

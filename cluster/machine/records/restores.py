@@ -79,7 +79,7 @@ class NamespaceWait(Record, frozen=True):
 class Doubt(Record, frozen=True):
     """Records which of a namespace's resources are *in doubt*: a restore may have lost a request to keep them.
 
-    Such resources are cleaned only once an operator allows it: see `doubts`. Added in feature level 11.
+    Such resources are cleaned only once an operator allows it: see `lost_writes/doubts.py`. Added in feature level 11.
     """
 
     namespace: str

@@ -33,7 +33,7 @@ class RootConflict(Record, frozen=True):
 
 
 class ReusedRoot(Record, frozen=True):
-    """A root in which an earlier cluster with the same id has run cleanups: see `reused_roots`.
+    """A root in which an earlier cluster with the same id has run cleanups: see `lost_writes/reused_roots.py`.
 
     Added in feature level 12.
     """

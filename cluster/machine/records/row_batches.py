@@ -1,4 +1,4 @@
-"""FORMAT: the records of the batches of rows that an `sql` cleanup has committed."""
+"""FORMAT: the records of the row batches that an `sql` cleanup has committed."""
 
 from garbagetruck.cluster.machine.records.record import Record
 
@@ -7,30 +7,30 @@ BatchCounts = tuple[int, ...]
 
 
 class BatchReport(Record, frozen=True):
-    """A report of the batches of rows that one cleanup attempt has committed.
+    """A report of the row batches that one cleanup attempt has committed.
 
     Added in feature level 12.
     """
 
     used: BatchCounts = ()
-    """For each step of an `sql` cleanup, how many batches of rows have been committed or may have been."""
+    """For each step of an `sql` cleanup, how many row batches have been committed or may have been."""
     batches: int = 0
-    """How many batches are known to have committed."""
+    """How many row batches are known to have committed."""
     rows: int = 0
-    """The total number of rows in the batches that are known to have committed."""
+    """The total number of rows in the row batches that are known to have committed."""
     is_exact: bool = True
     """True if the outcome of every commit is known."""
     is_at_limit: bool = False
-    """True if a step still found more rows after it had run its `batches_max` batches."""
+    """True if a step still found more rows after it had run its `batches_max` row batches."""
 
     @property
     def is_untouched(self) -> bool:
-        """True if the attempt is known to have committed no batch."""
+        """True if the attempt is known to have committed no row batch."""
         return self.is_exact and not self.batches
 
 
 class BatchProgress(Record, frozen=True):
-    """The totals of all `BatchReport`s for a resource's current cleanup: see `row_batches`.
+    """The totals of all `BatchReport`s for a resource's current cleanup: see `cleaning/row_batches.py`.
 
     Added in feature level 12.
     """
@@ -38,9 +38,9 @@ class BatchProgress(Record, frozen=True):
     namespace: str
     name: str
     used: BatchCounts = ()
-    """For each step, how many batches count towards its `batches_max`."""
+    """For each step, how many row batches count towards its `batches_max`."""
     batches: int = 0
     rows: int = 0
     is_exact: bool = True
     reserved: BatchCounts = ()
-    """For each step, how many batches the running claim may commit. Empty if no such claim is running."""
+    """For each step, how many row batches the running claim may commit. Empty if no such claim is running."""

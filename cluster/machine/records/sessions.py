@@ -21,7 +21,7 @@ class Overdue(Record, frozen=True):
 
     Either its stream is still open, or the cluster is waiting an extra period for its silent holder.
 
-    See `overdue`. Added in feature level 10.
+    See `holders/overdue.py`. Added in feature level 10.
     """
 
     FIELDS_ALWAYS: ClassVar[int] = 4
@@ -62,6 +62,6 @@ class EndedSession(Record, frozen=True):
     was_silent: bool = False
     """True if the session was closed by a request that applies only if the holder has stopped renewing.
 
-    After such a close, handlers still check for locks and recent writes before they delete: see `witnesses`. Added in
-    feature level 12.
+    After such a close, handlers still check for locks and recent writes before they delete: see `holders/witnesses.py`.
+    Added in feature level 12.
     """

@@ -1,6 +1,4 @@
-"""Records the *places*: folders, and prefixes in buckets, whose files are held by the rows of a database (I19).
-
-The state knows where rows decide, but not which files they hold. The leader asks the database when a cleanup is due.
+"""Records the places, and keeps their files when they end (I19).
 
 Invariants:
 - A record only protects: a leader that lacks the place's declaration cleans nothing there. Only an operator ends it.

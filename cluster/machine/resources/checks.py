@@ -14,8 +14,7 @@ from garbagetruck.cluster.machine.state import State
 def check_acquire(state: State, operation: AcquireLease, *, is_back: bool) -> Refused | None:
     """Return a refusal if the resource cannot be leased now, or else None.
 
-    `is_back` is True if quotas do not apply. That is so if the holder leases the resource again after its lease expired
-    (a comeback), or if it presents a valid ticket.
+    `is_back` is True if quotas do not apply. That is so for a comeback, or if the holder presents a valid ticket.
     """
     key = (operation.namespace, operation.resource)
     resource = state.resources.get(key)

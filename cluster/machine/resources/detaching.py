@@ -106,8 +106,7 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
         EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.describe_orphaned(orphan.due_ms)
     )
     if orphan.due_ms <= state.clock_ms and state.will_be_cleaned(orphan):
-        # Make the orphan due now. If that were left to the regular pass over expired deadlines, the pass would report
-        # a backlog after every release.
+        # Make the orphan due now. If that were left to the sweep, it would report a backlog after every release.
         make_orphan_due(state, orphan)
 
 

@@ -79,7 +79,7 @@ def end_grace(state: State, operation: SettleCleanup, resource: Resource) -> Res
 
 
 def apply_new_minimum_grace(state: State, progress: Retiming) -> None:
-    """Recompute the due times of the next batch of orphans after their namespace's minimum grace has changed.
+    """Recompute the due times of the next slice of orphans after their namespace's minimum grace has changed.
 
     The namespace's cleanups wait until all of its orphans have been updated.
     """

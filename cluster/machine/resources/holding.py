@@ -63,7 +63,7 @@ def place_hold(state: State, operation: PlaceHold, resource: Resource) -> Resour
 
 
 def _can_hold_stop_cleanup(state: State, resource: Resource) -> bool:
-    """Return True if a hold would stop the resource's running SQL cleanup before it deletes its next batch of rows.
+    """Return True if a hold would stop the resource's running SQL cleanup before its next row batch.
 
     Return False if an operator has already decided to end the cleanup, because that decision takes effect despite a
     hold.

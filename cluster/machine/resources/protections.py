@@ -1,7 +1,8 @@
 """The rules for resources that *only protect*: those that a reader creates for a file that only rows hold (I19).
 
-Such a resource owns its target, so that a dropped row has to wait for the reader: see `dropped_rows`. If another
-resource has the target already, as a reader's of another tenant may, the new one is a *guest*, and does not own it.
+Such a resource owns its target, so that a dropped row has to wait for the reader: see `references/dropped_rows.py`. If
+another resource has the target already, as a reader's of another tenant may, the new one is a *guest*, and does not own
+it.
 
 Invariants:
 - Its cleanup never runs. It never becomes due, and it ends without a fingerprint or a row in the history.

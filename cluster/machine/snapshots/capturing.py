@@ -76,9 +76,7 @@ class Capture:
         self._count = 0
 
     def part(self, rows_max: int = ROWS_PER_CHUNK_MAX) -> Part | None:
-        """Return the next part of the snapshot, or None after the last. Call this on the event loop that applies
-        entries.
-        """
+        """Return the snapshot's next part, or None after the last. Call this on the loop that applies entries."""
         while self._tables:
             part = self._read_next_part(rows_max)
             if part.rows:

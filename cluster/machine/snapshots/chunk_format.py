@@ -32,9 +32,7 @@ from garbagetruck.cluster.machine.state import State
 
 
 class ChunkKind(IntEnum):
-    """The kinds of snapshot chunks that do not contain table rows. A table's chunks use the table's number as their
-    kind.
-    """
+    """The kinds of chunks that contain no table rows. A table's chunks use the table's number as their kind."""
 
     HEADER = 0
     EXPIRED_HOLDERS = 11
@@ -53,7 +51,7 @@ class Header(msgspec.Struct, frozen=True):
     """
 
     format: int
-    """The feature level (the data format version) that a node must support to read this snapshot."""
+    """The feature level that a node must support to read this snapshot."""
     cluster_id: str
     incarnation: int
     applied_index: int
@@ -167,7 +165,7 @@ def decode_chunk(chunk: bytes, level: int) -> tuple[int, list[Row]]:
 
 
 def _require_supported_format(raw: msgspec.Raw, level: int) -> None:
-    """Raise `FormatTooNew` if an encoded header needs a feature level (a data format version) above `level`."""
+    """Raise `FormatTooNew` if an encoded header needs a feature level above `level`."""
     for header in msgspec.msgpack.decode(raw, type=list[dict[str, Any]]):
         written = header.get("format")
         if isinstance(written, int) and written > level:

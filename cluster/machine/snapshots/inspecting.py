@@ -34,7 +34,7 @@ class Inspection:
     """
 
     def __init__(self, level: int = LEVEL_NEWEST) -> None:
-        """Create an inspection that accepts snapshots whose feature level (data format version) is at most `level`."""
+        """Create an inspection that accepts snapshots whose feature level is at most `level`."""
         self._level = level
         self._rest = State()
         """A state with the snapshot's scalars and other non-table data. Its tables stay empty."""
@@ -45,9 +45,7 @@ class Inspection:
         self.holds = Holdings()
         """The counts of leases, resources and other records in the chunks that were added so far."""
         self.longest_ttls: dict[str, int] = {}
-        """The longest TTL per namespace in the chunks added so far. It determines how long cleanups wait after a
-        restore.
-        """
+        """The longest TTL per namespace in the chunks added so far. It decides how long the quarantine lasts."""
 
     @property
     def header(self) -> Header:
@@ -98,8 +96,6 @@ class Inspection:
 
 
 def _strip_timers(state: State) -> State:
-    """Delete the state's timers and return the state. This breaks a reference cycle, so the state is freed without the
-    GC.
-    """
+    """Delete the state's timers and return the state, which is then freed without the GC: this breaks a cycle."""
     del state.timers
     return state

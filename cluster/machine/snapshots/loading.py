@@ -32,8 +32,8 @@ from garbagetruck.cluster.machine.state.tables import PlainTable
 def read(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> tuple[Header, State]:
     """Load a snapshot, and return its header and state.
 
-    Raises `Unreadable` if the snapshot is damaged or truncated, and `FormatTooNew` if it needs a feature level (a data
-    format version) above `level`.
+    Raises `Unreadable` if the snapshot is damaged or truncated, and `FormatTooNew` if it needs a feature level above
+    `level`.
     """
     chunks = iter(chunks)
     found = read_until_end_marker(chunks, level)
@@ -133,9 +133,7 @@ class Loader:
         """
 
     def load(self, kind: int, rows: list[Row]) -> None:
-        """Load one chunk's rows into their table. Raises `Unreadable` if the chunk is misplaced or its rows are
-        inconsistent.
-        """
+        """Load a chunk's rows into their table. Raises `Unreadable` if it is misplaced or its rows are inconsistent."""
         state = self.state
         table = self._tables.get(kind)
         custom_loaders: dict[int, Callable[[list[Row]], None]] = {
@@ -237,8 +235,7 @@ class Loader:
             state.schedule_hold_expiry(resource)
 
     def _build_intern_maps(self, generations: Sequence[int]) -> tuple[dict[str, str], dict[int, int]]:
-        """Return the resource names and the fencing tokens of leases that were already loaded, as two dicts for
-        interning.
+        """Return the resource names and fencing tokens of the leases loaded so far, as two dicts for interning.
 
         The dicts cover only the leases that may have created the resources with these `generations`.
         """

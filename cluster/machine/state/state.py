@@ -164,7 +164,7 @@ class State:
     fleet: FleetBrake | None = None
     """The cluster-wide brake, which covers all namespaces. None until every member supports it."""
     stories_ms_max: int = 0
-    """The maximum age of history records, such as ended leases. The module `sweep` enforces it.
+    """The maximum age of history records, such as ended leases. The module `eviction` enforces it.
 
     0 means that only size limits apply.
     """
@@ -213,7 +213,7 @@ class State:
     def _declare_tables(self, digest: DigestSum) -> None:
         """FORMAT: declare each table with its number, row type and key. The digest and snapshots follow from these.
 
-        Snapshots contain the tables in this order, and `snapshot.Loader` relies on that.
+        Snapshots contain the tables in this order, and `snapshots.loading.Loader` relies on that.
         """
         self.members = Table(digest, 1, MemberRecord, _id)
         self.namespaces = Table(digest, 2, Namespace, lambda each: each.name)
@@ -258,7 +258,7 @@ class State:
         self.blocked = MarkTable(digest, 87)
         """The orphans whose grace is over, but whose cleanups would delete something kept.
 
-        See `keeps.blocks_cleanup`.
+        See `keeping.blocks_cleanup`.
         """
         self.readings = ReadingTable(digest, 88)
         self.stores = Table(digest, 89, HandlerStores, lambda each: each.handler)
@@ -283,7 +283,7 @@ class State:
         self.restores = Table(digest, 100, Restore, lambda each: each.incarnation)
         self.streams = Table(digest, 105, SessionStream, _id)
         self.exits = Table(digest, 106, Marked, _resource_key)
-        """The holders that have stopped renewing, and are known to have exited. See the module `departures`."""
+        """The holders that have stopped renewing, and are known to have exited. See `holders/brakes/departures.py`."""
         self.losses = Table(digest, 107, Losses, lambda each: each.scope)
         self.arrivals = Table(digest, 112, Arrival, lambda each: (each.namespace, each.holder))
         """The time at which each of the newest holders in `renewers` was first seen, oldest first."""
@@ -366,7 +366,7 @@ class State:
         self.in_doubt: dict[str, set[int]] = {}
         """For each namespace, the generations of the resources for which a restore may have lost a keep.
 
-        See `doubts.is_in_doubt`.
+        See `is_in_doubt` in `lost_writes/doubts.py`.
         """
         self.awaiting_revival: dict[str, list[int]] = {}
         """For each handler, the sorted generations of the dead letters that are retried when it works again."""

@@ -4,9 +4,9 @@ Users need wall-clock times, but cluster time stops while there is no leader, an
 therefore stores time notes, which pair a cluster time with the wall-clock time. A batch includes the wall-clock time
 whenever extrapolating from the last note would be too inaccurate. An idle cluster writes no notes.
 
-Wall-clock time never ends a lease or a session (I7). It can only delay a cleanup: see the holds of `lockouts`, and the
-root conflicts of `cleanup/root_watch.py`. A cluster time before the oldest note is converted to 0, which means unknown,
-rather than to an estimate.
+Wall-clock time never ends a lease or a session (I7). It can only delay a cleanup: see the holds of
+`holders/lockouts.py`, and the root conflicts of `cleanup/root_watch.py`. A cluster time before the oldest note is
+converted to 0, which means unknown, rather than to an estimate.
 """
 
 from bisect import bisect_left, bisect_right

@@ -153,7 +153,7 @@ TRANSITIONS: Mapping[ResourceState, Mapping[Cause, ResourceState | None]] = {
         "forget": GONE,
     },
     CLAIMED: {
-        "change_holds": CLAIMED,  # An operator's new hold is allowed only while the cleanup deletes rows in batches.
+        "change_holds": CLAIMED,  # An operator's new hold is allowed only while the cleanup deletes row batches.
         "mark_for_erasure": CLAIMED,
         "repeat_cleanups": DUE,
         "end_grace": CLAIMED,
@@ -463,7 +463,7 @@ def prolong_protection(state: State, resource: Resource, until_ms: int) -> None:
 def mark_due(state: State, resource: Resource, *, is_unrelated: bool = False) -> None:
     """Mark an orphan as due for cleanup.
 
-    `is_unrelated` is True if no missing holder can be using the orphan: see `scale_ins`.
+    `is_unrelated` is True if no missing holder can be using the orphan: see `holders/brakes/scale_ins.py`.
     """
     _apply_transition(state, "mark_due", resource, replace(resource, is_unrelated=is_unrelated))
 
@@ -494,8 +494,8 @@ def claim(state: State, resource: Resource, new_claim: Claim, size_bytes: int | 
         removed_bytes=removed,
         seen_bytes=seen,
         if_gone=resource.next_outcome_if_gone(new_claim.identity),
-        # After a restore, `restored` makes the leader check that the target is still the one that was recorded. Once
-        # done, that check is not repeated, because this cleanup's own attempts may change the target.
+        # After a restore, `cleaning/restored.py` makes the leader check that the target is still the one that was
+        # recorded. Once done, that check is not repeated, because this cleanup's own attempts may change the target.
         restored=resource.restored and (not new_claim.identity or resource.interrupted is not None),
     )
     changed = _apply_transition(state, "claim", resource, changed)

@@ -68,8 +68,7 @@ def lift_embargo(state: State, resource: Resource, token: int) -> None:
 def on_attempt_succeeded(state: State, resource: Resource, current_claim: Claim) -> None:
     """Move the end of the resource's embargo earlier, if a long attempt succeeded well before its deadline.
 
-    The embargo is the period in which the resource's name cannot be leased again. That period was counted from the
-    claim's deadline. Since the attempt is over, the period is counted from now instead.
+    The embargo was counted from the claim's deadline. Since the attempt is over, it is counted from now instead.
     """
     embargo = state.embargoes.rows.get(resource.key)
     unused_claim_ms = current_claim.deadline_ms - state.clock_ms

@@ -1,7 +1,6 @@
-"""Common accessors for the two kinds of brake: a namespace's brake, and the cluster-wide *fleet* brake.
+"""Common accessors for the two kinds of brake: a namespace's brake, and the fleet brake.
 
-A brake pauses cleanups while many holders are missing. Its *scope* is the name of its namespace, or `FLEET`. The state
-stores the two kinds in different records, and this module hides that difference.
+The state stores the two kinds in different records, and this module hides that difference.
 """
 
 from collections.abc import Iterable
@@ -13,7 +12,7 @@ from garbagetruck.cluster.machine.records import BrakeSettings, FleetBrake, Flee
 from garbagetruck.cluster.machine.state import State
 
 FLEET = ""
-"""The value of a `scope` argument that selects the cluster-wide (*fleet*) brake instead of one namespace's brake."""
+"""The value of a `scope` argument that selects the fleet brake instead of one namespace's brake."""
 FLEET_WINDOW_MS = 60_000
 """The period after the cluster-wide brake engages in which further lease expiries belong to the same incident.
 
@@ -116,7 +115,7 @@ def awaited_holders(state: State, scope: str) -> Iterable[HolderKey]:
 
 
 def is_waiting_for(state: State, scope: str, key: HolderKey) -> bool:
-    """Return True if the brake of `scope` (a namespace or the cluster) is waiting for this holder to return."""
+    """Return True if the brake of `scope` is waiting for this holder to return."""
     if scope == FLEET:
         return key in state.fleet_missing
     _, holder = key
@@ -124,7 +123,7 @@ def is_waiting_for(state: State, scope: str, key: HolderKey) -> bool:
 
 
 def count_awaited_holders(state: State, scope: str) -> int:
-    """Return how many missing holders the brake of `scope` (a namespace or the cluster) is waiting for."""
+    """Return how many missing holders the brake of `scope` is waiting for."""
     if scope == FLEET:
         return len(state.fleet_missing)
     return len(state.brake_missing.get(scope, ()))

@@ -1,7 +1,6 @@
 """Describes engaged brakes for operators: which holders a brake is waiting for, and whether an operator must act.
 
-A missing holder has either *exited*, or is *silent*: it stopped renewing, and may still be running. This module only
-reads the state, and has no effect on which cleanups a brake delays.
+This module only reads the state, and has no effect on which cleanups a brake delays.
 """
 
 from typing import NamedTuple
@@ -22,10 +21,7 @@ class Missing(NamedTuple):
     """The number of missing holders that an engaged brake is waiting for, split into silent and exited holders."""
 
     silent: int = 0
-    """The number of holders that stopped renewing without a sign of exit.
-
-    They may be disconnected but still running.
-    """
+    """The number of silent holders."""
     exited: int = 0
 
     @property
@@ -49,7 +45,7 @@ class Missing(NamedTuple):
 
 
 def count_missing(state: State, scope: str) -> Missing:
-    """Count the silent and the exited holders that the brake of `scope` (a namespace or the cluster) is waiting for."""
+    """Count the silent and the exited holders that the brake of `scope` is waiting for."""
     exited = 0
     if state.exits.rows:
         exited = sum(departures.has_exited(state, key) for key in brake_scopes.awaited_holders(state, scope))
@@ -101,7 +97,7 @@ def _is_outage_about_to_be_ruled_out(state: State, review: BrakeReview) -> bool:
 def count_disconnected_holders(state: State) -> dict[str, int]:
     """Return the number of silent holders for each engaged brake that suspects a network failure.
 
-    The keys are the brakes' scopes: a namespace, or the whole cluster.
+    The keys are the brakes' scopes.
 
     A holder without a session stream looks silent even if it was simply killed. Such holders therefore count only if no
     holder in the cluster is renewing any more.

@@ -1,12 +1,10 @@
 """Detects a *cut*: so many holders going silent at the same time that the network has probably failed.
 
-A holder is *silent* if it stopped renewing without a sign of exit. Its leases expire only after an extra *silence
-wait*. The brakes count only expired leases, so they notice a silence only after that wait, when the number of holders
-may have grown or shrunk. This module therefore evaluates each silence when its wait begins, and stores a `CutVerdict`
-that the brakes use later. It never engages a brake itself.
+A silent holder's leases expire only after the silence wait. The brakes count only expired leases, so they notice a
+silence only after that wait, when the number of holders may have grown or shrunk. This module therefore evaluates each
+silence when its wait begins, and stores a `CutVerdict` that the brakes use later. It never engages a brake itself.
 
-A *busy* holder has leases, and an *idle* holder has only a session. A *scope* is a namespace, or `FLEET` for the whole
-cluster.
+A *busy* holder has leases, unlike an idle one.
 """
 
 from bisect import bisect_right
@@ -29,17 +27,17 @@ If a failure was found, the same field stores the total number of holders instea
 
 
 class Cut(NamedTuple):
-    """A suspected network failure: the number of holders that went silent together, and the total number of holders."""
+    """A cut: the number of holders that went silent together, and the total number of holders."""
 
     silent: int
     known: int
 
 
 class _Silent(NamedTuple):
-    """A holder that stopped renewing without a sign of exit.
+    """A silent holder.
 
-    It either has leases in a session whose heartbeats are overdue, or has no leases at all. Instances sort by the time
-    of their last heartbeat.
+    It either has leases in an overdue session, or has no leases at all. Instances sort by the time of their last
+    heartbeat.
     """
 
     heard_ms: int
@@ -58,9 +56,8 @@ class _Silent(NamedTuple):
 def on_silence_wait_begun(state: State, session: Session) -> None:
     """Record whether this session stopped renewing as part of a network failure.
 
-    Call this function when the session's TTL has passed and the cluster starts to wait for the silent holder. The
-    function reads every session that has outlived its TTL, and records the same result for all holders that went silent
-    at about the same time.
+    This reads every session that has outlived its TTL, and records the same result for all holders that went silent at
+    about the same time.
     """
     is_judged = (
         _get_network_failure_verdict(state, _silent_holder_from_session(state.overdue[session.id])).in_namespace
@@ -71,9 +68,9 @@ def on_silence_wait_begun(state: State, session: Session) -> None:
 
 
 def evaluate_idle_silences(state: State, name: str) -> None:
-    """Record whether a network failure is the reason why holders without leases went silent in this namespace.
+    """Record whether a network failure is the reason why idle holders went silent in this namespace.
 
-    This covers the holders whose sessions have just expired, in the current pass over the due timers.
+    This covers the holders whose sessions have just expired, in the current sweep.
     """
     for loss in reversed(state.idle_losses.rows.values()):
         if loss.lost_ms < state.clock_ms:
@@ -101,7 +98,7 @@ def _classify_silences_around_time(state: State, name: str, heard_ms: int) -> No
 def _record_network_failure_verdict(state: State, scope: str, silent: _Silent, cut: Cut | None) -> None:
     """Store whether this holder went silent because of a network failure. A stored "yes" is never changed.
 
-    The answer is stored for `scope`, which is one namespace or the whole cluster.
+    The answer is stored for `scope`.
     """
     verdict = _get_network_failure_verdict(state, silent)
     if verdict.known_holders(scope):
@@ -131,8 +128,8 @@ def _get_network_failure_verdict(state: State, silent: _Silent) -> CutVerdict:
 def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str, int]:
     """Return how many holders went silent together, for each namespace in which a network failure is suspected.
 
-    The key `FLEET` stands for the whole cluster. The counts cover the holders of `sessions`, and the silent holders
-    that have no leases. Namespaces whose brake is disabled are included.
+    The key `FLEET` stands for the whole cluster. The counts cover the holders of `sessions`, and the silent idle
+    holders. Namespaces whose brake is disabled are included.
     """
     silent_counts = {}
     silences = [*map(_silent_holder_from_session, sessions), *_iter_silent_idle_holders(state)]
@@ -148,7 +145,7 @@ def count_silent_by_scope(state: State, sessions: Iterable[Overdue]) -> dict[str
 def has_ongoing_network_failure(state: State, scope: str) -> bool:
     """Return True if the cluster is still waiting for holders that went silent in a network failure.
 
-    Only the holders in `scope` count, which is one namespace or the whole cluster.
+    Only the holders in `scope` count.
     """
     in_scope = (each for each in _iter_silent_holders(state) if scope in (FLEET, each.namespace))
     verdicts = (_get_network_failure_verdict(state, each) for each in in_scope)
@@ -203,7 +200,7 @@ def _largest_group_in_window(silent: list[_Silent], window_ms: int) -> list[_Sil
 def _count_holders_with_leases(state: State, scope: str, missing: int, silent: list[_Silent]) -> int:
     """Return how many holders had leases at the time when `missing` of them went silent together.
 
-    Only the holders in `scope` count, which is one namespace or the whole cluster.
+    Only the holders in `scope` count.
     """
     names = _namespaces_in_scope(state, scope)
     with_leases = sum(state.renewers_with_leases.get(each, 0) for each in names)
@@ -248,7 +245,7 @@ def _group_by_scope(state: State, silent: Iterable[_Silent]) -> dict[str, list[_
 
 
 def _namespaces_in_scope(state: State, scope: str) -> list[str]:
-    """Return the names of the namespaces in `scope`, which is one namespace, or `FLEET` for the whole cluster.
+    """Return the names of the namespaces in `scope`.
 
     For `FLEET`, the result has every namespace whose brake is enabled. Unlike `brake_scopes.counted_namespaces`, it
     includes namespaces whose own brake is already engaged.
@@ -259,5 +256,5 @@ def _namespaces_in_scope(state: State, scope: str) -> list[str]:
 
 
 def _window_ms(state: State, scope: str) -> int:
-    """Return the longest `brake.window_ms` setting in `scope`, which is one namespace or the whole cluster."""
+    """Return the longest `brake.window_ms` setting in `scope`."""
     return max((state.namespaces[each].brake.window_ms for each in _namespaces_in_scope(state, scope)), default=0)

@@ -32,7 +32,7 @@ def delays_cleanups(state: State, namespace: Namespace, *, with_scale_ins: bool)
     """Return True if the namespace's brake currently delays the cleanups of orphans on which a lease expired.
 
     Pass `with_scale_ins=False` for orphans that no missing holder can be using. A brake does not delay such orphans if
-    it engaged because holders were shut down on purpose (a scale-in).
+    it engaged because of a scale-in.
     """
     if namespace.cleanups_not_before_ms > state.clock_ms:
         return True

@@ -2,10 +2,8 @@
 
 A missing holder has *exited* in two cases:
 
-- Every lease that it lost belonged to a session whose stream was closed in time: see `streams`.
+- Every lease that it lost belonged to a session whose stream was closed in time: see `holders/streams.py`.
 - An operator has closed the holder's overdue sessions.
-
-Any other missing holder is *silent*: it may be disconnected but still running.
 
 Invariants:
 - A missing holder counts as silent unless its exit was recorded.
@@ -60,8 +58,7 @@ def has_no_contact_since_restore(state: State, heard_ms: int) -> bool:
 
 
 def record_lease_expiry(state: State, lease: Lease) -> int | None:
-    """Record whether the holder of an expired lease exited or went silent. Call this before the brakes count the
-    expiry.
+    """Record whether an expired lease's holder exited or went silent. Call this before the brakes count the expiry.
 
     Return the time of the holder's last renewal if it went silent, or None if it exited.
     """
@@ -148,8 +145,7 @@ def find_unrelated_silent_holders(state: State, recent: Mapping[str, Collection[
     """Return the holders that have stopped sending heartbeats, but are not part of the incident behind recent expiries.
 
     `recent` maps each namespace that the brake counts to its holders whose leases expired. Only holders with overdue
-    sessions (kept alive beyond their TTL) are examined. Such a holder is unrelated to the incident in either of two
-    cases:
+    sessions are examined. Such a holder is unrelated to the incident in either of two cases:
 
     - Its overdue sessions have no leases.
     - The time at which it went silent is more than the brake's `window_ms` away from that of every holder in `recent`.
@@ -215,7 +211,7 @@ def is_missing(state: State, key: HolderKey) -> bool:
 def has_exited(state: State, key: HolderKey) -> bool:
     """Return True if the holder's exit was recorded, and none of its sessions suggests that it is still running.
 
-    A session suggests that if it is being kept alive beyond its TTL without heartbeats.
+    A session suggests that if it is overdue.
     """
     return key in state.exits.rows and key[1] not in state.overdue.holders.get(key[0], ())
 
@@ -227,9 +223,7 @@ def forget_exit(state: State, key: HolderKey) -> None:
 
 
 def forget_namespace(state: State, name: str) -> None:
-    """Remove the brakes' records of lost leases, exited holders and new holders for a namespace that is being
-    deleted.
-    """
+    """Remove the records of lost leases, exited holders and new holders of a namespace that is being deleted."""
     state.losses.discard(name)
     for key in [key for key in state.exits if key[0] == name]:
         state.exits.pop(key)

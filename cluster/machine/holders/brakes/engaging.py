@@ -32,7 +32,7 @@ def evaluate_namespace_brake(state: State, namespace_name: str) -> None:
 
 
 def evaluate_fleet_brake(state: State, *, alarmed: bool) -> None:
-    """Engage or release the cluster-wide brake as needed. Call this once after each pass that processes expiries.
+    """Engage or release the cluster-wide brake as needed. Call this once in each sweep, after its expiries.
 
     `alarmed` is True if a holder may have gone missing, or a grace period has ended. Only then can the brake engage.
     """
@@ -98,7 +98,7 @@ def _engage_fleet_brake(state: State, loss: MassLoss) -> None:
 
 
 def _start_checking_for_scale_in(state: State, scope: str, loss: MassLoss) -> None:
-    """Start the periodic check of whether these missing holders were shut down on purpose: see `scale_ins`.
+    """Start the reviews of whether these missing holders are a scale-in: see `scale_ins`.
 
     A brake that was already engaged may not be waiting for all of these holders yet, so they are first added to the
     holders that it waits for.

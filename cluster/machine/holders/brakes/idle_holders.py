@@ -23,19 +23,19 @@ from garbagetruck.cluster.machine.records import HolderKey, IdleLoss, Session
 from garbagetruck.cluster.machine.state import State
 
 COUNTED_MAX = 5_000
-"""A limit on the work of counting holders that have no leases.
+"""A limit on the work of counting idle holders.
 
 At most this many sessions are read for the count, and at most this many such holders are recorded as expired.
 """
 AWAITED_MS_MIN = 600_000
-"""The minimum time for which a holder without leases is reported as missing after it has stopped renewing.
+"""The minimum time for which an idle holder is reported as missing after it has stopped renewing.
 
 This gives the alert for a network failure time to fire, even if the namespace's `silence_wait_ms` is shorter.
 """
 
 
 class IdleCount(NamedTuple):
-    """Two groups of holders that have no leases.
+    """Two groups of idle holders.
 
     `silent` lists those that went silent at the same time as the holders that a brake counts as missing. Those that
     still renew their sessions are only counted.
@@ -85,7 +85,7 @@ def forget_namespace(state: State, name: str) -> None:
 
 
 def iter_silent_idle_holders(state: State) -> Iterator[IdleLoss]:
-    """Yield the records of holders without leases that went silent: their sessions expired without a sign of exit.
+    """Yield the records of idle holders that went silent: their sessions expired without a sign of exit.
 
     Only holders whose exit would have been detected are included.
     """
@@ -93,21 +93,21 @@ def iter_silent_idle_holders(state: State) -> Iterator[IdleLoss]:
 
 
 def awaited_silent_holders(state: State) -> Iterator[IdleLoss]:
-    """Yield the holders without leases that went silent so recently that they are still reported as missing."""
+    """Yield the idle holders that went silent so recently that they are still reported as missing."""
     for each in iter_silent_idle_holders(state):
         if state.clock_ms < awaited_until_ms(state, each) and _is_idle(state, (each.namespace, each.holder)):
             yield each
 
 
 def awaited_until_ms(state: State, loss: IdleLoss) -> int:
-    """Return the time until which a holder that went silent without leases is reported as missing."""
+    """Return the time until which a silent idle holder is reported as missing."""
     return loss.lost_ms + max(AWAITED_MS_MIN, state.namespaces[loss.namespace].silence_wait_ms)
 
 
 def find_idle_holders_in_mass_exit(
     state: State, names: Collection[str], heard_times_ms: Iterable[int]
 ) -> list[HolderKey]:
-    """Return the holders without leases that exited at about the same time as the missing holders.
+    """Return the idle holders that exited at about the same time as the missing holders.
 
     Return an empty list if any session in these namespaces is still sending heartbeats. `heard_times_ms` contains the
     times of the missing holders' last heartbeats.
@@ -129,7 +129,7 @@ def find_idle_holders_in_mass_exit(
 
 
 def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Iterable[int]) -> IdleCount:
-    """Count two groups of holders that have no leases: those that went silent, and those that still send heartbeats.
+    """Count two groups of idle holders: those that went silent, and those that still send heartbeats.
 
     The first group includes only holders that went silent at the same time as the holders that a brake counts as
     missing. `heard_times_ms` contains the times of those missing holders' last heartbeats.
@@ -160,7 +160,7 @@ def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Ite
 
 
 def _can_count_idle_holders(state: State, names: Collection[str]) -> bool:
-    """Return True if holders without leases can be counted in these namespaces.
+    """Return True if idle holders can be counted in these namespaces.
 
     The cluster's version must support that, and the namespaces must have few enough sessions to read them all.
     """

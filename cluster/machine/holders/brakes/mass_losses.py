@@ -1,18 +1,13 @@
 """Detects a mass loss: so many holders missing at the same time that a brake must engage.
 
-A brake's *scope* is either one namespace, or the whole cluster (the "fleet"). A holder is *lost* if one of its leases
-has recently expired, and *unheard* if it has stopped renewing but has lost no lease yet. Both count as *missing*. The
-brake compares the missing holders with the *known* holders, which are all holders of the scope.
-
 Invariants:
 - Holders are counted, not leases, and only an expiry counts as a loss. One crashed service with ten thousand leases is
   not a mass loss, but a network failure is.
-- Only leases that were renewed, or that their holder is expected to renew, make a holder count: see `kinds`. The expiry
-  of any other lease is not a missed heartbeat.
+- Only leases that were renewed, or that their holder is expected to renew, make a holder count: see `state/kinds.py`.
+  The expiry of any other lease is not a missed heartbeat.
 - Once one holder has lost a lease, other holders also count as missing if they miss their heartbeats, or if their
-  sessions are being kept alive beyond their TTL (`overdue`). Holders that went silent at a different time than the
-  lost ones are not counted at all.
-- Holders without leases count too, as missing or as present: see `idle_holders`.
+  sessions are overdue. Holders that went silent at a different time than the lost ones are not counted at all.
+- Idle holders count too, as missing or as present: see `idle_holders`.
 - New holders could hide a mass loss, so they are left out of the total in two cases: if they may replace missing
   holders, or if they started while the cluster was waiting for holders that a network failure had cut off.
 - Nothing here changes the replicated state.
@@ -111,7 +106,7 @@ def find_mass_loss(state: State, scope: str) -> MassLoss | None:
 
 
 def _collect_missing_holder_facts(state: State, scope: str) -> _Evidence | None:
-    """Collect the facts about the missing holders in a brake's `scope`, which is a namespace or the whole cluster.
+    """Collect the facts about the missing holders in a brake's `scope`.
 
     Return None if no holder has recently lost a lease.
     """
@@ -181,7 +176,7 @@ def _count_missing_and_known_holders(state: State, evidence: _Evidence) -> MassL
 
 
 def _add_idle_holders(state: State, scope: str, evidence: _Evidence, busy: MassLoss) -> MassLoss:
-    """Return the counts in `busy` with the idle holders added, which are those that have a session but no lease.
+    """Return the counts in `busy` with the idle holders added.
 
     Idle holders that still renew show that the network works, so they are added to the total number of holders. The
     exception is when the holders that have exited are enough by themselves to engage the brake. The idle holders are
@@ -270,7 +265,7 @@ def _find_unheard_holders(state: State, name: str) -> Collection[str]:
 
     A holder counts in either of two cases:
 
-    - It is recorded as overdue, which means that its session is being kept alive beyond its TTL without heartbeats.
+    - It is recorded as overdue.
     - All of its sessions that have leases have missed their heartbeats, and at least one of those sessions has a stream
       that has not been closed.
 
@@ -306,10 +301,7 @@ def estimate_silent_holders(state: State) -> int:
 
 
 def _is_holder_included_in_estimate(state: State, key: HolderKey) -> bool:
-    """Return True if the cluster-wide brake counts this holder, and has not yet recorded it as missing or overdue.
-
-    A holder is overdue if its session is being kept alive beyond its TTL without heartbeats.
-    """
+    """Return True if the cluster-wide brake counts this holder, and has not yet recorded it as missing or overdue."""
     name, holder = key
     if not brake_scopes.can_brake_engage(state.namespaces[name]) or holder not in state.renewed_leases[name]:
         return False

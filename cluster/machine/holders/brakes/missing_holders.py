@@ -22,8 +22,8 @@ def record_lease_expiry(state: State, lease: Lease, kind: LeaseKind) -> None:
 
     The holder is not counted if it went silent on its own long ago, or if `_is_unrenewed_since_restore` applies.
 
-    This function does not engage a brake. The code that expires leases calls `engaging.evaluate_namespace_brake`
-    afterwards, once for the whole group of expiries.
+    This function does not engage a brake. The sweep calls `engaging.evaluate_namespace_brake` afterwards, once for the
+    whole group of expiries.
     """
     if state.doubts.rows and _is_unrenewed_since_restore(state, lease):
         return
@@ -53,7 +53,7 @@ def _is_unrenewed_since_restore(state: State, lease: Lease) -> bool:
 
 
 def on_session_overdue(state: State, session: Session) -> None:
-    """Record that a session's heartbeats just became overdue, so that the brakes count its holder as missing.
+    """Record that a session just became overdue, so that the brakes count its holder as missing.
 
     The caller must evaluate the brakes afterwards, with `engaging.evaluate_namespace_brake` and
     `engaging.evaluate_fleet_brake`.

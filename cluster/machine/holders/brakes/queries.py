@@ -47,7 +47,7 @@ class BrakeQueries(StateReader):
         return 0 if review is None else review.began_ms
 
     def scaled_in_namespaces(self, scope: str) -> tuple[str, ...]:
-        """Return the namespaces in which the holders that this brake waits for were shut down on purpose.
+        """Return the namespaces in which this brake has found a scale-in.
 
         In those namespaces, the brake lets the cleanups of tickets and timers continue. See `scale_ins`.
         """
@@ -55,7 +55,7 @@ class BrakeQueries(StateReader):
         return () if review is None else review.scaled_in
 
     def silent_idle_holders(self) -> list[IdleLoss]:
-        """Return the holders without leases that went silent so recently that they are still reported."""
+        """Return the idle holders that went silent so recently that they are still reported."""
         return list(idle_holders.awaited_silent_holders(self._state))
 
     def awaited_until_ms(self, loss: IdleLoss) -> int:

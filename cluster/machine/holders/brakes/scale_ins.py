@@ -34,31 +34,28 @@ from garbagetruck.cluster.machine.records import LIVE, ORPHANED, BrakeReview, Ho
 from garbagetruck.cluster.machine.state import State, kinds
 
 REVIEW_MS = 2_000
-"""How often, in cluster time, an engaged brake checks whether its missing holders were shut down on purpose."""
+"""How often, in cluster time, an engaged brake is reviewed."""
 SUSPECTS_MAX = 100
-"""The most "suspects" that a brake stores: missing holders that engaged the brake and are not known to have exited.
+"""The most suspects that a brake stores.
 
 If there are more, no list is stored, and every missing holder that has not exited is assumed to be still working.
 """
 SAMPLED_MAX = 256
-"""The most sessions, and the most holders, that a brake samples in each namespace.
-
-An engaged brake periodically takes such a sample, to check whether its missing holders were shut down on purpose.
-"""
+"""The most sessions, and the most holders, that a review samples in each namespace."""
 LEASES_SAMPLED_MAX = 4
-"""The most leases to read per sampled holder, when a brake checks whether holders were shut down on purpose."""
+"""The most leases that a review reads per sampled holder."""
 LOST_BY_MAX = 4
 """The maximum length of `Resource.lost_by`, the list of holders whose leases on the resource have expired.
 
-If there are more such holders, none is recorded. An engaged brake then always blocks the resource's cleanup, even if
-its missing holders turn out to have been shut down on purpose.
+If there are more such holders, none is recorded. An engaged brake then always blocks the resource's cleanup, even after
+a scale-in.
 """
 
 # -- Which cleanups a scale-in blocks ----------------------------------------------------------------------------------
 
 
 def is_scaled_in(state: State, scope: str, name: str) -> bool:
-    """Return True if the engaged brake has found that the missing holders in `name` were shut down on purpose.
+    """Return True if the engaged brake has found a scale-in in `name`.
 
     `scope` identifies the brake, and `name` is a namespace. In that namespace, the brake then lets those cleanups
     continue for which `is_unrelated_to_missing_holders` is True.
@@ -148,7 +145,7 @@ def _are_all_holders_present(state: State, name: str, holders: Iterable[str]) ->
 
 
 def begin_scale_in_review(state: State, scope: str, missing: list[HolderKey]) -> None:
-    """Start tracking whether the `missing` holders were shut down on purpose, by storing a new `BrakeReview`.
+    """Start the reviews of the `missing` holders, by storing a new `BrakeReview`.
 
     Call this when those holders are about to engage the scope's brake, or to engage it again.
     """
@@ -166,7 +163,7 @@ def begin_scale_in_review(state: State, scope: str, missing: list[HolderKey]) ->
 
 
 def get_scale_in_review(state: State, scope: str) -> BrakeReview | None:
-    """Return what the scope's brake has found out about whether its missing holders were shut down on purpose.
+    """Return what the reviews of the scope's brake have found.
 
     Return None if the brake is not engaged. If an engaged brake has no stored `BrakeReview` yet, return one with the
     most cautious assumptions. That happens if the brake engaged under an older version of the cluster, or because of a
@@ -182,7 +179,7 @@ def get_scale_in_review(state: State, scope: str) -> BrakeReview | None:
 
 
 def check_for_scale_in_if_due(state: State, scope: str) -> None:
-    """Check again in which namespaces an engaged brake's missing holders were shut down on purpose (a scale-in).
+    """Check again which namespaces of an engaged brake are scaled in.
 
     The check runs at most once every `REVIEW_MS`.
     """
@@ -199,10 +196,10 @@ def check_for_scale_in_if_due(state: State, scope: str) -> None:
 
 
 def _detect_scale_ins(state: State, review: BrakeReview) -> BrakeReview:
-    """Sample the current holders to find the namespaces whose missing holders were shut down on purpose.
+    """Sample the current holders to find the namespaces that are scaled in.
 
     Return a copy of `review` with those namespaces in `scaled_in`. But if many more holders have gone silent, return a
-    copy that instead adds those holders to `suspects` (the missing holders that may still be working).
+    copy that instead adds those holders to `suspects`.
     """
     scope = review.scope
     renewing = {name: sample_renewing_holders(state, name) for name in _namespaces_blocked_by_brake(state, scope)}

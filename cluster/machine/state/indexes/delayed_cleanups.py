@@ -2,7 +2,7 @@
 
 This index contains the cleanups that were delayed individually, for example by a failure or a hold. A cleanup that
 starts when it is due and then succeeds is added only if its claim is long. Once added, a cleanup stays until it is no
-longer due. `lateness` reads the oldest cleanup of each group.
+longer due. `reads/lateness.py` reads the oldest cleanup of each group.
 """
 
 from functools import lru_cache

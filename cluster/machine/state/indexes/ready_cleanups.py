@@ -34,7 +34,8 @@ class Queue(NamedTuple):
     """A copy of `Resource.erased_in`.
 
     After a restore from a backup, some cleanups need an operator's approval. This field, `incarnation` and
-    `doubt_token` together determine whether the cleanups in this queue do: see `doubts.is_in_doubt`.
+    `doubt_token` together determine whether the cleanups in this queue do: see `is_in_doubt` in
+    `lost_writes/doubts.py`.
     """
 
 

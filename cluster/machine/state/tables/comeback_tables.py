@@ -1,6 +1,6 @@
 """FORMAT: the tables that record which holders may reacquire a resource after losing a lease.
 
-This module only stores the records. The rules are in `comebacks`. The tables were added in feature level 9.
+This module only stores the records. The rules are in `leasing/comebacks.py`. The tables were added in feature level 9.
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""The table of the erasures that stand: see `erasures`. It was added in feature level 13."""
+"""The table of the erasures that stand: see `erasing`. It was added in feature level 13."""
 
 from collections import Counter
 

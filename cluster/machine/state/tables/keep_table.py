@@ -6,7 +6,7 @@ It also lists each parent folder of their targets once. A derived index maps the
 to the blocks that contain it.
 
 The blocks of one namespace are always visited in ascending order of their numbers, so that every node finds the same
-keeps first. This module only stores keeps. The rules about resources, memory budgets and time are in `keeps`.
+keeps first. This module only stores keeps. The rules about resources, memory budgets and time are in `keeping`.
 """
 
 import struct
