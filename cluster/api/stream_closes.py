@@ -6,7 +6,7 @@ gRPC does not give the reason why a call was cancelled. So a close is reported o
 - This node is not stopping, and has not answered a heartbeat for the session since the close.
 
 A lost report only delays the cleanup, because the holder then counts as silent, and the cluster waits for it.
-`machine/holders/brakes/departures.py` records the reports that arrive.
+`machine/holders/streams.py` records the reports that arrive.
 """
 
 import asyncio

@@ -1,6 +1,6 @@
 """Converts between the state machine's snapshot format and the Raft log's.
 
-`machine.snapshot` writes *chunks*, which are length-prefixed and vary in size. `raft.snapshots` stores *pieces* of a
+`machine.snapshots` writes *chunks*, which are length-prefixed and vary in size. `raft.snapshots` stores *pieces* of a
 fixed size. This module concatenates the chunks and splits them into pieces, and does the reverse when reading.
 
 Invariants:
