@@ -1,7 +1,7 @@
 """Faults that overload the run's nodes with many callers, watchers or connections.
 
-The load is cheap to generate: each batch is a copy of a serialized request, and events are not decoded. Each caller
-starts at the leader, and moves to the next node after an error.
+The load is cheap to generate: each batch request is a copy of a serialized request, and events are not decoded. Each
+caller starts at the leader, and moves to the next node after an error.
 """
 
 import asyncio
@@ -131,7 +131,7 @@ class Batches(Load):
 
 
 class MemoryFill(Batches):
-    """Callers that acquire leases in batches to fill the nodes' memory.
+    """Callers that acquire leases with batch requests to fill the nodes' memory.
 
     This fault counts as having had an effect only once a node has refused a lease for lack of memory.
     """

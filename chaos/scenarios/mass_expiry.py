@@ -94,7 +94,7 @@ class _Mass:
             lease_pb2.AcquireItem(resource=f"mass/{number}", holder="mass", ttl_ms=LONG_MS)
             for number in range(first, min(first + BATCH, self.stage.plan.size))
         ]
-        # The batch has no request id, so it cannot be retried. The cluster remembers only a million request ids, and
+        # The batch request has no id, so it cannot be retried. The cluster remembers only a million request ids, and
         # the other clients need some of them.
         request = lease_pb2.BatchAcquireRequest(namespace=NAMESPACE, items=items)
         try:

@@ -595,7 +595,7 @@ def _describe_pause_scope(invocation: Invocation, everywhere: bool, *, paused: b
 # skipped, so an interrupted command can safely be repeated.
 
 BATCH_ITEMS_MAX = 250
-"""The maximum number of cleanups in one request. It is small, so that a batch does not delay other calls for long."""
+"""The maximum number of cleanups in one request. It is small, so that other calls are not delayed for long."""
 CHOSEN_MAX = 100_000
 """The maximum number of cleanups that one bulk command acts on. To act on more, users repeat the command.
 

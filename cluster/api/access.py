@@ -225,8 +225,8 @@ def _names_to_hold_after_restore(call: Call, names: Iterable[str]) -> tuple[str,
 async def record_sign_of_life_for_denied_acquires(call: Call, items: Sequence[Any], *, has_allowed_items: bool) -> None:
     """Record that the holder is alive, although the caller's grant does not allow these acquires.
 
-    If the batch also has allowed items, do not wait until the record is committed. Waiting could delay those items, or
-    make them fail.
+    If the request also has allowed items, do not wait until the record is committed. Waiting could delay those items,
+    or make them fail.
     """
     if not has_allowed_items:
         await wait_for_sign_of_life_commit(call, call.node.signs.add(_build_sign_of_life_for_acquires(call, items)))
@@ -380,8 +380,8 @@ async def record_sign_of_life_for_denied_ids(
 ) -> None:
     """Record that the holders of the denied lease or session ids are still alive.
 
-    If the batch also has allowed ids, do not wait until the record is committed. Waiting could delay those ids, or make
-    them fail.
+    If the request also has allowed ids, do not wait until the record is committed. Waiting could delay those ids, or
+    make them fail.
     """
     if len(denied) == len(ids):
         await wait_for_sign_of_life_commit(call, queue_sign_of_life(call, **{field: ids}))

@@ -51,9 +51,9 @@ OperationT = TypeVar("OperationT", bound=WithCaller)
 
 STALE = header_pb2.READ_CONSISTENCY_STALE
 ITEMS_PER_SLICE = 64
-"""How many items of a batch are processed before the call yields the event loop to other calls."""
+"""How many items of a batch call are processed before the call yields the event loop to other calls."""
 BATCHED_ITEMS_MAX = 3_000
-"""The most items of large batches that one node processes concurrently.
+"""The most items of large batch calls that one node processes concurrently.
 
 The default commit queue has room for this many items from each of five nodes.
 """
@@ -68,9 +68,9 @@ DEADLINE_MARGIN_S = 0.05
 
 
 class BatchRoom:
-    """Limits how many items of large batches are in progress, so that renewals never queue behind many items.
+    """Limits how many items of large batch calls are in progress, so that renewals never queue behind many items.
 
-    A large batch waits for capacity before any work is spent on it.
+    A large call waits for capacity before any work is spent on it.
     """
 
     def __init__(self) -> None:
@@ -80,7 +80,7 @@ class BatchRoom:
 
     @asynccontextmanager
     async def reserve(self, items: int, timeout_s: float) -> AsyncIterator[None]:
-        """Reserve capacity for a batch while the block runs. Raise `Overloaded` if none is free within the timeout."""
+        """Reserve capacity for a batch call while the block runs. Raise `Overloaded` if none is free in time."""
         items = min(items, BATCHED_ITEMS_MAX) if items > ITEMS_PER_SLICE else 0
         if items:
             try:
@@ -286,7 +286,7 @@ class Call:
         return await self.node.gateway.submit(operations, timeout_s=self.timeout_s) if operations else ()
 
     async def commit_items(self, operations: Sequence[ClientOperation]) -> Sequence[Outcome]:
-        """Commit the operations of a batch, and return one outcome for each operation.
+        """Commit the operations of a batch call, and return one outcome for each operation.
 
         If this node lags behind the leader, the state machine may refuse all of the operations as too old. In that case
         raise `CallError`, so that the client tries another node.
@@ -318,7 +318,7 @@ class Call:
         return self._view
 
     async def build_item_errors(self, refusals: Sequence[tuple[int, Refused]]) -> list[error_pb2.ItemError]:
-        """Convert the refusals of a batch to `ItemError` messages. `refusals` has (position, refusal) in rising order.
+        """Convert the refusals of a batch call to `ItemError`s. `refusals` has (position, refusal) in rising order.
 
         The first `ITEMS_PER_SLICE` refusals are converted without yielding to the event loop, because they may belong
         to an urgent renewal.

@@ -185,7 +185,7 @@ from the wrong cluster.
 
 
 class CallError(Exception):
-    """The failure of a call, or of one item of a batch, as the client sees it."""
+    """The failure of a call, or of one item of a batch call, as the client sees it."""
 
     def __init__(
         self,

@@ -73,7 +73,7 @@ RESPONSE_BYTES_MAX = 4 * 1024 * 1024 - 1_024
 A batch response with a thousand results always fits if the labels are left out of the results.
 """
 NO_ID = "-"
-"""The placeholder for a denied id in a batch, so that the other ids keep their positions. It matches no real id."""
+"""The placeholder for a denied id in a batch call, so that the others keep their positions. It matches no real id."""
 UNNOTICED_GRACE_MS = 2_000
 """When a namespace's minimum grace overrides a request, the program is warned only if that minimum exceeds this.
 
@@ -404,7 +404,7 @@ def _mask_denied_ids(ids: tuple[str, ...], denied: Mapping[int, Refused]) -> tup
 
 
 def _merge_denied_refusals(outcome: ItemsT, denied: Mapping[int, Refused]) -> ItemsT:
-    """Return the outcome of a batch with the access refusals in `denied` filled in at their positions.
+    """Return the outcome of a batch call with the access refusals in `denied` filled in at their positions.
 
     The denied ids were sent to the state machine as the placeholder `NO_ID`, whose refusals are replaced here.
     """
@@ -676,10 +676,10 @@ def _describe_grace_override(request: AnyAcquireRequest, namespace: Namespace) -
 
 
 def derive_item_request_id(batch: str, position: int) -> str:
-    """Derive the `request_id` of one batch item from the batch's id. Return "" if the batch has no id.
+    """Derive the `request_id` of one item from the id of its batch call. Return "" if the call has no id.
 
     The result is longer than any id that a caller may send, so it never collides with a caller's id. The digits after
-    the last slash are the item's position, so the items of two batches never collide either.
+    the last slash are the item's position, so the items of two calls never collide either.
     """
     if not batch:
         return ""

@@ -145,7 +145,7 @@ M = TypeVar("M", bound=Message)
 SEARCHED_FIELDS_MAX = 15_000
 """The most fields of a raw message that are scanned in Python, because the scan blocks the main loop.
 
-The largest valid batch has fewer fields.
+The largest valid batch request has fewer fields.
 """
 COUNTED_BYTES_MIN = 256 << 10
 """The message size from which the items of lists are counted before the message is parsed.

@@ -250,7 +250,8 @@ class Rights:
 
     def refuse(self, message: str, reason: str = "PERMISSION_DENIED", **details: Any) -> None:
         """Count a refusal, at most once for each request, and raise `CallError` if access is enforced."""
-        # The message may quote a very long name, because a batch item is authorized before its length is checked.
+        # The message may quote a very long name, because an item of a batch call is authorized before its length is
+        # checked.
         message = message[: errors.TEXT_BYTES_MAX]
         if not self._counted:
             self._counted = True

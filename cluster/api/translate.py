@@ -66,7 +66,7 @@ def labels(pairs: Mapping[str, str]) -> Labels:
 
 
 def clamp_remaining_times(remaining_ms: tuple[int, ...]) -> tuple[int, ...]:
-    """Convert a batch's remaining times for the API. A refused item has -1 in the state machine, and 0 in the API."""
+    """Convert a batch call's remaining times for the API. A refused item has -1 in the machine, and 0 in the API."""
     return remaining_ms if min(remaining_ms, default=0) >= 0 else tuple(max(0, each) for each in remaining_ms)
 
 

@@ -1,6 +1,6 @@
 """Gives the backup archive access to committed log entries and to snapshots.
 
-A `LogCursor` reads *runs* (batches of consecutive entries), delays compaction until the entries have been copied, and
+A `LogCursor` reads *runs* (sequences of consecutive entries), delays compaction until the entries have been copied, and
 takes snapshots on demand.
 
 Invariants:
@@ -23,7 +23,7 @@ from garbagetruck.cluster.raft.wire import REGULAR
 
 RUN_ENTRIES_MAX = 2_000
 RUN_BYTES_MAX = 2 * 1024 * 1024
-"""The size limit for one batch of entries. The entry that exceeds the limit is the last one in the batch."""
+"""The size limit for one run of entries. The entry that exceeds the limit is the last one in the run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +37,7 @@ class CommittedEntry:
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """A batch of consecutive committed entries, as returned by `LogCursor.read`."""
+    """A sequence of consecutive committed entries, as returned by `LogCursor.read`."""
 
     entries: Sequence[CommittedEntry]
     available_from: int
@@ -50,7 +50,7 @@ class LogCursor(Protocol):
     """The interface through which the backup archive copies log entries and snapshots."""
 
     async def read(self, from_index: int) -> Run:
-        """Return a batch of entries starting at `from_index`. It is empty if that entry is unapplied or compacted."""
+        """Return a run of entries starting at `from_index`. It is empty if that entry is unapplied or compacted."""
 
     async def take_snapshot(self) -> SnapshotHeader | None:
         """Take a snapshot that includes at least the current state. Return the newest snapshot's header, if any."""
@@ -67,7 +67,7 @@ class LogCursor(Protocol):
 
 
 def read_applied_entries(journal: Journal, from_index: int, applied_index: int) -> Run:
-    """Read a batch of applied entries, starting at `from_index`.
+    """Read a run of applied entries, starting at `from_index`.
 
     This implements `LogCursor.read` on the Raft thread.
     """

@@ -1,7 +1,7 @@
 """Passes requests from the main loop to pysyncobj, and results back, once in every tick.
 
 `Exchange` takes proposals, leadership transfers, confirmations (`EchoRound`) and voter changes (`VoterChanger`). It
-sends the results to the main loop in batches, called *hand-offs*, each in this order: entries, status, replies.
+sends the results to the main loop in groups, called *hand-offs*, each in this order: entries, status, replies.
 `Watchdog` makes a leader step down when its main loop or its disk hangs.
 
 Invariants: a proposal is appended only while this node leads the proposal's term and no transfer is under way.
@@ -126,7 +126,7 @@ class Watchdog:
     def is_ping_due(self) -> bool:
         """True if it is time to send a separate ping to check that the main loop is responsive.
 
-        Pings normally travel with a batch of results, so this happens only if no batch has carried one for a while.
+        Pings normally travel with a hand-off, so this happens only if none has carried one for a while.
         """
         return self._ping.answered and self._since_ping_ns > self._silence_ns_max // 2
 
@@ -183,7 +183,7 @@ Reply = Confirmed | Transferred | Changed | SnapshotDue
 
 
 class HandOff(msgspec.Struct, frozen=True):
-    """A batch of results from the Raft thread for the main loop. `applied_index` covers all `entries`.
+    """One hand-off of results from the Raft thread for the main loop. `applied_index` covers all `entries`.
 
     The main loop processes `restored`, `entries`, `status` and `replies`, in that order.
     """
@@ -193,9 +193,9 @@ class HandOff(msgspec.Struct, frozen=True):
     status: LogStatus | None
     replies: Sequence[Reply]
     restored: Restored | None = None
-    """A state that was loaded from a snapshot. It is sent in a separate batch, before the entries that follow it."""
+    """A state that was loaded from a snapshot. It is sent in a separate hand-off, before the entries that follow it."""
     ping: LivenessPing | None = None
-    """The watchdog's ping, which the main loop marks as answered as soon as it receives this batch."""
+    """The watchdog's ping, which the main loop marks as answered as soon as it receives this hand-off."""
 
 
 @dataclass(slots=True)
@@ -261,7 +261,7 @@ class Exchange:
         self._restored = restored
 
     def request_snapshot(self) -> None:
-        """Ask the main loop to take a snapshot, along with the next batch of results."""
+        """Ask the main loop to take a snapshot, along with the next hand-off."""
         self._replies.append(SnapshotDue())
 
     def process_requests(self, consensus: Consensus, transport: GuardedTransport) -> None:

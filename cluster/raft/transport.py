@@ -491,7 +491,7 @@ class GuardedTransport(StockTransport):
         finally:
             self._fitted = None
         self.election.on_leader_message(peer_id)
-        # While new entries keep arriving, the next heartbeat has them applied as a batch, which is much cheaper.
+        # While new entries keep arriving, the next heartbeat has them applied together, which is much cheaper.
         applies_now = not message.entries and consensus.commit_index > consensus.applied_index
         if applies_now or (term, leader) != (consensus.term, consensus.leader):
             self._on_work()

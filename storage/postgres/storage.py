@@ -402,7 +402,7 @@ class PostgresArchive(ArchiveStorage):
         return await self.spans(own)
 
     async def _delete_batch_of_old_entries(self, writer: Writer, number: int, needed_index: int) -> bool:
-        """Delete one batch of archived entries below `needed_index`, and return True if there may be more to delete.
+        """Delete some of the archived entries below `needed_index`, and return True if there may be more to delete.
 
         A snapshot that finishes concurrently may need the deleted entries. Losing them is harmless, because a newer
         snapshot exists.

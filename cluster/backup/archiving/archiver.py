@@ -1,6 +1,6 @@
 """Writes backups to the storage: `Archiver` appends committed log entries, and `SnapshotCopier` copies snapshots.
 
-A new leader takes over the archive, continues after its last index, and appends entries in batches of limited size. If
+A new leader takes over the archive, continues after its last index, and appends entries in portions of limited size. If
 the log has already been compacted past the next entry, the archive gets a gap. A new span then begins once a snapshot
 covers the gap. A follower only tracks the archive's progress.
 

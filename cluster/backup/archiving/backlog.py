@@ -99,9 +99,9 @@ class Backlog:
                 self.base = Mark(index, self.base.clock_ms)
 
     def peek_batch(self, bytes_max: int | None) -> tuple[Mark, list[Ending]]:
-        """Return the next batch to write to the history, as (log position of its last entry, its cleanup results).
+        """Return the next rows to write to the history, as (log position of its last entry, its cleanup results).
 
-        The batch has the oldest entries that fit into `bytes_max`, and at least one. If `bytes_max` is None, it has
+        They come from the oldest entries that fit into `bytes_max`, and at least one. If `bytes_max` is None, from
         exactly one. The entries stay in the backlog.
         """
         count = 1

@@ -168,9 +168,9 @@ class Recorder(ApplyListener):
             self.progress.failure = ""
 
     async def _write_next_batch(self, *, stopping: bool) -> bool:
-        """Read how far the history has been written, and append one batch if this node should be the one to write.
+        """Read how far the history has been written, and append some rows if this node should be the one to write.
 
-        Returns True if the caller should continue immediately with the next batch.
+        Returns True if the caller should continue immediately with the next rows.
         """
         self._update_extent(await self.storage.history.extent())
         if not (self._backlog and self.machine.incarnation_id):

@@ -234,7 +234,7 @@ ThreadFactory = Callable[[Callable[[], None], str], threading.Thread]
 
 
 class JournalWriter:
-    """Writes queued journal records on a background thread, and syncs them in batches (group commit).
+    """Writes queued journal records on a background thread, and syncs them in groups.
 
     `on_progress` is called on the writing thread whenever `durable` has increased or `failure` has been set.
     """
