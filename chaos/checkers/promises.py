@@ -1,7 +1,4 @@
-"""Builds the model of leases from a recorded history, including how long the cluster may keep each lease (I4).
-
-A *promise* is a lease that the cluster has acknowledged, together with the time until which its holder may rely on it.
-"""
+"""Builds the model of leases from a recorded history, including how long the cluster may keep each lease (I4)."""
 
 from collections import defaultdict
 from dataclasses import dataclass, field

@@ -1,6 +1,6 @@
 """Runs the steps of a scan, which finds the things (files or objects) in a store that nothing uses.
 
-A *reference* is a name that the application still uses, such as a path in its database. The steps are:
+The steps are:
 
 1. List the store, and ask the cluster which things it tracks or has kept, and which are held by rows.
 2. Read the references, and match them to the things.
