@@ -32,7 +32,7 @@ MUTANTS = {
     "nothing-is-in-doubt": (
         "cluster.machine.lost_writes.doubts.is_in_doubt",
         lambda *_: False,
-        "unit/machine/test_doubts.py::test_i14_no_end_of_a_lease_ends_the_doubt",
+        "unit/machine/lost_writes/test_doubts.py::test_i14_no_end_of_a_lease_ends_the_doubt",
     ),
     "an-older-lease-asks-its-resource-too-late": (
         "cluster.machine.holders.brakes.missing_holders.record_lease_expiry",
@@ -47,12 +47,12 @@ MUTANTS = {
     "a-silent-holder-passes-for-exited": (
         "cluster.machine.holders.streams.is_stream_closed",
         lambda *_: True,
-        "unit/machine/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
+        "unit/machine/holders/brakes/test_departures.py::test_i1_holder_stays_silent[heartbeat_follows]",
     ),
     "a-scale-in-forgets-an-early-loss": (
         "cluster.machine.records.resources.Resource.lost_a_renewed_lease",
         False,
-        "unit/machine/test_scale_ins.py::test_i1_lease_that_expired_long_before_the_brake_is_held[session]",
+        "unit/machine/holders/brakes/test_scale_ins.py::test_i1_lease_that_expired_long_before_the_brake_is_held[session]",
     ),
     "the-kernel-is-not-asked": (
         "cluster.handlers.file.uses.is_locked",
@@ -72,12 +72,12 @@ MUTANTS = {
     "a-death-asks-for-no-quiet": (
         "cluster.machine.holders.witnesses.record_holder_death",
         lambda *_: None,
-        "unit/machine/test_witnesses.py::test_i18_thing_of_a_dead_holder_must_be_quiet",
+        "unit/machine/holders/test_witnesses.py::test_i18_thing_of_a_dead_holder_must_be_quiet",
     ),
     "replacements-keep-the-brake-off": (
         "cluster.machine.holders.brakes.replacements.count_newcomers",
         lambda *_: 0,
-        "unit/machine/test_departures.py::test_i1_replaced_pods_that_are_cut_off_lose_nothing",
+        "unit/machine/holders/brakes/test_departures.py::test_i1_replaced_pods_that_are_cut_off_lose_nothing",
     ),
     "an-earlier-life-outlasts-a-restore": (
         "cluster.machine.leasing.acquiring._forget_superseded_resources",
@@ -112,12 +112,12 @@ MUTANTS = {
     "a-holder-that-renews-has-no-timers": (
         "cluster.machine.state.kinds.is_unrenewed",
         lambda state, lease: lease.holder not in state.renewers.get(lease.namespace, ()),
-        "unit/machine/test_kinds.py::test_i4_timers_of_renewing_holders_engage_no_brake",
+        "unit/machine/state/test_kinds.py::test_i4_timers_of_renewing_holders_engage_no_brake",
     ),
     "a-ticket-admits-nobody": (
         "cluster.machine.leasing.admissions.ticket_admits",
         lambda *_: False,
-        "unit/machine/test_kinds.py::test_i12_ticket_admits_one_lease_at_a_time",
+        "unit/machine/state/test_kinds.py::test_i12_ticket_admits_one_lease_at_a_time",
     ),
     "an-untracked-keep-records-nothing": (
         "client.temporary.leasing.Leasing.keep",
