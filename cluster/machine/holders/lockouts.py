@@ -18,10 +18,10 @@ These refused calls place a hold immediately:
 - A call that repeats a lease or keep that a restore has lost. If the restore has also lost the resource, the hold is
   *awaited*: it is placed when the resource is registered again.
 
-Each fact is stored as a `Lockout` record, called a *mark*. A mark's key is either a lease id, or contains a control
-character so that it cannot collide with an id. A mark is removed with its lease, its session, or its holder's last
-lease. The few marks that cover many holders are never removed, but have no effect on newer leases. There is one such
-mark for each `LockoutCause`, and one for each holder name prefix of a refused grant.
+Each fact is stored as a `Lockout` record. Its key is either a lease id, or contains a control
+character so that it cannot collide with an id. A record is removed with its lease, its session, or its holder's last
+lease. The few records that cover many holders are never removed, but have no effect on newer leases. There is one such
+record for each `LockoutCause`, and one for each holder name prefix of a refused grant.
 """
 
 from collections.abc import Iterator
@@ -57,7 +57,7 @@ exceptions.
 """
 LATE_LEASES_MAX = 5_000
 """How many recently ended leases are searched to find those of a caller that access control has refused."""
-MARK_UPDATE_INTERVAL_MS = 1_000
+RECORD_UPDATE_INTERVAL_MS = 1_000
 """The minimum interval between two updates of the refusal record for a holder, or for a prefix of holder names.
 
 Such a record covers only leases that were last renewed before the refusal, so repeated refusals have to update it.
@@ -113,9 +113,9 @@ def on_call_accepted(state: State, key: str, caller: Caller | None) -> None:
     if caller is None or not caller.expires_unix_ms:
         state.lockouts.discard(key)
         return
-    mark = Lockout(key, caller.expires_unix_ms)
-    if mark != state.lockouts.rows.get(key):
-        state.lockouts.put(key, mark)
+    record = Lockout(key, caller.expires_unix_ms)
+    if record != state.lockouts.rows.get(key):
+        state.lockouts.put(key, record)
 
 
 # -- Refusals ----------------------------------------------------------------------------------------------------------
@@ -210,7 +210,7 @@ def _should_record_connection_failure(state: State, cause: LockoutCause) -> bool
 def _find_prefixes_without_refusal_record(state: State, refusal: NoteRefusal) -> list[str]:
     """Return the refusal's holder name prefixes that match a holder with leases, and have no recent refusal record."""
     namespace = refusal.namespace
-    since_ms = state.clock_ms - MARK_UPDATE_INTERVAL_MS
+    since_ms = state.clock_ms - RECORD_UPDATE_INTERVAL_MS
     return [
         prefix
         for prefix in refusal.prefixes
@@ -286,7 +286,7 @@ def _find_keys_without_refusal_record(
             yield key, subject
     key = _holder_key(refusal.namespace, refusal.holder)
     has_leases = (refusal.namespace, refusal.holder) in state.leases_by_holder
-    if has_leases and not _find_refusal_since(state, key, state.clock_ms - MARK_UPDATE_INTERVAL_MS):
+    if has_leases and not _find_refusal_since(state, key, state.clock_ms - RECORD_UPDATE_INTERVAL_MS):
         yield key, None
 
 
@@ -319,10 +319,10 @@ def _find_expired_leases(state: State, refusal: NoteRefusal) -> Iterator[EndedLe
 
 def _find_refusal_since(state: State, key: str, since_ms: int) -> Lockout | None:
     """Return the lockout record under `key` if it records a refusal at or after `since_ms`, and otherwise None."""
-    mark = state.lockouts.get(key)
-    if mark is None or mark.refused_ms is None:
+    record = state.lockouts.get(key)
+    if record is None or record.refused_ms is None:
         return None
-    return mark if mark.refused_ms >= since_ms else None
+    return record if record.refused_ms >= since_ms else None
 
 
 # -- Ends of leases and sessions ---------------------------------------------------------------------------------------
@@ -341,8 +341,8 @@ def record_refusal_at_session_end(state: State, session: Session, heard_ms: int)
     This cannot wait until the session's leases expire, because an ended session does not store its last renewal.
     """
     key = session_key(session.id)
-    if mark := _find_group_refusal_record(state, session, key, heard_ms):
-        state.lockouts.put(key, Lockout(key, 0, mark.refused_ms, mark.grant, mark.cause))
+    if record := _find_group_refusal_record(state, session, key, heard_ms):
+        state.lockouts.put(key, Lockout(key, 0, record.refused_ms, record.grant, record.cause))
 
 
 def is_refused(state: State, session: Session) -> bool:
@@ -365,18 +365,18 @@ def _find_group_refusal_record(state: State, subject: Lease | Session, key: str,
     """
     namespace = subject.namespace
     holder = subject.holder
-    own_mark = state.lockouts.get(key)
+    own_record = state.lockouts.get(key)
     keys = [_holder_key(namespace, holder)]
     if _find_refusal_since(state, _latest_prefix_refusal_key(namespace), since_ms):
         keys += [_prefix_key(namespace, holder[:end]) for end in range(len(holder) + 1)]
-    used_certificate = own_mark is not None and own_mark.expires_unix_ms
+    used_certificate = own_record is not None and own_record.expires_unix_ms
     if used_certificate:
         keys.append(_connection_failure_key(LockoutCause.AUTHORITY_REMOVED))
-    marks = (_find_refusal_since(state, each, since_ms) for each in keys)
-    mark = next(filter(None, marks), None)
+    records = (_find_refusal_since(state, each, since_ms) for each in keys)
+    record = next(filter(None, records), None)
     if isinstance(subject, Lease) and kinds.is_unrenewed(state, subject):
         since_ms = max(since_ms, state.clock_ms - TIMERS_MS_MAX)
-    return mark or _find_refusal_since(state, _connection_failure_key(LockoutCause.API_CERTIFICATE), since_ms)
+    return record or _find_refusal_since(state, _connection_failure_key(LockoutCause.API_CERTIFICATE), since_ms)
 
 
 def hold_if_locked_out(state: State, lease: Lease) -> None:
@@ -390,26 +390,26 @@ def hold_if_locked_out(state: State, lease: Lease) -> None:
     else:
         key = lease.id
         since_ms = lease.deadline_ms - lease.ttl_ms
-    mark = _find_group_refusal_record(state, lease, key, since_ms) or state.lockouts.get(key)
-    if mark is None:
+    record = _find_group_refusal_record(state, lease, key, since_ms) or state.lockouts.get(key)
+    if record is None:
         return
-    if mark.cause is LockoutCause.API_CERTIFICATE:
+    if record.cause is LockoutCause.API_CERTIFICATE:
         _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_api_certificate_invalid())
-    elif mark.cause or (mark.expires_unix_ms == AUTHORITY_MISSING and state.features.wide_lockouts):
+    elif record.cause or (record.expires_unix_ms == AUTHORITY_MISSING and state.features.wide_lockouts):
         _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_client_ca_removed())
-    elif mark.refused_ms is not None:
-        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_holder_refused(mark.grant))
-    elif _may_certificate_have_expired(state, mark):
+    elif record.refused_ms is not None:
+        _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_holder_refused(record.grant))
+    elif _may_certificate_have_expired(state, record):
         _place_hold_for_lease(state, lease, REFUSED_HOLD, sentences.describe_certificate_expired())
 
 
-def _may_certificate_have_expired(state: State, mark: Lockout) -> bool:
+def _may_certificate_have_expired(state: State, record: Lockout) -> bool:
     """Return True if the client certificate in this lockout record may have expired.
 
     The result is False only if the wall-clock time is known, and is safely before the certificate's expiry.
     """
     now_unix_ms = to_wall_clock_ms(state, state.clock_ms)
-    is_certainly_valid = 0 < now_unix_ms < mark.expires_unix_ms - OFF_MS_MAX
+    is_certainly_valid = 0 < now_unix_ms < record.expires_unix_ms - OFF_MS_MAX
     return not is_certainly_valid
 
 

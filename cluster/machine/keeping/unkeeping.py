@@ -14,7 +14,6 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 
 from garbagetruck.cluster.machine.keeping import budget, hashing, lookups
-from garbagetruck.cluster.machine.keeping.budget import BLOCKS_EVICTED_PER_BATCH_MAX
 from garbagetruck.cluster.machine.records import CleanupSpec, Marked, Reading, Resource, ResourceKey
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.records.outcomes import Reason, Refused
@@ -56,6 +55,7 @@ def check_unkeep(state: State, operation: AcquireLease, cleanups: Sequence[Clean
         keepers = chain.from_iterable(
             lookups.namespaces_with_fingerprint(state, fingerprint) for fingerprint in fingerprints
         )
+        # This reads the keepers only until it finds the namespace, because a large folder has many.
         is_kept_only_elsewhere = next(keepers, namespace) != namespace and namespace not in keepers
         if is_kept_only_elsewhere:
             why = f"the target {each.target!r}, or something within it, was kept in another namespace; unkeep it there"
@@ -141,7 +141,7 @@ def has_sweep_work(state: State) -> bool:
 
 def sweep(state: State) -> None:
     """Do a limited amount of background work: evict keeps that exceed the budget, and continue the oldest unkeep."""
-    budget.evict_over_budget(state, BLOCKS_EVICTED_PER_BATCH_MAX)
+    budget.evict_over_budget(state, budget.BLOCKS_EVICTED_PER_BATCH_MAX)
     if (first := state.unkeepings.first()) is None:
         return
     resource = state.resources[first[0]]

@@ -1,7 +1,7 @@
 """FORMAT: the machine's vocabulary: what the log carries, what the state stores, and how both are written.
 
 This folder applies no operation, and imports nothing else of the machine. Import a stored record from this page, and
-anything else from its module. A pointer such as "see `lockouts`" means the module with the rules, in another folder.
+anything else from its module.
 
 Invariants:
 - Records are immutable: a change replaces the whole record. So a reader on the same event loop, or a snapshot that

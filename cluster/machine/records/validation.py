@@ -395,9 +395,7 @@ _CHECKS: dict[type, Callable[[Any, Bounds], None]] = {
 
 
 def _check_cleanups(cleanups: tuple[CleanupSpec, ...]) -> None:
-    """Validate a list of cleanups: their number, each cleanup, their total size, and that their targets do not
-    overlap.
-    """
+    """Validate the number of the cleanups, each one, their total size, and that their targets do not overlap."""
     if len(cleanups) > CLEANUPS_MAX:
         raise _InvalidArgument("cleanups", f"has {len(cleanups)} entries; at most {CLEANUPS_MAX} are allowed")
     earlier = TargetIndex()

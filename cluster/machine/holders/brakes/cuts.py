@@ -1,6 +1,6 @@
 """Detects a *cut*: so many holders going silent at the same time that the network has probably failed.
 
-A silent holder's leases expire only after the silence wait. The brakes count only expired leases, so they notice a
+A silent holder's leases expire only after the silence wait. A brake engages only when a lease expires, so it notices a
 silence only after that wait, when the number of holders may have grown or shrunk. This module therefore evaluates each
 silence when its wait begins, and stores a `CutVerdict` that the brakes use later. It never engages a brake itself.
 

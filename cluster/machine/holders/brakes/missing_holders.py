@@ -55,8 +55,7 @@ def _is_unrenewed_since_restore(state: State, lease: Lease) -> bool:
 def on_session_overdue(state: State, session: Session) -> None:
     """Record that a session just became overdue, so that the brakes count its holder as missing.
 
-    The caller must evaluate the brakes afterwards, with `engaging.evaluate_namespace_brake` and
-    `engaging.evaluate_fleet_brake`.
+    The brakes are evaluated afterwards, by `after_missed_heartbeats` or by the sweep.
     """
     departures.record_silence(
         state, (session.namespace, session.holder), state.last_heartbeat_ms(session), has_stream=True

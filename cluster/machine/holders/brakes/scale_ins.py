@@ -14,7 +14,7 @@ therefore treats a namespace as *scaled in* while all of these conditions hold:
 
 Invariants:
 - This module never engages or releases a brake, and never changes how long a brake lasts.
-- Whenever a brake engages, it blocks all cleanups in its scope until a review has found a scale-in.
+- Whenever a brake engages, it also delays the cleanups of tickets and timers, until a review has found a scale-in.
 - A resource on which a renewed lease has expired is blocked even after a scale-in. It does not matter when the lease
   expired, or whether its holder counts as missing now: behind a stopped proxy, the holder with the shortest TTL loses
   its lease long before the others engage the brake.
