@@ -9,6 +9,7 @@ import os
 import threading
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import structlog
@@ -22,6 +23,7 @@ from garbagetruck.cluster.api.rights import EVERYTHING
 from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop, Retirable, retire
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import FileHandler, Markers, fence, make_file_handler_factory
+from garbagetruck.cluster.handlers.file.removal import observe
 from garbagetruck.cluster.handlers.file.uses import STILL_WRITTEN, WRITTEN_AFTER_RELEASE
 from garbagetruck.cluster.handlers.file.walk import RootChangedError
 from garbagetruck.cluster.handlers.file.worker_root import HostRoot
@@ -141,6 +143,21 @@ async def alone(root):
 
 
 @asynccontextmanager
+async def a_second_time(root):
+    """The handler notices a change of its root only in the shared thread, and observes the target again."""
+    failures = [RootChangedError("the root has just changed")]
+
+    def fail_once(*arguments, **options):
+        if failures:
+            raise failures.pop()
+        return observe(*arguments, **options)
+
+    with mock.patch("garbagetruck.cluster.handlers.file.handler.observe", fail_once):
+        async with in_a_group(root) as way:
+            yield way
+
+
+@asynccontextmanager
 async def after_a_reload(root):
     """The attempt still has the old instance, which passes its calls to the new one."""
     old = Retirable(make_file_handler(root))
@@ -192,7 +209,7 @@ async def through_a_subclass(root):
         yield describe_way(leader)
 
 
-WITH_WITNESSES = [in_a_group, alone, after_a_reload, through_a_worker]
+WITH_WITNESSES = [in_a_group, alone, a_second_time, after_a_reload, through_a_worker]
 """A plug-in gets only the parameters, so the handler within it is not asked whether the target is in use."""
 ALL_WAYS = [*WITH_WITNESSES, through_a_wrapper, through_a_subclass]
 
