@@ -91,9 +91,7 @@ class Tasks:
     def __init__(self, on_fatal: OnFatal) -> None:
         self._on_fatal = on_fatal
         self._running: dict[asyncio.Task[Any], None] = {}
-        """The unfinished tasks. This is a dict and not a set, so that simulation tests cancel the tasks in a repeatable
-        order.
-        """
+        """The unfinished tasks. This is a dict and not a set, so that simulations cancel them in a repeatable order."""
 
     def __len__(self) -> int:
         return len(self._running)

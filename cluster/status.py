@@ -178,7 +178,7 @@ class NodeStatus:
     """The number of batches that this node has proposed and that are not yet applied."""
     peers_connected: int = 0
     feature_level: int = 0
-    """The newest version of the log's operations (feature level) that this node can read."""
+    """The highest feature level that this node can read."""
     digest_agreed_index: int = 0
     """The last log index at which this node's state digest matched another node's, or 0 before the first match."""
     digest_differences: int = 0

@@ -79,10 +79,7 @@ class KeptCluster:
     written_at_ms: int | None = None
 
     def require_latest_incarnation(self, incarnation: Incarnation) -> None:
-        """Raise Fenced unless `incarnation` is the highest one that is registered. Only that one may write.
-
-        An incarnation is one life of the cluster, and each restore begins a new one.
-        """
+        """Raise Fenced unless `incarnation` is the highest one that is registered. Only that one may write."""
         rules.require_current_incarnation(
             incarnation, *rules.look_up_reservation(incarnation, self.incarnations.values())
         )

@@ -40,7 +40,7 @@ from garbagetruck.storage.records import (
 def look_up_reservation(incarnation: Incarnation, reservations: Iterable[Reservation]) -> tuple[str | None, int]:
     """Return the id that is registered for this incarnation's number (or None), and the highest registered number.
 
-    An incarnation is the cluster's life between restores. Each registers its number in the storage as a `Reservation`.
+    Each incarnation registers its number in the storage as a `Reservation`.
     """
     ids = {each.incarnation.number: each.incarnation.id for each in reservations}
     return ids.get(incarnation.number), max(ids, default=0)
@@ -49,8 +49,7 @@ def look_up_reservation(incarnation: Incarnation, reservations: Iterable[Reserva
 def may_reserve(incarnation: Incarnation, reserved_id: str | None, highest: int) -> bool:
     """Return True if the incarnation can register its number in the storage, and False if it has already done so.
 
-    An incarnation is the cluster's life between restores. Raises IncarnationTaken if one with another id has registered
-    this number or a higher one.
+    Raises IncarnationTaken if one with another id has registered this number or a higher one.
     """
     assert is_valid_id(incarnation.id) and incarnation.number >= 1
     if reserved_id == incarnation.id:
@@ -63,7 +62,7 @@ def may_reserve(incarnation: Incarnation, reserved_id: str | None, highest: int)
 def require_current_incarnation(incarnation: Incarnation, reserved_id: str | None, highest: int) -> None:
     """Raise Fenced unless `incarnation` has the highest number that has been registered in the storage.
 
-    An incarnation is the cluster's life between restores. `reserved_id` is the id that is registered for its number.
+    `reserved_id` is the id that is registered for its number.
     """
     if reserved_id != incarnation.id:
         holder = "was never reserved" if reserved_id is None else "is reserved with another id"
@@ -277,9 +276,8 @@ def find_first_indexes_to_keep(
 ) -> dict[int, int]:
     """Return the first archived log index that trimming must keep, by incarnation number.
 
-    An incarnation is the cluster's life between restores. The result covers those up to `own`, the writer's, except any
-    that have nothing in `spans`. If the previous incarnation has no snapshot but its archive starts at entry 1, that
-    whole archive is kept.
+    The result covers the incarnations up to `own`, the writer's, except any that have nothing in `spans`. If the
+    previous incarnation has no snapshot but its archive starts at entry 1, that whole archive is kept.
     """
     oldest: dict[int, int] = {}
     for snapshot in snapshots:
@@ -319,7 +317,7 @@ def trim_spans(spans: Sequence[Span], needed_from_index: int, *, keep_last: bool
 def find_obsolete_cutoff(newest_first: Sequence[StoredSnapshot], retention: Retention) -> tuple[int, int]:
     """Return the position below which an unfinished snapshot is obsolete and may be deleted.
 
-    The position is (incarnation number, log index), where the first number rises with each restore.
+    The position is (incarnation number, log index).
 
     An unfinished snapshot may still be being written, so it is obsolete only once there are `count_min` newer complete
     ones. Several nodes may spend seconds copying a large state at once, and the first to finish must not make the

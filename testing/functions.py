@@ -35,9 +35,7 @@ class Calls:
         self._functions = functions
         self._loop = loop
         self.error: BaseException | None = None
-        """A failed assertion, or another exception that must end the test. Once it is set, no more functions are
-        called.
-        """
+        """A failed assertion, or another exception that must end the test. Once it is set, no function is called."""
 
     def answer(self, call: Call) -> bytes:
         """Run the test's function for one cleanup, and return its outcome as a serialized `TaskAnswer`."""

@@ -33,9 +33,7 @@ class Outline:
     feature_level: int | None = None
     """The feature level to start the nodes with, or None for the newest level."""
     covers: tuple[int, ...] = ()
-    """The failure modes that this scenario tests specifically, by their numbers in chaos/README.md's list of
-    dangers.
-    """
+    """The failure modes that this scenario tests, by their numbers in chaos/README.md's list of dangers."""
     settings: Settings = field(default_factory=dict)
     """Node settings in addition to those of every run."""
     postgres: bool = False

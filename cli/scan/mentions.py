@@ -81,9 +81,7 @@ class Mentions:
         those.
         """
         self._used: set[int] = set()
-        """The hashes of the names that are already known to be referenced. Each name is split into words before
-        hashing.
-        """
+        """The hashes of the names that are known to be referenced. Each name is split into words before hashing."""
         self._used_lengths: set[int] = set()
         self._with_delimiters: set[int] = set()
         """The hashes of the referenced names that contain a delimiter, and so would be split into several cells."""
@@ -94,7 +92,7 @@ class Mentions:
     def index_names(self, names: Sequence[str], used: Sequence[str]) -> None:
         """Index the `names` that will be searched for in the text.
 
-        `used` has the names of the things that are already known to be referenced.
+        `used` has the names of the things that are known to be referenced.
         """
         # A path suffix that too many names share identifies no file, so each round lengthens it by one parent folder.
         while common := self._find_overused_path_suffixes(chain(names, used)):
@@ -239,7 +237,7 @@ class Mentions:
                     yield key, range(end - length, end)
 
     def _locate_referenced_names(self, text: str, text_words: Words) -> dict[int, int]:
-        """Find where the text contains the names of files that are already known to be referenced.
+        """Find where the text contains the names of files that are known to be referenced.
 
         Return a map from the position of each word in such a name to the position of the name's first word.
         """

@@ -40,7 +40,7 @@ If a file or object was kept without a lease, its path or URL serves as the reso
 TOKEN_COUNTER_BITS = 40
 """The number of low bits in a fencing token that form its counter.
 
-The higher bits hold the cluster's incarnation number, which increases with each restore from a backup.
+The higher bits hold the cluster's incarnation number.
 """
 RESOURCE_BYTES_MAX = 1_024
 KEEPS_REMEMBERED_MAX = 4_096
@@ -75,10 +75,7 @@ class Kept:
     ticket: str = ""
     place: Place | None = None
     incarnation: int = 0
-    """The highest incarnation number at which the cluster is known to have this keep.
-
-    The incarnation number identifies the cluster between two restores from a backup. Each restore raises it.
-    """
+    """The highest incarnation number at which the cluster is known to have this keep."""
 
 
 class Keeps:

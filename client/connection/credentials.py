@@ -80,9 +80,7 @@ class Credentials:
         self.metadata: tuple[tuple[str, str], ...] = ()
         """The gRPC metadata that is sent with every call. It contains the token, if there is one."""
         self.token_problem = ""
-        """The reason why the token file is unusable and calls are sent without a token, or "" if there is no
-        problem.
-        """
+        """The reason why the token file is unusable and calls are sent without a token, or "" if there is none."""
         try:
             self._read_token()
         except ValueError as error:

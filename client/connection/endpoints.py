@@ -173,9 +173,7 @@ class Endpoints:
         """The time since which each channel has been unavailable, by address."""
         self._current = 0
         self.learned: set[str] = set()
-        """The node addresses that the client has discovered by itself. They are used only after a configured address
-        fails.
-        """
+        """The addresses that the client has learned. They are used only after a configured address fails."""
 
     def open(self) -> None:
         """Create the channels. Each channel connects when it is first used."""

@@ -83,9 +83,7 @@ class Stream:
         self._state = state
         self._session_id = ""
         self._route: object = None
-        """The session id, channel and token (see `Connection.route`) of the latest stream. None if that stream has
-        ended.
-        """
+        """The session id, channel and token (see `Connection.route`) of the latest stream. None if it has ended."""
         self._readers: set[asyncio.Task[None]] = set()
         self._accepted_reader: asyncio.Task[None] | None = None
         """The task that reads the latest stream that a node has accepted."""

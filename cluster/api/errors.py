@@ -208,10 +208,7 @@ class CallError(Exception):
         self.metadata = metadata
 
     def add_incarnation(self, cluster_id: str, incarnation: int) -> None:
-        """Add the cluster's id and incarnation to the error's metadata, if the reason is in `REASONS_WITH_INCARNATION`.
-
-        The incarnation is a number that rises with each restore from a backup.
-        """
+        """Add the cluster's id and incarnation to the metadata, if the reason is in `REASONS_WITH_INCARNATION`."""
         if self.answer.reason in REASONS_WITH_INCARNATION:
             self.metadata = (*self.metadata, ("cluster_id", cluster_id), ("incarnation", str(incarnation)))
 

@@ -53,9 +53,7 @@ The check of whether a node could restart recognizes that error by this text, so
 _CREDENTIAL = re.compile(
     r"(?i)(^|[_.-])(password|passwd|secret|token|credentials?|api_?key|secret_access_key|authorization|dsn)$"
 )
-"""Matches the keys of handler options that are secrets, whose values must not be written in the configuration
-itself.
-"""
+"""Matches the keys of handler options that are secrets, which must not be written in the configuration itself."""
 _CONDITIONS_BY_TABLE = re.compile(r"\.references\..+\.pending")
 """Matches the option whose keys are the names of tables, so that one called `file` or `api_token` is no secret."""
 
@@ -107,9 +105,7 @@ class LoadedSettings:
     files: tuple[Path, ...]
     """The configuration files to watch for changed handlers. Empty if one is a pipe, which cannot be read again."""
     read_again: Callable[[], "LoadedSettings"] = field(compare=False, repr=False)
-    """A blocking function that reloads the settings with the same file, variables and flags, or raises
-    `SettingsError`.
-    """
+    """A blocking function that reloads the settings from the same sources, or raises `SettingsError`."""
 
     def format_values(self) -> Iterator[tuple[str, str, Origin]]:
         """Yield (key, value as TOML, origin) for every setting, in the order of declaration. Secrets are hidden."""

@@ -125,11 +125,9 @@ class ValueKind(Generic[ValueT]):
     takes: str
     bounds: str
     parse: Callable[[object], ValueT]
-    """The function that converts a TOML value or a string to the setting's type, or raises `InvalidValueError`."""
+    """Converts a TOML value or a string to the setting's type, or raises `InvalidValueError`."""
     unparse: Callable[[Any], object] = lambda value: value
-    """The function that converts a parsed value back to plain data, for values that `as_toml` cannot format
-    directly.
-    """
+    """Converts a parsed value back to plain data, for values that `as_toml` cannot format directly."""
 
     def show(self, value: ValueT) -> str:
         """Format a parsed value as TOML."""

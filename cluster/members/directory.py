@@ -87,9 +87,7 @@ class MemberDirectory(ApplyListener):
         """The members' addresses that peers have reported, for at most `REPORTED_MEMBERS_MAX` members."""
         self._leader_known = False
         self.elsewhere: frozenset[str] = frozenset()
-        """The ids of the members that are dialled at the address in the configuration, instead of their last known
-        address.
-        """
+        """The ids of the members that are dialled at their configured address, instead of their last known address."""
         self._listeners: list[AddressListener] = []
         self.disks: Mapping[str, str] = {}
         """The recorded disk id of each member, by node id."""

@@ -66,7 +66,7 @@ class NodeIdentity:
     disk_id: str
     """The random id of this data folder. Once it is on record, the cluster refuses this node with any other disk id."""
     incarnation: int
-    """The cluster's incarnation number, which increases with each restore from a backup."""
+    """The cluster's incarnation number."""
     has_journal: bool
     """True once a Raft journal has been created in this folder. A missing journal then means that data was lost."""
     joined: bool = False

@@ -307,9 +307,7 @@ class Enrolment(ApplyListener):
         self.removed = asyncio.Event()
         """An event that is set when this node has been removed from the cluster. It is never cleared."""
         self.gone = asyncio.Event()
-        """An event that is set while the cluster has deleted this node's member record, and so does not need its
-        vote.
-        """
+        """Set while the cluster has deleted this node's member record, and so does not need its vote."""
 
     @property
     def complete(self) -> bool:

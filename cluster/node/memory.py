@@ -49,9 +49,7 @@ state's share of the memory (`STATE_SHARE`), the state is not the cause of a hig
 MEASURE_EVERY_MS = 50
 """The minimum interval between two measurements of resident memory."""
 REVIEW_MS = 2_000
-"""The interval at which the memory limit is read again and, while the alarm is on, free pages are returned to the
-system.
-"""
+"""How often the memory limit is read again and, while the alarm is on, free pages are returned to the system."""
 
 _log = structlog.get_logger(__name__)
 

@@ -24,9 +24,7 @@ class Severity(StrEnum):
     WARNING = "warning"
     """An operator must act, but it is not an emergency."""
     INFO = "info"
-    """The condition is intended, or ends harmlessly by itself. The status headline, `--strict` and the alerts ignore
-    it.
-    """
+    """The condition is intended, or ends harmlessly by itself. The headline, `--strict` and the alerts ignore it."""
 
     @property
     def rank(self) -> int:

@@ -550,9 +550,7 @@ class MethodMetrics:
         self._started = parent.calls_started.labels(*labels)
         self._seconds = None if labels == LONG_POLL else parent.call_seconds.labels(*labels)
         self._handled: dict[str, Counter] = {}
-        """A cache of the counters of finished calls, by gRPC status code. gRPC has only 17 codes, so the cache stays
-        small.
-        """
+        """A cache of the counters of finished calls, by gRPC status code. gRPC has only 17 codes, so it stays small."""
 
     def record_call_started(self) -> None:
         self._started.inc()

@@ -259,9 +259,7 @@ class PeerConnection:
         self.counts = True
         """True if the peer has the expected node id and data folder, so that its votes and acknowledgements count."""
         self.asked = self.answered = 0
-        """The number of the last health check sent to the peer (`asked`), and of the last one that it answered
-        (`answered`).
-        """
+        """The numbers of the last health check that was sent to the peer, and of the last that it answered."""
 
     @property
     def name(self) -> str:

@@ -455,9 +455,7 @@ class Refusals:
         self._monotonic_ns = monotonic_ns
         self.counts: Counter[str] = Counter()
         self._logged: dict[tuple[str, str], tuple[int, int]] = {}
-        """For each (cause, peer), the time at which it was last logged, and the number of refusals suppressed since
-        then.
-        """
+        """For each (cause, peer), when it was last logged, and the number of refusals suppressed since then."""
 
     def refuse(self, cause: str, peer: str, **details: object) -> None:
         """Count a refusal, and log it unless the same cause and peer were logged recently.

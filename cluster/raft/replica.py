@@ -80,8 +80,7 @@ class Vitals:
     is_space_low: bool = False
     is_full: bool = False
     is_starved: bool = False
-    """True if the Raft thread seems starved of CPU: it stalled twice within `STARVED_S`, each time for an election
-    timeout.
+    """True if the Raft thread seems starved of CPU: twice within `STARVED_S`, it stalled for an election timeout.
 
     This holds even if health checks passed between the two stalls.
     """
@@ -139,13 +138,9 @@ class Replica:
         self._running = False
         self._stop_requested = False
         self._asking: list[asyncio.Future[Confirmation]] = []
-        """The futures of the `confirm` calls for which the leader is currently asking a majority to confirm its
-        leadership.
-        """
+        """The futures of the `confirm` calls for which the leader is asking a majority to confirm its leadership."""
         self._waiting: list[asyncio.Future[Confirmation]] = []
-        """The futures of the `confirm` calls that arrived while a leadership check was in progress. They share the next
-        check.
-        """
+        """The futures of the `confirm` calls that arrived during a leadership check. They share the next check."""
         self._next_round_announces = False
         """True if one of the calls in `_waiting` has asked for `announce_commit`."""
         self._sequence = 0

@@ -67,9 +67,7 @@ class RaftSettings:
     heartbeat_ms: int = 100
     """The interval at which an idle leader sends heartbeats to its followers."""
     election_timeout_ms_min: int = 500
-    """The lower limit of the randomised election timeout, after which a follower without a leader starts an
-    election.
-    """
+    """The lower limit of the randomised election timeout, after which a follower starts an election."""
     election_timeout_ms_max: int = 1_000
     leader_fallback_ms: int = 500
     """The time after which a leader steps down if a majority has not responded to it (I8)."""
@@ -90,9 +88,7 @@ class RaftSettings:
     buffer exceeds the limit, the connection is closed.
     """
     strangers_max: int = 16
-    """The maximum number of incoming connections that have not sent a `Hello` yet. Each further one evicts an older
-    one.
-    """
+    """The most incoming connections that have not sent a `Hello` yet. Each further one evicts an older one."""
     segment_bytes: int = 64 * 1024 * 1024
     """The size of each file of the Raft log on disk. Such a file is preallocated, and deleted only as a whole."""
     free_bytes_alarm: int = 512 * 1024 * 1024
@@ -259,7 +255,7 @@ class Identity:
     node_id: str
     disk_id: str
     incarnation: int = 1
-    """The cluster's incarnation number, which increases with each restore. Nodes refuse peers with another number."""
+    """The cluster's incarnation number. Nodes refuse peers with another number."""
 
 
 def check_members(identity: Identity, members: Sequence[RaftMember], settings: RaftSettings) -> None:

@@ -107,9 +107,7 @@ class Applier(LogListener):
         self._applied_index = 0
         self._leader_known = False
         self._last_update_ns: int | None = None
-        """When the last applied update from a leader arrived, or None if there has been none. `age_ms` is computed from
-        it.
-        """
+        """When the last applied update from a leader arrived, or None if none has. `age_ms` is computed from it."""
         self._waiters: dict[asyncio.Future[None], int] = {}
         """The futures of pending `wait_applied` calls, each with the log index that it waits for."""
         self._next_event: asyncio.Future[None] | None = None

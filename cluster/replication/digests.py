@@ -44,7 +44,7 @@ NOTED_AFTER_ENTRIES = 1_024
 NOTED_AFTER_MS = 30_000
 """The time after which the leader writes a newer hash of its state to the log, even if there have been few entries."""
 REPORT_WAIT_MS = 5_000
-"""How long the leader waits for a node's report of its state hash to be applied, before proposing the report itself."""
+"""How long the leader waits for a node's report of its digest to be applied, before proposing the report itself."""
 
 _log = structlog.get_logger(__name__)
 
@@ -80,9 +80,9 @@ class DigestWatch(ApplyListener):
         self._own_digests: dict[int, int] = {}
         """This node's recent digests by log index, oldest first."""
         self._last_note = (0, monotonic_ns())
-        """The index of the last state hash that a leader wrote to the log, and when this node first saw it."""
+        """The index of the last digest that a leader wrote to the log, and when this node first saw it."""
         self._mismatch_index: int | None = None
-        """If cleanups are stopped because the nodes' state hashes differ, the log index at which they differ."""
+        """If cleanups are stopped because the nodes' digests differ, the log index at which they differ."""
         self._paused_since_mismatch = False
         """True if the state machine has paused cleanups since the mismatch was found."""
         self._forwarded_report: tuple[ReportDigest, int] | None = None
@@ -90,7 +90,7 @@ class DigestWatch(ApplyListener):
         self._proposal = BackgroundProposal(monotonic_ns=monotonic_ns, on_fatal=on_fatal)
         self._stopped = False
         self.agreed_index = 0
-        """The highest log index at which this node's state hash matched one that another node wrote to the log."""
+        """The highest log index at which this node's digest matched one that another node wrote to the log."""
         self.differences = 0
         """The number of digest mismatches that this process has seen."""
 
@@ -214,7 +214,7 @@ class DigestWatch(ApplyListener):
             self._paused_since_mismatch = False
 
     def _exit_if_diverged(self, noted: DigestNote, own: int) -> bool:
-        """End this node, and return True, if a majority of the voters agree on a state hash that differs from `own`."""
+        """End this node, and return True, if a majority of the voters agree on a digest that differs from `own`."""
         right = digests.majority_digest(noted, self._machine.voters())
         if right is None or right == own:
             return False

@@ -536,7 +536,7 @@ class LeaderDefaults(ApplyListener):
 
     The defaults are:
 
-    - the newest version of the log's operations (feature level) that all members support;
+    - the highest feature level that all members support;
     - the recording and retention of each resource's events;
     - the cluster-wide brake. It is proposed only once there are enough holders to trigger it, so that a cluster with
       no use for it does not write the brake's newer kind of operation to its log.

@@ -105,8 +105,7 @@ class MachineSnapshots(StateMachine):
 def decode_state(chunks: Iterable[bytes], level: int = LEVEL_NEWEST) -> State:
     """Decode and verify a snapshot from its pieces, and return the state.
 
-    Raise `SnapshotUnfit` if the snapshot is invalid, and `StateTooNew` if it needs a newer format version (feature
-    level) than `level`.
+    Raise `SnapshotUnfit` if the snapshot is invalid, and `StateTooNew` if it needs a higher feature level than `level`.
     """
     with _translate_decoding_errors():
         return restoring.read(reassemble_chunks(chunks), level)
@@ -119,7 +118,7 @@ class InspectionInPieces:
     """
 
     def __init__(self, level: int = LEVEL_NEWEST) -> None:
-        """Start an inspection that accepts snapshots up to the format version (feature level) `level`."""
+        """Start an inspection that accepts snapshots up to the feature level `level`."""
         self.found = Inspection(level)
         """The result of the inspection, which is complete and verified only after `finish`."""
         self._buffer = bytearray()

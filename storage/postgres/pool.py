@@ -112,17 +112,13 @@ class Pool:
         self._address = settings.address
         self._pool: Any = None
         self._hosts = list(settings.address.hosts)
-        """The hosts in the order to try. A host that fails moves to the end, so that later connections do not wait for
-        it.
-        """
+        """The hosts in the order to try. A host that fails moves to the end, so that others do not wait for it."""
         default_role = "read-write" if len(self._hosts) > 1 else "any"
         wanted = settings.address.target_session_attrs or default_role
         self._required_role = "read-write" if settings.writable else wanted
         """The role that the server must have, as a value of `target_session_attrs`."""
         self._has_pooler = False
-        """True once a connection has gone through a pooler such as PgBouncer. All later connections are then assumed to
-        use it.
-        """
+        """True once a connection has gone through a pooler such as PgBouncer. All later ones are assumed to use it."""
         self._is_serializable = False
         """Whether the server's default isolation level was serializable when the newest connection was made."""
 

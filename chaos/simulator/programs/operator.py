@@ -65,9 +65,7 @@ class Operator:
         self._lines: dict[str, str] = {}
         self._rates: dict[str, str] = {}
         self.named: list[str] = []
-        """The objects and folders that `status` last reported as impossible to clean up, because a keep protects
-        them.
-        """
+        """The objects and folders that `status` last reported as impossible to clean, because a keep protects them."""
         self.is_settled = False
         """True if the latest check found nothing more to do for the remaining resources.
 

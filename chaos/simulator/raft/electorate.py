@@ -15,9 +15,7 @@ class VoterView:
     index: int
     disks: Mapping[str, str]
     is_certain: bool
-    """True if the node read this list of voters from the Raft log, and False if it is joining and has only its
-    settings.
-    """
+    """True if the node read these voters from the log, and False if it is joining and has only its settings."""
 
 
 class Electorate:

@@ -49,9 +49,7 @@ class Operator:
         """Create the operator. If `corrupts` is set, the operator also corrupts disks from time to time."""
         self._corrupts = corrupts
         self._suspects: list[Host] = []
-        """The hosts that may have to be replaced, because their disk is damaged or they were bootstrapped a second
-        time.
-        """
+        """The hosts that may need replacing, because their disk is damaged or they were bootstrapped a second time."""
         self.corrupted = 0
         self._lost_founder: Host | None = None
         self._cluster = cluster

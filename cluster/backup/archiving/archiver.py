@@ -112,7 +112,7 @@ _log = structlog.get_logger(__name__)
 class IncarnationNotReady(Exception):
     """Nothing can be written to the storage, because the current incarnation has no id yet, or must not use it.
 
-    An incarnation is one life of the cluster, and each restore begins a new one. The message gives the reason.
+    The message gives the reason.
     """
 
 
@@ -135,9 +135,7 @@ class IncarnationKeeper:
 
     def __post_init__(self) -> None:
         self._finding = ""
-        """If this process stopped cleanups because the storage holds a conflicting copy of the cluster, the message
-        that says so. Otherwise empty.
-        """
+        """The message if this process stopped cleanups because the storage has a conflicting cluster, or else ""."""
         self.superseded = False
         """True once this process has found a conflicting copy of the cluster in the storage.
 
@@ -168,8 +166,7 @@ class IncarnationKeeper:
     async def reserve(self) -> Incarnation:
         """Reserve this cluster's incarnation number in the storage, so that no other cluster writes under that number.
 
-        An incarnation is one life of the cluster, and each restore begins a new one. Returns the incarnation. Raises
-        IncarnationNotReady, IncarnationTaken, StorageFailed, OperatingError.
+        Returns the incarnation. Raises IncarnationNotReady, IncarnationTaken, StorageFailed, OperatingError.
         """
         machine = self.machine
         if not machine.incarnation_id:

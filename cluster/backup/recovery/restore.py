@@ -258,7 +258,7 @@ def require_feature_level(settings: NodeSettings, needed: int) -> None:
 
 
 def choose_incarnation(wanted: int | None, highest: int) -> int:
-    """Return the restored cluster's incarnation number, a sequence number that increases with each restore.
+    """Return the restored cluster's incarnation number.
 
     The result is `wanted`, or by default one more than `highest`, the highest number in the source. Raises
     RestoreRefused if the result is not above `highest`, or is too large.

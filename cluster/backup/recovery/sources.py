@@ -253,8 +253,7 @@ class StoredSource:
 async def make_restore_plan(storage: Storage, reserved: Sequence[Reservation], point: Point) -> Plan:
     """Choose the newest incarnation that can be restored to `point`, and list the snapshots to start from.
 
-    An incarnation is one life of the cluster, from its creation or a restore until the next restore. Raises
-    NothingToRestore and StorageError.
+    Raises NothingToRestore and StorageError.
     """
     complete = await storage.snapshots.list_complete()
     archived = {each.incarnation.number: await storage.archive.spans(each.incarnation.number) for each in reserved}

@@ -84,9 +84,7 @@ class Plan:
     back: str
     """The URL to return to after the action has run or was cancelled."""
     seen: str = ""
-    """A description of the state that the plan is based on. If it changes before the confirmation, the action does not
-    run.
-    """
+    """Describes the state that the plan is based on. If it changes before the confirmation, nothing runs."""
     cleanups: Sequence[Any] = ()
     leases: Sequence[Any] = ()
     subject: str = ""

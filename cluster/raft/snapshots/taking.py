@@ -32,9 +32,7 @@ from garbagetruck.cluster.raft.snapshots.store import SnapshotStore
 from garbagetruck.cluster.raft.voters import Voters
 
 SPREAD = 0.25
-"""The largest fraction by which the snapshot thresholds are randomly lowered, so that nodes snapshot at different
-times.
-"""
+"""The largest fraction by which the thresholds are randomly lowered, so that nodes snapshot at different times."""
 INTERVAL_SPREAD = 1.0
 """The largest fraction by which the snapshot interval is randomly lengthened.
 

@@ -436,7 +436,7 @@ class ForwardHandler:
     ) -> None:
         """Create the handler.
 
-        `on_report` is called with each forwarded report of a node's state hash, before the report is in the log.
+        `on_report` is called with each forwarded report of a node's digest, before the report is in the log.
         `take_snapshot` takes a snapshot of this node, given a request id and a timeout in seconds.
         """
         self._on_report = on_report

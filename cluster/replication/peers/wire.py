@@ -58,7 +58,7 @@ class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag="transfe
 class SnapshotRequest(msgspec.Struct, frozen=True, array_like=True, tag="snapshot"):
     """A request to any node to take a snapshot and copy it to the storage.
 
-    It needs feature level 4. The feature level is the newest format version that all members can read.
+    It needs feature level 4.
     """
 
     id: int
