@@ -540,8 +540,9 @@ class _Worker:
         return [answer.sent_ns + each * NS_PER_MS if each > 0 else 0 for each in granted]
 
     async def _send_task_results(self, answers: list[TaskAnswer]) -> list[bool]:
-        """Send a group of task results to the leader. Return a flag for each result, which is False if it must be sent
-        again.
+        """Send a group of task results to the leader.
+
+        Return a flag for each result, which is False if it must be sent again.
         """
         request = worker_pb2.AnswerRequest(worker_id=self._id, answers=answers)
         try:

@@ -1,5 +1,4 @@
-"""The decisions in one attempt at one cleanup: which operation to propose after each handler result and each log
-outcome.
+"""The decisions in one attempt at one cleanup: which operation to propose after each handler result and log outcome.
 
 An attempt observes the target, claims the cleanup in the log, lets the handler clean, and reports the result in the
 log. This module is synchronous; `pipeline.py` makes the calls and awaits them.
@@ -359,9 +358,7 @@ class Attempt:
         )
 
     def _is_check_only_step(self) -> bool:
-        """Return True if this cleanup step runs again after a restore only to observe its target, and must delete
-        nothing.
-        """
+        """Return True if this step runs again after a restore only to observe its target, and must delete nothing."""
         is_repeated = self._resource.restored and self._resource.interrupted is not None
         return is_repeated and self._registered.may_keep(self.parameters) is False
 

@@ -1,6 +1,4 @@
-"""Describes the leader's handlers, with their workers and waiting cleanups, for the `ListHandlers` RPC and the
-metrics.
-"""
+"""Describes the leader's handlers, with their workers and waiting cleanups, for `ListHandlers` and the metrics."""
 
 import heapq
 from collections.abc import Callable
@@ -39,9 +37,7 @@ class HandlerList:
         return tuple(sorted(filter(self.dispatcher.discards_cleanups_without_worker, self.registry.names)))
 
     def build_response(self, host: str = "") -> cleanup_pb2.ListHandlersResponse:
-        """Build the `ListHandlers` response. With `host`, it lists only each handler's name and its workers on that
-        host.
-        """
+        """Answer `ListHandlers`. With `host`, it lists only each handler's name and its workers on that host."""
         if host:
             found = ((name, self.roster.hosts(name).get(host, ())) for name in self.registry.names)
             handlers = (cleanup_pb2.Handler(name=name, workers=map(_worker_to_proto, each)) for name, each in found)

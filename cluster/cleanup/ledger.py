@@ -100,9 +100,7 @@ class Ledger(Protocol):
         """
 
     def features(self) -> Features:
-        """Return the features that the cluster has enabled. Operations and fields of other features must not be
-        proposed.
-        """
+        """Return the features that the cluster has enabled. Nothing that needs another feature may be proposed."""
 
     def readable_features(self) -> Features:
         """Return the features that every member can read, even if the cluster has not enabled them yet."""
@@ -157,9 +155,7 @@ class Ledger(Protocol):
         """Return the hosts that the cluster has recorded as having no worker: `machine/cleaning/absent_hosts.py`."""
 
     def may_discard(self, key: ResourceKey, absent_ms_max: int) -> bool:
-        """Return True if the resource's cleanup may be discarded, because its host has been absent for
-        `absent_ms_max`.
-        """
+        """Return True if the cleanup may be discarded, because its host has been absent for `absent_ms_max`."""
 
     async def propose(self, operations: Sequence[CleanupOperation]) -> Sequence[Outcome]:
         """Replicate and apply the operations in order, preferably in one log entry, and return one outcome for each.
@@ -168,8 +164,9 @@ class Ledger(Protocol):
         """
 
     def has_recent_client_writes(self) -> bool:
-        """Return True if a client has recently waited for a write. Heartbeats do not count, because they arrive all the
-        time.
+        """Return True if a client has recently waited for a write.
+
+        Heartbeats do not count, because they arrive all the time.
         """
 
     def is_leading(self) -> bool:

@@ -107,8 +107,9 @@ class Pipeline:
         await self._call_handler(to_call, call_handler, self._context.settings.observe_timeout_ms / 1_000, on_observed)
 
     async def _claim(self, group: Group) -> None:
-        """Propose each attempt's next operation: a claim, a postponement or a keep. Run the cleanups whose claims
-        succeed.
+        """Propose each attempt's next operation: a claim, a postponement or a keep.
+
+        Run the cleanups whose claims succeed.
         """
         leads = self._context.leads()
         for attempt in group:
@@ -170,9 +171,7 @@ class Pipeline:
         await self._clean(passed, until_ns)
 
     async def _clean(self, group: Group, until_ns: int) -> None:
-        """Let the handler clean each claimed target before the deadline `until_ns`, and move the attempts on to
-        reporting.
-        """
+        """Let the handler clean each claimed target before `until_ns`, and move the attempts on to reporting."""
 
         def on_cleaned(attempt: Attempt, result: object, error: BaseException | None) -> None:
             attempt.handle_clean_result(result, error)

@@ -103,8 +103,9 @@ class UnknownHandlerError(LookupError):
 
 
 class HandlerDisabledError(LookupError):
-    """The handler is not ready on this node, so it cannot derive targets. The caller should retry later or on another
-    node.
+    """The handler is not ready on this node, so it cannot derive targets.
+
+    The caller should retry later or on another node.
     """
 
     def __init__(self, handler: str, reason: str) -> None:
@@ -227,13 +228,9 @@ class HandlerRegistry:
         self.on_changed: Callable[[], None] = lambda: None
         """A callback that runs before `on_enabled`, whenever the handlers, their stores or their health may differ."""
         self.on_seen: Callable[[], None] = lambda: None
-        """A callback that runs when the handlers' stores may have changed. The callback must call
-        `set_store_comparisons`.
-        """
+        """A callback that runs when the handlers' stores may have changed. It must call `set_store_comparisons`."""
         self.digest = hash_handler_configuration((each.settings, self.get_stores(each)) for each in handlers)
-        """A hash of the handlers' names and stores. It is equal on nodes of one version that have the same
-        configuration.
-        """
+        """A hash of the handlers' names and stores. It is equal on nodes of one version with the same configuration."""
         self.problem = ""
         """Why the latest change of the configuration was not applied, or "". `HandlerReloader` sets it."""
         self.problem_reason: WarningReason | None = None
@@ -356,8 +353,7 @@ class HandlerRegistry:
         return self._comparisons.get(name, _NOT_COMPARED).to_handler_target(target)
 
     def get_current_target(self, cleanup: CleanupSpec) -> str:
-        """Return the cleanup's target with the current location of its store, which may have moved since it was
-        recorded.
+        """Return the target with the current location of its store, which may have moved since it was recorded.
 
         If the recorded target could belong to either of two stores, the cleanup's parameters decide which store is
         meant.

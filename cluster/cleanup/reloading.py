@@ -62,8 +62,9 @@ _log = structlog.get_logger(__name__)
 
 
 class InUseError(HandlerSettingsError):
-    """The new configuration would break or redirect an existing cleanup. The reload is not retried until a file
-    changes.
+    """The new configuration would break or redirect an existing cleanup.
+
+    The reload is not retried until a file changes.
     """
 
 
@@ -198,8 +199,9 @@ class HandlerReloader:
         return self._latest.settings.handlers
 
     def _read_secrets(self, name: str) -> Mapping[str, HandlerSettings]:
-        """Return the settings of the running handlers, with the secrets of the handler `name` read again. Does blocking
-        I/O.
+        """Return the settings of the running handlers, with the secrets of the handler `name` read again.
+
+        Does blocking I/O.
         """
         handlers = {each.settings.name: each.settings for each in self._registry.handlers}
         if (read_again := handlers[name].read_again) is not None:
@@ -257,8 +259,9 @@ def _require_valid_places(wanted: HandlerRegistry) -> None:
 
 
 def _read_file_versions(loaded: LoadedSettings, running: Sequence[Registered]) -> object:
-    """Return a value that changes whenever the configuration, a secret or a handler's watched file does. Does blocking
-    I/O.
+    """Return a value that changes whenever the configuration, a secret or a handler's watched file does.
+
+    Does blocking I/O.
     """
     declared = (*loaded.settings.handlers.values(), *(each.settings for each in running))
     secrets = sorted({Path(file) for each in declared for file in each.secret_files()})

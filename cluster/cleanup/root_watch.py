@@ -2,8 +2,7 @@
 
 The leader regularly writes its position in the log (`Progress`) into each root of the `file` handlers. A file that
 shows writes which this cluster's log lacks is a *conflict* (I14, I18). That happens after a start from an older disk
-image, or if two incarnations of the cluster run. An *incarnation* lasts from the cluster's founding or a restore until
-the next restore.
+image, or if two incarnations of the cluster run.
 
 Invariants:
 
@@ -86,9 +85,7 @@ class _Root:
 
     file: ProgressFile
     is_identified: bool = False
-    """True if the root's expected id is confirmed: the cluster has recorded it, or a handler on this node has read
-    it.
-    """
+    """True if the root's expected id is confirmed: the cluster has recorded it, or a handler here has read it."""
     check_task: asyncio.Task[None] | None = None
     check_began_s: float = 0.0
     failure: str = ""
@@ -133,7 +130,7 @@ class RootWatch:
         """The id that was last read from each root folder, by path.
 
         There is one substitution, for a folder that shows no id. If the stores that the cluster has recorded for the
-        handler suggest that the folder is a root with a known conflict (a sign of lost writes), that root's id is used.
+        handler suggest that the folder is a root with a known conflict, that root's id is used.
         """
         self._unlogged: dict[str, RootConflict | None] = {}
         """The signs of lost writes that this node has found in roots, but that are not recorded in the Raft log.
@@ -166,9 +163,7 @@ class RootWatch:
             each.lacks_file = False
 
     def are_roots_safe(self, handler: str) -> bool:
-        """Return True if the roots were checked recently and found safe, so that a cleanup of this handler may
-        start.
-        """
+        """Return True if the roots were checked recently and found safe, so that this handler's cleanups may start."""
         now_s = self._now_s()
         return self._are_roots_checked and all(each.clear_until_s > now_s for each in self._list_handler_roots(handler))
 
@@ -283,8 +278,7 @@ class RootWatch:
     async def _read_and_update_progress(self, root: _Root) -> bool:
         """Read the root's progress file, and update it if this cluster may use the root.
 
-        If the file shows a conflict (a sign of lost writes or of a rival cluster), record that. Return True if cleanups
-        may start in the root.
+        If the file shows a conflict, record that. Return True if cleanups may start in the root.
         """
         machine = self.machine
         first_index = self._first_index
@@ -355,7 +349,7 @@ class RootWatch:
     def _determine_conflict(
         self, root: _Root, found: Progress, before: Progress | None, quiet_s: float
     ) -> RootConflict | None:
-        """Return the conflict (sign of lost writes or of a rival cluster) that the root has now, or None.
+        """Return the conflict that the root has now, or None.
 
         `found` is the root's progress file now, and `before` is the file at the previous check. `quiet_s` is how long
         the file has been unchanged.
@@ -373,7 +367,7 @@ class RootWatch:
         return None if kind is None else RootConflict(root.key, kind, found.incarnation)
 
     def _classify_conflict(self, found: Progress, before: Progress | None) -> Conflict | None:
-        """Return the kind of conflict (a sign of writes that this cluster lacks) in a root's progress file, or None.
+        """Return the kind of conflict in a root's progress file, or None.
 
         `found` is the file's content now, and `before` is its content at the previous check.
         """
@@ -400,8 +394,7 @@ class RootWatch:
         return is_same_founding and found.index <= index_max and len(times_ms) <= 1
 
     def _is_from_this_incarnation(self, found: Progress) -> bool:
-        """Return True if the progress file was written by this cluster in its current life, that is, since its latest
-        restore.
+        """Return True if the progress file was written by this cluster in its current incarnation.
 
         An empty incarnation id matches any id, because a cluster that was never restored gets an id only if it has a
         backup storage.

@@ -1,5 +1,7 @@
-"""Decides which cleanup attempt starts next (`Turns`), how many run (`Slots`, `Pace`), how fast (`Rates`, `Backlog`),
-and which start together (`Rounds`).
+"""Decides which cleanup attempts start, and when.
+
+`Turns` decides which starts next, `Slots` and `Pace` how many run, `Rates` and `Backlog` how fast, and `Rounds` which
+start together.
 
 Together these classes keep the backlog or the slow cleanups of one namespace or handler from delaying other cleanups or
 clients' calls. Everything runs on the executor's loop.
@@ -131,16 +133,13 @@ class Slots:
         return self.free > reserved
 
     def has_room(self, handler: str, ahead: int = 0) -> bool:
-        """Return True if the handler may start another attempt. It may exceed its concurrency limit by `ahead`
-        attempts.
-        """
+        """Return True if the handler may start another attempt. It may exceed its concurrency limit by `ahead`."""
         if self._extra[handler] < ahead and self._handlers_max[handler] + self._extra.total() < self._attempts_max:
             return True
         return self.has_slot(handler)
 
     def take(self, handler: str, ahead: int = 0) -> bool:
-        """Reserve capacity for one attempt of the handler. The handler may exceed its concurrency limit by `ahead`
-        attempts.
+        """Reserve capacity for one attempt of the handler. The handler may exceed its concurrency limit by `ahead`.
 
         Return False, and change nothing, if there is no capacity.
         """
@@ -196,16 +195,13 @@ class Pace:
     _valid_until_s: float = 0.0
 
     def extra_attempts_allowed(self, concurrency: int, now_s: float) -> int:
-        """Return how many attempts may run beyond the normal limit now, given that `concurrency` cleanups run in
-        parallel.
-        """
+        """Return how many attempts may run beyond the normal limit now, if `concurrency` cleanups run in parallel."""
         if now_s >= self._valid_until_s:
             return 0
         return min(self._earned, concurrency * int(self.within_s / self._mean_s))
 
     def record_success(self, busy_s: float, now_s: float) -> None:
-        """Record a successful cleanup that took `busy_s`. Successes earn a worker extra attempts beyond its normal
-        limit.
+        """Record a successful cleanup that took `busy_s`. Successes earn a worker extra attempts beyond its limit.
 
         A success without a duration is ignored, so a worker that reports no durations never earns extra attempts.
         """
@@ -224,9 +220,7 @@ class Pace:
         self._earned //= 2
 
     def record_not_started(self) -> None:
-        """Stop allowing extra attempts beyond the normal concurrency limit, because a worker did not start a task in
-        time.
-        """
+        """Stop allowing extra attempts beyond the concurrency limit, because a worker did not start a task in time."""
         self._earned = 0
 
 
@@ -333,9 +327,7 @@ class Rates:
             assert is_allowed, "the rate limit must allow the attempt"
 
     def seconds_until_next_token(self) -> float | None:
-        """Return the time until the first throttled handler may start an attempt, or None if no handler is
-        throttled.
-        """
+        """Return the time until the first throttled handler may start an attempt, or None if none is throttled."""
         now_ns = self._monotonic_ns()
         waits = [wait_ns for bucket in self._buckets.values() if (wait_ns := bucket.ns_until_token(now_ns))]
         return min(waits) / NS_PER_S if waits else None

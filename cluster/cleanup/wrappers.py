@@ -112,9 +112,7 @@ class StuckError(AttemptError):
 
 
 class OnOwnLoop(_Wrapper):
-    """A proxy that runs a plug-in's coroutines on a separate thread and event loop, which live from `start` to
-    `stop`.
-    """
+    """Runs a plug-in's coroutines on a separate thread and event loop, which live from `start` to `stop`."""
 
     def __init__(self, inner: Handler, name: str, make_thread: MakeThread) -> None:
         super().__init__(inner)
@@ -197,8 +195,9 @@ class OnOwnLoop(_Wrapper):
             self._awaited -= 1
 
     def _run_plug_in_loop(self, node_loop: asyncio.AbstractEventLoop, plug_in_loop: asyncio.AbstractEventLoop) -> None:
-        """Run the plug-in's event loop until it is stopped, and then close it. This is the body of the plug-in's
-        thread.
+        """Run the plug-in's event loop until it is stopped, and then close it.
+
+        This is the body of the plug-in's thread.
         """
         asyncio.set_event_loop(plug_in_loop)
         try:

@@ -30,9 +30,7 @@ class Tally:
         self.reserved = reserved
         """For each SQL step, how many row batches it may commit. 0 if the step has reached its `batches_max`."""
         self.is_held_back = is_held_back
-        """A callback that returns True if the cleanup has been blocked since its claim, for example by a pause or a
-        hold.
-        """
+        """Returns True if the cleanup has been blocked since its claim, for example by a pause or a hold."""
         self.committed = [0] * len(reserved)
         self.rows = 0
         self.unconfirmed: RowBatch | None = None

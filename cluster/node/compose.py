@@ -83,9 +83,7 @@ FORWARD_BYTES_MAX = 2 * 1024 * 1024
 LAST_AUTHORITY = "client-authority.pem"
 """The name of the file in the data folder that holds a copy of the client CAs that this node trusted last."""
 HISTORY_BACKLOG_SHARE = 1 / 8
-"""The memory limit for cleanup history that is not written yet, as a fraction of
-`storage.archive_backlog_bytes_max`.
-"""
+"""The memory limit for unwritten history, as a fraction of `storage.archive_backlog_bytes_max`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -340,8 +338,7 @@ class NodeParts:
         )
 
     def _handlers_digest(self) -> str:
-        """Return the digest of this node's handler configuration, or an empty string while members run different
-        versions.
+        """Return the digest of this node's handler configuration, or "" while members run different versions.
 
         During an upgrade, older nodes and alerts would mistake another version's digest for a different configuration.
         """

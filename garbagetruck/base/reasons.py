@@ -19,9 +19,7 @@ class WarningReason(StrEnum):
     ROOT_LOCKED = "root_locked"
     """A stopped or dead node holds the lock of a root folder. A different leader would be blocked by that lock too."""
     STORE_CHANGED = "store_changed"
-    """On every voting node that responds, a handler is configured with a different folder, bucket or database than the
-    cluster recorded.
-    """
+    """On every voting node that responds, a handler has another folder, bucket or database than was recorded."""
     HANDLERS_NOT_TAKEN = "handlers_not_taken"
     """The node has rejected a change to its handlers' configuration, and will try to load it again."""
     HANDLER_IN_USE = "handler_in_use"

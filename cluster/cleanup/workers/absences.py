@@ -64,9 +64,7 @@ class AbsenceWatch:
         return handler in self._absent_ms_max
 
     def is_absence_expired(self, key: HostKey) -> bool:
-        """Return True if the host has had no worker for `absent_max`, and its handler discards the cleanups of such
-        hosts.
-        """
+        """Return True if the host had no worker for `absent_max`, and its handler discards such hosts' cleanups."""
         gone_ms = self._discard_deadline_ms(key)
         return gone_ms is not None and gone_ms <= self._ledger.clock_ms() and not self._is_connected(key)
 
@@ -97,8 +95,7 @@ class AbsenceWatch:
                 await self._handlers_changed.wait()
 
     async def scan_resources(self, *, pause_s: float) -> None:
-        """Scan all resources once, record the hosts that have no worker, and discard the cleanups of hosts absent too
-        long.
+        """Scan all resources, record the hosts that have no worker, and discard the cleanups of hosts absent too long.
 
         The scan pauses for `pause_s` between pages. Afterwards, it drops the records of hosts that no resource refers
         to.

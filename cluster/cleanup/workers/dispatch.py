@@ -134,8 +134,7 @@ class Dispatcher:
         return self._ledger.waiting_counts().get(handler, 0) - attended
 
     def discards_cleanups_without_worker(self, handler: str) -> bool:
-        """Return True if the option `when_absent` will automatically discard all of the handler's cleanups that lack a
-        worker.
+        """Return True if the option `when_absent` will discard all of the handler's cleanups that lack a worker.
 
         Return False if some host has a connected worker that cannot take the host's cleanups, for example for lack of
         permission.
@@ -282,9 +281,7 @@ class Dispatcher:
     def _filter_overdue_cleanups(
         self, line: Line, waiting: Iterator[Resource], absent_ms_max: int
     ) -> Iterator[Resource]:
-        """Return the cleanups in a queue that have waited so long that they become dead letters unless a worker takes
-        them.
-        """
+        """Return a queue's cleanups that waited so long that they become dead letters unless a worker takes them."""
         due_before_ms = self._ledger.clock_ms() - absent_ms_max
         overdue = itertools.takewhile(lambda each: each.due_ms <= due_before_ms, waiting)
         is_host_absent = bool(line.host) and line.host not in self._roster.hosts(line.handler)

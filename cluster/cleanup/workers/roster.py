@@ -208,8 +208,9 @@ class Roster:
         """All open tasks, by (worker, task id). A task that has begun stays here even after its worker is removed."""
 
     def open(self, id_prefix: str) -> None:
-        """Start accepting workers. `id_prefix` starts each task id, and must be unique among all leaders of all
-        clusters.
+        """Start accepting workers.
+
+        `id_prefix` starts each task id, and must be unique among all leaders of all clusters.
         """
         self._id_prefix = id_prefix
 

@@ -59,16 +59,14 @@ class Entry:
     """A file or folder in the trash."""
 
     name: str
-    """The entry's file name within its shard (a subfolder of the trash)."""
+    """The entry's file name within its shard."""
     note: Note | None
     """The entry's metadata, such as its original path. None if the metadata is lost or damaged."""
     trashed_ms: int
     size: int | None
     """The file's size in bytes, or None for a folder."""
     is_partly_purged: bool = False
-    """True for a folder whose purge began under its unchanged name, because the disk was too full to rename it
-    first.
-    """
+    """True for a folder whose purge began under its old name, because the disk was too full to rename it first."""
     gain: Size = field(default_factory=Size)
     """The space that purging this entry frees, not counting its metadata or a folder's contents."""
 
@@ -111,9 +109,7 @@ class RootTrash:
             raise TrashError(f"{path!r} {problem}; {error.remedy}") from error
 
     def is_marked(self) -> bool:
-        """Return True if the folder has been used as a root, as shown by an entry whose name is reserved for
-        GarbageTruck.
-        """
+        """Return True if the folder has been used as a root, as shown by an entry with a reserved name."""
         with _convert_to_trash_error(f"{self.root.configured}: "), os.scandir(self.root.real) as entries:
             return any(each.name.startswith(RESERVED_PREFIX) for each in entries)
 
@@ -250,7 +246,7 @@ def _find_trusted_owner(root: str, folder: int, trash: os.stat_result) -> int:
 
 
 def read_shard_entries(shard: Shard) -> Iterator[Entry]:
-    """Yield an `Entry` for each trashed file and folder in a shard (one subfolder of the trash)."""
+    """Yield an `Entry` for each trashed file and folder in a shard."""
     for found in filter(None, map(NAME.fullmatch, shard.list_names())):
         if found["part"] in (None, RESTORED):
             continue

@@ -36,8 +36,7 @@ class OwnChanges:
         self._spans[before.st_ino] = since_ns, after.st_ctime_ns
 
     def are_only_changes_since(self, observed: str, status: os.stat_result) -> bool:
-        """Return True if the file's only changes since it was observed come from this handler removing hard links to
-        it.
+        """Return True if the file's only changes since it was observed come from this handler removing its hard links.
 
         `observed` is the identity that was recorded for the file then.
         """

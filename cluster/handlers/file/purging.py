@@ -182,8 +182,7 @@ class Purger:
         return PAUSE_S_MIN if self.floor is None else FLOOR_EVERY_S
 
     def take_early_deletions(self) -> list[tuple[str, str]]:
-        """Return the files that were deleted ahead of schedule since the last call, and count them in the `space`
-        report.
+        """Return the files that were deleted early since the last call, and count them in the `space` report.
 
         Do not call this while `run_time_slice` is running.
         """
@@ -344,7 +343,7 @@ def _compute_pause_after_scan_ms(listing_s: float) -> float:
 
 
 def _list_due_times(shard: Shard) -> Iterator[tuple[str, int]]:
-    """Yield the name and purge time of each entry in a shard (a subfolder of the trash).
+    """Yield the name and purge time of each entry in a shard.
 
     Metadata whose trashed file is gone is included. The times are on the trash's `RunningClock`. An entry's purge time
     is part of its name, so its metadata need not be read.

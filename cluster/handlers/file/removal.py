@@ -782,8 +782,7 @@ class Removal:
         return True
 
     def _is_trash_entry_for_other_file(self, shard: Shard, note: Note, parent: int | None) -> bool:
-        """Return True if the trash entry under this cleanup's idempotency key is a different file than the current
-        target.
+        """Return True if the trash entry under this cleanup's idempotency key is another file than the target.
 
         This happens when a cluster is restored from a backup, and then uses an idempotency key a second time.
         """

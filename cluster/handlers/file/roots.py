@@ -131,9 +131,7 @@ class Markers:
         self.owners: tuple[int, ...] = ()
         """The user ids that may own a root's lock file. If this is empty, any owner is trusted."""
         self.rivals: dict[str, str | None] = {}
-        """For each root's real path, an error message if another running cluster also cleans there, and otherwise
-        None.
-        """
+        """For each root's real path, an error message if another running cluster also cleans there, or else None."""
         self._folder = None if data_dir is None else data_dir / SEEN_FOLDER
         self._joined = joined
         self._seen: dict[str, str] = {}

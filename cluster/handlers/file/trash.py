@@ -95,9 +95,7 @@ class Note(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     until_ms: int
     """The time until which the entry is promised to stay in the trash, in milliseconds since 1970."""
     due_ms: int
-    """The time at which the entry may be purged, on the trash's own clock (`RunningClock`), which is not the wall
-    clock.
-    """
+    """When the entry may be purged, on the trash's own clock (`RunningClock`), which is not the wall clock."""
     fingerprint: bytes
     parents: tuple[tuple[int, int, int], ...]
     """The mode, owner and group of each original parent folder below the root, outermost first."""
@@ -297,8 +295,7 @@ class Shard:
         return None
 
     def put(self, key: str, note: Note, parent: int, name: bytes) -> os.stat_result | None:
-        """Move the file `name` from the folder `parent` into this subfolder of the trash, and return its new `stat`
-        result.
+        """Move the file `name` from `parent` into this subfolder of the trash, and return its new `stat` result.
 
         Call this with the subfolder's lock held, and only for a key that has no trashed file yet.
         """
@@ -331,9 +328,7 @@ class Shard:
         self.remove_unused_metadata(key, restored_too=True)
 
     def remove_unused_metadata(self, key: str, *, restored_too: bool = False) -> None:
-        """Remove the metadata for `key`, unless the trashed file still exists. Call this with the subfolder's lock
-        held.
-        """
+        """Remove the metadata for `key`, unless the trashed file exists. The subfolder's lock must be held."""
         note = self.read_note(key)
         if note is not None and (self.lstat(trash_entry_name(key, note)) or self.lstat(f"{key}.{PURGING}")):
             return
@@ -400,9 +395,7 @@ class Shard:
                 )
 
     def _write_note(self, name: str, text: bytes) -> None:
-        """Store a trash entry's metadata as the target of a symbolic link, or in a regular file if no link can be
-        created.
-        """
+        """Store a trash entry's metadata as the target of a symbolic link, or in a file if no link can be created."""
         try:
             os.symlink(text, name, dir_fd=self.descriptor)
         except OSError as error:

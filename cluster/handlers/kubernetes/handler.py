@@ -111,8 +111,7 @@ class KubernetesHandler(Handler):
 
     @override
     async def probe(self) -> None:
-        """Raise `ApiError` if the server belongs to the wrong cluster, or none of the configured object kinds can be
-        deleted.
+        """Raise `ApiError` if the server belongs to the wrong cluster, or no configured kind of object can be deleted.
 
         If only some kinds are missing or not permitted, the handler stays usable for the other kinds.
         """

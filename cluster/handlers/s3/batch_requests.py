@@ -12,8 +12,7 @@ Invariants:
 - After a batch request or a probe has failed, the bucket gets no batch request for `PAUSE_S`, and is then probed again.
   This does not apply if the store was only throttling or unavailable.
 
-This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
-one event loop.
+This module does not deal with botocore, or with the cluster's claims on cleanups. Its code runs on one event loop.
 """
 
 import asyncio

@@ -18,7 +18,7 @@ Invariants:
   again after its deletions. An object that is still listed then counts as not deleted, whatever the store responded.
 - One attempt removes at most `objects_max` objects and `objects_max` uploads. With versions, the limit is at least two.
 
-This module does not use botocore (the AWS library) directly.
+This module does not use botocore directly.
 """
 
 import asyncio

@@ -12,8 +12,7 @@ Invariants:
 - A lock that cannot be read postpones the cleanup only once. After that, the deletion is tried again, to test whether
   the lock still exists.
 
-This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
-one event loop.
+This module does not deal with botocore, or with the cluster's claims on cleanups. Its code runs on one event loop.
 """
 
 import asyncio

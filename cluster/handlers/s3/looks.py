@@ -11,8 +11,7 @@ Invariants:
 - A shared page alone never proves an object absent (I13), and is not used for a place that may extend past its end.
 - Shared pages are requested after the group has formed, and are never reused for another group.
 
-This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups. Its code runs on
-one event loop.
+This module does not deal with botocore, or with the cluster's claims on cleanups. Its code runs on one event loop.
 """
 
 import asyncio

@@ -2,7 +2,7 @@
 
 Invariant: a probe touches only reserved keys, which no client can name.
 
-This module does not deal with botocore (the AWS library), or with the cluster's claims on cleanups.
+This module does not deal with botocore, or with the cluster's claims on cleanups.
 """
 
 import contextlib

@@ -9,7 +9,7 @@ Invariants:
   lock.
 - An attempt does not fail if object locks are its only obstacle. No request bypasses a lock.
 
-This module does not deal with botocore (the AWS library), or with how objects are listed.
+This module does not deal with botocore, or with how objects are listed.
 """
 
 import asyncio

@@ -7,8 +7,8 @@ Invariants:
   `a/b` and `a.b`. `find_by_key` and `find_under_prefix` therefore double-check with other requests.
 - An object counts as deleted or gone only if the store reports that for exactly its key and version (I13).
 
-This module does not deal with botocore (the AWS library) or the cluster's claims on cleanups, and does not decide which
-objects may be removed. Its code runs on one event loop.
+This module does not deal with botocore or the cluster's claims on cleanups, and does not decide which objects may be
+removed. Its code runs on one event loop.
 """
 
 import asyncio

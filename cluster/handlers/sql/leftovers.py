@@ -49,9 +49,7 @@ class Leftovers:
         """
 
     async def record_step(self, step: Step, touched: Touched) -> None:
-        """Record that a SQL step has left rows behind, if it has just reached its LIMIT and a trial run finds more
-        rows.
-        """
+        """Record that a SQL step has left rows, if it has just reached its LIMIT and a trial run finds more rows."""
         if step.unbatched_limit is None or touched.removed_rows < max(1, step.unbatched_limit):
             return
         before = await self._transaction.read_change_counters()
