@@ -189,7 +189,7 @@ def current_cleanup_outcome(resource: Resource | Tombstone, machine: Queries) ->
     """Return the outcome of the resource's cleanup, or its progress so far if it has not finished."""
     if isinstance(resource, Tombstone):
         return OUTCOMES[resource.outcome]
-    if machine.batch_progress(resource) and resource.state is not ResourceState.DEAD_LETTER:
+    if machine.row_batch_progress(resource) and resource.state is not ResourceState.DEAD_LETTER:
         return event_pb2.CLEANUP_OUTCOME_GOES_ON
     return _latest_cleanup_outcome(resource, machine)
 
@@ -201,7 +201,7 @@ def matching_outcome_filters(
 
     There can be several. For example, a cleanup that has deleted part of its target may also have failed.
     """
-    if isinstance(resource, Resource) and machine.batch_progress(resource):
+    if isinstance(resource, Resource) and machine.row_batch_progress(resource):
         return {event_pb2.CLEANUP_OUTCOME_GOES_ON, _latest_cleanup_outcome(resource, machine)}
     return {current_cleanup_outcome(resource, machine)}
 
@@ -261,7 +261,7 @@ def describe_progress(resource: Resource, machine: Queries, clock_ms: int | None
 
 def _describe_partial_deletion(resource: Resource, machine: Queries) -> str:
     """Describe how much of the target has already been deleted, or return "" if nothing has."""
-    progress = machine.batch_progress(resource)
+    progress = machine.row_batch_progress(resource)
     if progress is None:
         answer = machine.handler_answer(resource)
         is_interrupted = answer is not None and answer.begun and answer.kind is AnswerKind.NOT_YET

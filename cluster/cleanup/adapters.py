@@ -62,7 +62,6 @@ from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.reads import Page
 from garbagetruck.cluster.machine.records import (
     AbsentHost,
-    BatchProgress,
     CleanupOutcome,
     CleanupSpec,
     Erasure,
@@ -70,6 +69,7 @@ from garbagetruck.cluster.machine.records import (
     Resource,
     ResourceKey,
     ResourceState,
+    RowBatchProgress,
     StoreRecord,
     features,
 )
@@ -370,8 +370,8 @@ class NodeLedger(Ledger, ApplyListener):
         return bool(self._machine.reused_roots())
 
     @override
-    def row_batch_progress(self, resource: Resource) -> BatchProgress | None:
-        return self._machine.batch_progress(resource)
+    def row_batch_progress(self, resource: Resource) -> RowBatchProgress | None:
+        return self._machine.row_batch_progress(resource)
 
     @override
     def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:

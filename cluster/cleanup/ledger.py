@@ -12,12 +12,12 @@ from typing import Protocol
 from garbagetruck.cluster.machine.reads import Page
 from garbagetruck.cluster.machine.records import (
     AbsentHost,
-    BatchProgress,
     CleanupSpec,
     Erasure,
     HostKey,
     Resource,
     ResourceKey,
+    RowBatchProgress,
 )
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import (
@@ -139,7 +139,7 @@ class Ledger(Protocol):
         Return 0 if that check is not needed. See `machine/holders/witnesses.py`.
         """
 
-    def row_batch_progress(self, resource: Resource) -> BatchProgress | None:
+    def row_batch_progress(self, resource: Resource) -> RowBatchProgress | None:
         """Return how many row batches the resource's cleanup has worked through."""
 
     def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:

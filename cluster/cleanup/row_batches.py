@@ -10,7 +10,7 @@ from itertools import chain, repeat
 from msgspec.structs import replace
 
 from garbagetruck.cluster.handlers.row_batches import Tally
-from garbagetruck.cluster.machine.records import BatchCounts, BatchProgress, BatchReport, ReportResult
+from garbagetruck.cluster.machine.records import ReportResult, RowBatchCounts, RowBatchProgress, RowBatchReport
 from garbagetruck.cluster.machine.records.operations import ReportCleanup
 
 RESERVED_SHARE = 20
@@ -24,8 +24,8 @@ _TRIED_AGAIN = (ReportResult.FAILED, ReportResult.ACCEPTED, ReportResult.NOT_ATT
 
 
 def count_row_batches_to_reserve(
-    batches_max: BatchCounts, progress: BatchProgress | None, *, has_rate: bool
-) -> BatchCounts:
+    batches_max: RowBatchCounts, progress: RowBatchProgress | None, *, has_rate: bool
+) -> RowBatchCounts:
     """Return how many row batches the next claim reserves for each step of the SQL cleanup.
 
     If the handler has a rate limit, a claim reserves at most one per step, so the limit covers row batches too.
@@ -51,15 +51,15 @@ def add_row_batch_counts(report: ReportCleanup, tally: Tally) -> ReportCleanup:
     return replace(report, batches=batches, untouched=batches.is_untouched)
 
 
-def _build_row_batch_report(tally: Tally) -> BatchReport:
-    """Build a `BatchReport` from the count of row batches that an attempt has deleted.
+def _build_row_batch_report(tally: Tally) -> RowBatchReport:
+    """Build a `RowBatchReport` from the count of row batches that an attempt has deleted.
 
     A row batch whose commit was not confirmed is reported as used too.
     """
     used = list(tally.committed)
     if tally.unconfirmed is not None and tally.unconfirmed.step is not None:
         used[tally.unconfirmed.step] += 1
-    return BatchReport(
+    return RowBatchReport(
         used=tuple(used),
         batches=sum(tally.committed),
         rows=tally.rows,

@@ -86,7 +86,7 @@ def check_records(state: State) -> None:
     for kept in map(state.resources.__getitem__, state.kept):
         assert kept.leases or kept.holds or kept.claim, "nobody has it any more"
         assert kept.state not in (ResourceState.DUE, ResourceState.DEAD_LETTER), "what is kept waits for no attempt"
-    for key, progress in state.batch_progress.items():
+    for key, progress in state.row_batch_progress.items():
         assert not state.resources[key].is_intact, "what may be partly deleted cannot be leased"
         assert state.resources[key].claim or not progress.reserved, "only a claim reserves batches"
     for key, answer in state.answers.items():

@@ -52,7 +52,7 @@ def grant_claim(state: State, operation: ClaimCleanup) -> CleanupClaimed | Refus
     claimed = transitions.claim(state, resource, current_claim, operation.size_bytes)
     answer = state.answers.rows.get(key)
     has_begun = answer and answer.begun and state.features.lost_reports
-    has_deleted_rows = key in state.batch_progress.rows and row_batches.has_committed_batch(state, resource)
+    has_deleted_rows = key in state.row_batch_progress.rows and row_batches.has_committed_row_batch(state, resource)
     # An earlier attempt has started deleting the target. So if the target is later found gone, the outcome must be
     # "deleted", even if the target looks unchanged at this claim.
     if has_begun or has_deleted_rows:

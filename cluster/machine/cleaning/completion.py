@@ -56,8 +56,10 @@ def record_target_gone(
     """
     key = resource.key
     detail = sentences.describe_report(current_claim, because) if because else sentences.describe_attempt(current_claim)
-    if key in state.batch_progress.rows:
-        detail = sentences.describe_report(current_claim, sentences.describe_deleted_rows(state.batch_progress[key]))
+    if key in state.row_batch_progress.rows:
+        detail = sentences.describe_report(
+            current_claim, sentences.describe_deleted_rows(state.row_batch_progress[key])
+        )
     pending = state.pending_verdicts.discard(key) if state.pending_verdicts.rows else None
     if outcome is ALREADY_GONE:
         answer = state.answers.rows.get(key)
@@ -124,9 +126,9 @@ def complete_current_cleanup(
     trash_until_ms = ending.trash_until_ms
     # A file that `keep_as` renamed is not listed as a deletion, because the history lists the keep of its new name.
     is_listed = not (resource.kept_as and resource.moved_away and outcome is ALREADY_GONE)
-    if state.batch_progress.rows and resource.interrupted is None:
+    if state.row_batch_progress.rows and resource.interrupted is None:
         ending = row_batches.append_deleted_row_count(state, resource, ending)
-        state.batch_progress.discard(resource.key)
+        state.row_batch_progress.discard(resource.key)
     if (resource.interrupted is None and is_listed) or outcome is CleanupOutcome.DELETED:
         state.endings.append(ending)
     if resource.interrupted is not None:

@@ -7,12 +7,12 @@ from garbagetruck.cluster.machine.cleaning import absent_hosts, claims, obstacle
 from garbagetruck.cluster.machine.cleaning.obstacles import Obstacle
 from garbagetruck.cluster.machine.records import (
     AbsentHost,
-    BatchProgress,
     Breaker,
     HandlerAnswer,
     HostKey,
     Resource,
     ResourceKey,
+    RowBatchProgress,
 )
 from garbagetruck.cluster.machine.state.reader import StateReader
 
@@ -24,12 +24,12 @@ class CleanupQueries(StateReader):
         """Return the handler's latest response about this resource, if its cleanup has neither finished nor failed."""
         return self._state.answers.get(resource.key)
 
-    def batch_progress(self, resource: Resource) -> BatchProgress | None:
+    def row_batch_progress(self, resource: Resource) -> RowBatchProgress | None:
         """Return how many row batches the resource's `sql` cleanup has committed.
 
         Return None if it is certain that no row batch has been committed.
         """
-        return self._state.batch_progress.rows.get((resource.namespace, resource.name))
+        return self._state.row_batch_progress.rows.get((resource.namespace, resource.name))
 
     def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:
         """Return True if the `sql` cleanup whose claim has this token may commit another row batch."""

@@ -18,12 +18,12 @@ from garbagetruck.cluster.machine.cleaning.answers import NO_CLEANUP_LEFT, PROGR
 from garbagetruck.cluster.machine.records import (
     ALREADY_GONE,
     TRASH_UNTIL_MS_MAX,
-    BatchReport,
     Claim,
     CleanupOutcome,
     EventType,
     ReportResult,
     Resource,
+    RowBatchReport,
     sentences,
     was_target_found,
 )
@@ -34,7 +34,7 @@ from garbagetruck.cluster.machine.state import State, transitions
 
 GONE_OUTCOMES = {ReportResult.DONE: CleanupOutcome.DELETED, ReportResult.ALREADY_GONE: CleanupOutcome.ALREADY_GONE}
 """Maps each reported result which means that the target is gone to the cleanup outcome that is recorded for it."""
-_BETWEEN_BATCHES = (ReportResult.GOES_ON, ReportResult.NOT_ATTEMPTED)
+_BETWEEN_ROW_BATCHES = (ReportResult.GOES_ON, ReportResult.NOT_ATTEMPTED)
 
 
 def apply_report(state: State, operation: ReportCleanup) -> CleanupReported | Refused:
@@ -52,7 +52,9 @@ def apply_report(state: State, operation: ReportCleanup) -> CleanupReported | Re
     breakers.end_trial(state, resource, result, of_target=operation.of_target)
     if operation.lifts_embargo:
         targets.lift_embargo(state, resource, current_claim.token)
-    if state.batch_progress.rows and (between := _apply_batch_report(state, operation, resource, current_claim)):
+    if state.row_batch_progress.rows and (
+        between := _apply_row_batch_report(state, operation, resource, current_claim)
+    ):
         reported = between
     elif result in GONE_OUTCOMES:
         targets.on_attempt_succeeded(state, resource, current_claim)
@@ -110,7 +112,7 @@ def _apply_report_without_deletion(
     return _apply_failure_report(state, operation, resource, current_claim, error)
 
 
-def _apply_batch_report(
+def _apply_row_batch_report(
     state: State, operation: ReportCleanup, resource: Resource, current_claim: Claim
 ) -> CleanupReported | None:
     """Record the row batches that the attempt deleted, and schedule the next one if one should follow.
@@ -118,27 +120,27 @@ def _apply_batch_report(
     Return None if no further row batch is scheduled. The caller then handles the report like any other.
     """
     batches = operation.batches
-    if batches is None or not state.is_deleting_in_batches(resource):
+    if batches is None or not state.is_deleting_row_batches(resource):
         row_batches.record_batches_used_by_claim(
-            state, resource, BatchReport() if _attempt_deleted_nothing(operation) else None
+            state, resource, RowBatchReport() if _attempt_deleted_nothing(operation) else None
         )
         return None
-    is_first = not row_batches.has_committed_batch(state, resource)
+    is_first = not row_batches.has_committed_row_batch(state, resource)
     row_batches.record_batches_used_by_claim(state, resource, batches)
     # Making the resource permanent removes its record, which is not allowed while it has a hold. So if the handler
     # wants to keep a held resource, the handler is called again after the hold ends.
     is_keep_deferred = operation.result is ReportResult.KEEP and bool(resource.holds)
-    goes_on = operation.result in _BETWEEN_BATCHES or is_keep_deferred
+    goes_on = operation.result in _BETWEEN_ROW_BATCHES or is_keep_deferred
     if not goes_on or resource.key in state.pending_verdicts:
         return None
     if batches.batches:
-        rows = sentences.describe_deleted_rows(state.batch_progress[resource.key])
+        rows = sentences.describe_deleted_rows(state.row_batch_progress[resource.key])
         answers.emit_progress_event(state, resource, current_claim, EventType.CLEANUP_GOES_ON, rows, is_first=is_first)
-    return _schedule_next_batch(state, resource, current_claim, batches)
+    return _schedule_next_row_batch(state, resource, current_claim, batches)
 
 
-def _schedule_next_batch(
-    state: State, resource: Resource, current_claim: Claim, batches: BatchReport
+def _schedule_next_row_batch(
+    state: State, resource: Resource, current_claim: Claim, batches: RowBatchReport
 ) -> CleanupReported:
     """End the current claim between two row batches, and make the cleanup due again immediately.
 

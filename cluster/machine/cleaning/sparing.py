@@ -59,7 +59,7 @@ def keep_whole_resource(state: State, resource: Resource, because: str) -> Clean
 def _is_partly_deleted(state: State, resource: Resource) -> bool:
     """Return True if an earlier cleanup of the resource has deleted its target, or the current one has begun to."""
     answer = state.answers.get(resource.key)
-    has_begun = (answer is not None and answer.begun) or resource.key in state.batch_progress
+    has_begun = (answer is not None and answer.begun) or resource.key in state.row_batch_progress
     return has_begun or not set(resources.finished_step_outcomes(resource)) <= _DELETED_NOTHING
 
 

@@ -138,7 +138,7 @@ class TotalQueries(StateReader):
             postponed=state.answers.count(AnswerKind.NOT_YET),
             postponed_long=state.answers.count(AnswerKind.NOT_YET, state.clock_ms - LONG_MS),
             accepted=state.answers.count(AnswerKind.ACCEPTED),
-            goes_on=state.answers.count(AnswerKind.GOES_ON) + len(state.batch_progress.rows),
+            goes_on=state.answers.count(AnswerKind.GOES_ON) + len(state.row_batch_progress.rows),
             deleted=sum(each.deleted for each in state.cleaned.values()),
             already_gone=sum(each.already_gone for each in state.cleaned.values()),
             held=state.held_orphans,

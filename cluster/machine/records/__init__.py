@@ -147,7 +147,7 @@ from garbagetruck.cluster.machine.records.restores import (
     Succession,
 )
 from garbagetruck.cluster.machine.records.roots import Conflict, FoundingTime, ReusedRoot, RootConflict
-from garbagetruck.cluster.machine.records.row_batches import BatchCounts, BatchProgress, BatchReport
+from garbagetruck.cluster.machine.records.row_batches import RowBatchCounts, RowBatchProgress, RowBatchReport
 from garbagetruck.cluster.machine.records.sessions import EndedSession, Overdue, Session
 from garbagetruck.cluster.machine.records.stores import ANY_HANDLER, HandlerStores, StoreRecord
 
@@ -189,9 +189,9 @@ __all__ = [
     "AnswerKind",
     "Arrival",
     "AwaitedHold",
-    "BatchCounts",
-    "BatchProgress",
-    "BatchReport",
+    "RowBatchCounts",
+    "RowBatchProgress",
+    "RowBatchReport",
     "Bounds",
     "BrakeReview",
     "BrakeSettings",

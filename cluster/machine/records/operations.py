@@ -23,7 +23,7 @@ from garbagetruck.cluster.machine.records.members import MemberRecord
 from garbagetruck.cluster.machine.records.namespaces import BrakeSettings, CleanupSettings, NamespaceLimits
 from garbagetruck.cluster.machine.records.record import Entry, Record
 from garbagetruck.cluster.machine.records.roots import RootConflict
-from garbagetruck.cluster.machine.records.row_batches import BatchCounts, BatchReport
+from garbagetruck.cluster.machine.records.row_batches import RowBatchCounts, RowBatchReport
 from garbagetruck.cluster.machine.records.stores import HandlerStores
 
 Settled = Literal["voter", "gone"]
@@ -452,7 +452,7 @@ class ClaimCleanup(Entry, frozen=True):
     """
     size_bytes: int | None = None
     """The size of the whole target, if the handler observed it."""
-    batches: BatchCounts = ()
+    batches: RowBatchCounts = ()
     """How many row batches the attempt may commit in each step. Empty for a cleanup that does not use row batches."""
 
 
@@ -494,7 +494,7 @@ class ReportCleanup(Entry, frozen=True):
     The embargo is lifted if the attempt succeeded, and the handler's settings guarantee that none of the attempt's
     requests can still reach the store later.
     """
-    batches: BatchReport | None = None
+    batches: RowBatchReport | None = None
     """For a cleanup that deletes row batches, how many of those allowed by its claim were committed.
 
     None for any other cleanup.

@@ -2,17 +2,17 @@
 
 from garbagetruck.cluster.machine.records.record import Record
 
-BatchCounts = tuple[int, ...]
+RowBatchCounts = tuple[int, ...]
 """A number of row batches for each batched step of an `sql` cleanup, in the order of the steps."""
 
 
-class BatchReport(Record, frozen=True):
+class RowBatchReport(Record, frozen=True):
     """A report of the row batches that one cleanup attempt has committed.
 
     Added in feature level 12.
     """
 
-    used: BatchCounts = ()
+    used: RowBatchCounts = ()
     """For each step of an `sql` cleanup, how many row batches have been committed or may have been."""
     batches: int = 0
     """How many row batches are known to have committed."""
@@ -29,18 +29,18 @@ class BatchReport(Record, frozen=True):
         return self.is_exact and not self.batches
 
 
-class BatchProgress(Record, frozen=True):
-    """The totals of all `BatchReport`s for a resource's current cleanup: see `cleaning/row_batches.py`.
+class RowBatchProgress(Record, frozen=True):
+    """The totals of all `RowBatchReport`s for a resource's current cleanup: see `cleaning/row_batches.py`.
 
     Added in feature level 12.
     """
 
     namespace: str
     name: str
-    used: BatchCounts = ()
+    used: RowBatchCounts = ()
     """For each step, how many row batches count towards its `batches_max`."""
     batches: int = 0
     rows: int = 0
     is_exact: bool = True
-    reserved: BatchCounts = ()
+    reserved: RowBatchCounts = ()
     """For each step, how many row batches the running claim may commit. Empty if no such claim is running."""

@@ -17,7 +17,7 @@ from garbagetruck.cluster.machine.records.events import Event, EventType
 from garbagetruck.cluster.machine.records.leases import EndReason
 from garbagetruck.cluster.machine.records.lockouts import KEEP_REFUSED_HOLD
 from garbagetruck.cluster.machine.records.members import DigestNote
-from garbagetruck.cluster.machine.records.row_batches import BatchProgress
+from garbagetruck.cluster.machine.records.row_batches import RowBatchProgress
 
 Sentence = NewType("Sentence", str)
 """Text that may be stored in the replicated state.
@@ -183,7 +183,7 @@ def describe_report(claim: Claim, text: str) -> Sentence:
     return Sentence(f"attempt {claim.attempt}: {text}")
 
 
-def describe_deleted_rows(progress: BatchProgress) -> Sentence:
+def describe_deleted_rows(progress: RowBatchProgress) -> Sentence:
     if not progress.batches:
         return Sentence("an unknown number of rows")
     rows = "1 row" if progress.rows == 1 else f"{progress.rows:,} rows"

@@ -68,7 +68,7 @@ def _can_hold_stop_cleanup(state: State, resource: Resource) -> bool:
     Return False if an operator has already decided to end the cleanup, because that decision takes effect despite a
     hold.
     """
-    return state.is_deleting_in_batches(resource) and resource.key not in state.pending_verdicts
+    return state.is_deleting_row_batches(resource) and resource.key not in state.pending_verdicts
 
 
 def _extend_hold(state: State, operation: PlaceHold, resource: Resource) -> ResourceChanged:

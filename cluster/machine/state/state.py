@@ -27,7 +27,6 @@ from garbagetruck.cluster.machine.records import (
     Admission,
     Arrival,
     AwaitedHold,
-    BatchProgress,
     Bounds,
     BrakeReview,
     Breaker,
@@ -68,6 +67,7 @@ from garbagetruck.cluster.machine.records import (
     ReusedRoot,
     Revival,
     RootConflict,
+    RowBatchProgress,
     Session,
     SessionStream,
     TimeNote,
@@ -295,7 +295,7 @@ class State:
         The table is empty if the cluster was founded at a feature level below 12.
         """
         self.reused_roots = Table(digest, 121, ReusedRoot, lambda each: each.progress_file)
-        self.batch_progress = Table(digest, 122, BatchProgress, _resource_key)
+        self.row_batch_progress = Table(digest, 122, RowBatchProgress, _resource_key)
         self.idle_losses = Table(digest, 123, IdleLoss, lambda each: (each.namespace, each.holder))
         """The holders whose session expired while it had no leases, oldest expiry first."""
         self.brake_reviews = Table(digest, 124, BrakeReview, lambda each: each.scope)
@@ -681,7 +681,7 @@ class State:
             self.unkeepings,
             self.blocked,
             self.readings,
-            self.batch_progress,
+            self.row_batch_progress,
         ):
             if related_table.rows and key in related_table.rows:
                 related_table.pop(key)
@@ -732,9 +732,9 @@ class State:
             return False
         return not self.kept.rows or resource.key not in self.kept.rows
 
-    def is_deleting_in_batches(self, resource: Resource) -> bool:
+    def is_deleting_row_batches(self, resource: Resource) -> bool:
         """Return True if the resource's running cleanup deletes row batches. It checks for a hold before each one."""
-        progress = self.batch_progress.get(resource.key)
+        progress = self.row_batch_progress.get(resource.key)
         return progress is not None and bool(progress.reserved)
 
     def may_lose_target(self, resource: Resource) -> bool:
@@ -835,7 +835,7 @@ class State:
             return Wait(answer.kind)
         if resource.last_error:
             return Wait.BACKOFF
-        return Wait.GOES_ON if resource.key in self.batch_progress.rows else Wait.DUE
+        return Wait.GOES_ON if resource.key in self.row_batch_progress.rows else Wait.DUE
 
     def rebuild_delay_index(self) -> None:
         """Rebuild the index of delayed cleanups after a snapshot has been loaded."""

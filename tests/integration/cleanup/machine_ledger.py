@@ -9,11 +9,11 @@ from garbagetruck.cluster.cleanup.ledger import CleanupOperation, Ledger
 from garbagetruck.cluster.machine.reads.pages import Page
 from garbagetruck.cluster.machine.records import (
     AbsentHost,
-    BatchProgress,
     HostKey,
     Resource,
     ResourceKey,
     ResourceState,
+    RowBatchProgress,
 )
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import Operation
@@ -94,8 +94,8 @@ class MachineLedger(Ledger):
         return False
 
     @override
-    def row_batch_progress(self, resource: Resource) -> BatchProgress | None:
-        return self.driver.machine.batch_progress(resource)
+    def row_batch_progress(self, resource: Resource) -> RowBatchProgress | None:
+        return self.driver.machine.row_batch_progress(resource)
 
     @override
     def may_commit_row_batch(self, key: ResourceKey, token: int) -> bool:

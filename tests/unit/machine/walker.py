@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from garbagetruck.cluster.machine.records import (
     BYTES_MAX,
-    BatchReport,
     Bounds,
     BrakeSettings,
     CleanupSettings,
@@ -19,6 +18,7 @@ from garbagetruck.cluster.machine.records import (
     Resource,
     ResourceState,
     RootConflict,
+    RowBatchReport,
     StoreRecord,
 )
 from garbagetruck.cluster.machine.records.features import LEVEL_NEWEST
@@ -172,10 +172,10 @@ OPERATIONS = tuple(name for name, weight in WEIGHTS.items() for _ in range(weigh
 
 BATCH_REPORTS = (
     None,
-    BatchReport((0, 0)),
-    BatchReport((0, 0), is_at_limit=True),
-    BatchReport((2, 0), 2, 600),
-    BatchReport((1, 0), is_exact=False),
+    RowBatchReport((0, 0)),
+    RowBatchReport((0, 0), is_at_limit=True),
+    RowBatchReport((2, 0), 2, 600),
+    RowBatchReport((1, 0), is_exact=False),
 )
 OLD_RESULTS = (ReportResult.DONE, ReportResult.FAILED, ReportResult.FAILED_FOR_GOOD, ReportResult.NOT_ATTEMPTED)
 """Those that a `ReportCleanup` may have."""
@@ -434,7 +434,7 @@ class Walker:
             self.rng.choice((0, 0, 0, 1_800_000_000_000, 1 << 53, -1)) * self.replicas.leader.features.trash_reports
         )
         flags["removed_bytes"] = self.some_bytes()
-        if seen is not None and self.replicas.leader.batch_progress(seen):
+        if seen is not None and self.replicas.leader.row_batch_progress(seen):
             flags["batches"] = self.rng.choice(BATCH_REPORTS)
         if batches := flags.get("batches"):
             flags["untouched"] = batches.is_untouched  # the executor derives one from the other

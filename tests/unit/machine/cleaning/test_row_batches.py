@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from garbagetruck.base.waits import Wait
 from garbagetruck.cluster.api import translate
 from garbagetruck.cluster.cleanup.row_batches import count_row_batches_to_reserve
-from garbagetruck.cluster.machine.records import BatchReport, ReportResult, ResourceState
+from garbagetruck.cluster.machine.records import ReportResult, ResourceState, RowBatchReport
 from garbagetruck.cluster.machine.records.endings import End
 from garbagetruck.cluster.machine.records.operations import OperatorVerdict
 from garbagetruck.cluster.machine.records.outcomes import CleanupClaimed, Reason, ResourceChanged
@@ -14,7 +14,7 @@ from garbagetruck.v1 import event_pb2
 from tests.support.machine_driver import MachineDriver, accepted, file, refused
 from tests.support.restores import restore
 
-TWO_BATCHES = BatchReport(used=(2,), batches=2, rows=20_000)
+TWO_BATCHES = RowBatchReport(used=(2,), batches=2, rows=20_000)
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def lapse(driver):
 
 
 def progress(driver):
-    return driver.machine.batch_progress(driver.resource())
+    return driver.machine.row_batch_progress(driver.resource())
 
 
 def test_i13_lost_first_report_leaves_it_partly_deleted(driver):
@@ -78,7 +78,7 @@ def test_i13_history_has_the_rows(driver, is_lost, reason):
     if is_lost:
         claim(driver)
         lapse(driver)
-    (ending,) = report(driver, claim(driver), ReportResult.ALREADY_GONE, BatchReport()).endings
+    (ending,) = report(driver, claim(driver), ReportResult.ALREADY_GONE, RowBatchReport()).endings
     assert ending.outcome is End.DELETED
     assert ending.reason == f"{reason}20,000 rows in 2 batches"
     assert ending.removed_bytes is None
@@ -113,7 +113,7 @@ def test_hold_during_a_claim_warns_until_the_report(driver):
 def test_keep_waits_for_a_hold_that_came_during_the_claim(driver):
     token = claim(driver)
     driver.one(driver.holding())
-    report(driver, token, ReportResult.KEEP, BatchReport())
+    report(driver, token, ReportResult.KEEP, RowBatchReport())
     assert driver.resource().holds
     assert driver.resource().is_intact
 
