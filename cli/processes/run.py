@@ -39,8 +39,7 @@ from garbagetruck.cli.processes.wrapped_command import (
 )
 from garbagetruck.client import Lease, Truck
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
-from garbagetruck.client.temporary import blocks, places
-from garbagetruck.client.temporary import fallback_things as scratch
+from garbagetruck.client.temporary import blocks, fallback_things, places
 
 USER_POLL_S_MIN = 0.2
 USER_POLL_S_MAX = 60.0
@@ -188,7 +187,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
         if self._parent:
             variables["GARBAGETRUCK_DIR"] = self._parent
         if self._fallback:
-            variables |= scratch.build_fallback_environment(self._block.path, is_leased=lease is not None)
+            variables |= fallback_things.build_fallback_environment(self._block.path, is_leased=lease is not None)
         return variables
 
     @override

@@ -236,7 +236,7 @@ class Holdings:
         wait = None
         # A block with `fallback=True` normally waits only briefly for the release. But if its file has vanished, the
         # program needs the cluster's response, because only the cluster knows whether a cleanup deleted the file.
-        if tracked.is_scratch and not tracked.may_have_been_cleaned:
+        if tracked.has_fallback and not tracked.may_have_been_cleaned:
             wait = connection.create_fallback_time_limit()
         await connection.postponed.send(
             partial(self._release_block_lease, tracked), ticket=tracked.asked.ticket, wait=wait
@@ -331,7 +331,7 @@ class Block(ShortTracebacks, AbstractAsyncContextManager[Lease], AsyncContextDec
 
         At the end of such a block, the client waits only briefly for the cluster.
         """
-        self._tracked.is_scratch = True
+        self._tracked.has_fallback = True
 
     def record_file_location(self, place: Place) -> None:
         """Record the location of the block's temporary file.

@@ -115,7 +115,7 @@ class TrackedLease:
 
     `temp_file` and the related functions make that check themselves, before their first call.
     """
-    is_scratch: bool = False
+    has_fallback: bool = False
     """True if the lease is for a file or folder with `fallback=True`.
 
     The program waits only briefly for its release.

@@ -59,10 +59,9 @@ from garbagetruck.client.records import Cleanup, Duration, LeaseRequest
 from garbagetruck.client.records.translate import to_milliseconds
 from garbagetruck.client.session import Session
 from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX, Block
-from garbagetruck.client.temporary import buffers, places, results
-from garbagetruck.client.temporary import fallback_things as scratch
+from garbagetruck.client.temporary import buffers, fallback_things, places, results
 from garbagetruck.client.temporary.calls import Call, Calls, Stage, has_running_loop, run_without_loop
-from garbagetruck.client.temporary.fallback_things import Scratch
+from garbagetruck.client.temporary.fallback_things import FallbackThing
 from garbagetruck.client.temporary.keep_as import KeepAs
 from garbagetruck.client.temporary.leasing import Folder, Leasing, logger
 from garbagetruck.client.temporary.places import Location
@@ -129,7 +128,7 @@ class Held:
     """True if the location lies inside a folder or prefix, and is already permanent."""
     block: Block | None = None
     lock: Lock | None = None
-    scratch: Scratch | None = None
+    fallback_thing: FallbackThing | None = None
     """The temporary file or folder that is at this location or contains it, if it was created with `fallback=True`."""
 
 
@@ -297,7 +296,7 @@ class Temporary(ShortTracebacks, ABC):
 
         The block's own file or folder is last. Before it come any temporary folders that its path leads through.
         """
-        self._scratches: list[Scratch] = []
+        self._fallback_things: list[FallbackThing] = []
         """The temporary files and folders that this block uses, and that were created with `fallback=True`.
 
         They are not deleted while this block uses them.
@@ -402,8 +401,8 @@ class Temporary(ShortTracebacks, ABC):
         """
         if not isinstance(self, New):
             return False
-        if own_scratch := self._held[-1].scratch:
-            return not own_scratch.is_shared
+        if own := self._held[-1].fallback_thing:
+            return not own.is_shared
         return not any(each.method in {"keep", "hand_over"} for each in self._calls)
 
     def _require_bucket_location(self) -> Place:
@@ -439,8 +438,8 @@ class Temporary(ShortTracebacks, ABC):
         """
         self._require_open_and_not_renamed("keep")
         with self._calls.add("keep") as call:
-            if self._held[-1].scratch:
-                raise scratch.build_fallback_forbids_error(
+            if self._held[-1].fallback_thing:
+                raise fallback_things.build_fallback_forbids_error(
                     "keep", "it cannot be kept where it is", "call keep_as for a file"
                 )
             if self._held[-1].is_part and not self._is_kept:
@@ -556,9 +555,9 @@ class Temporary(ShortTracebacks, ABC):
 
     async def _keep_as(self, call: Call, typed: Path, mode: int | None, timeout: float | None) -> None:
         destination = places.place_of_destination(typed)
-        scratch.check_destination(destination)
-        if self._held[-1].scratch:
-            scratch.check_keep_as(self.path, destination)
+        fallback_things.check_destination(destination)
+        if self._held[-1].fallback_thing:
+            fallback_things.check_keep_as(self.path, destination)
         destination = await self._rebase_on_outermost_root(destination)
         if self._calls.renamed_to == places.to_local_path(destination) and places.is_missing(self._require_place()):
             return  # an earlier `keep_as` has already renamed the source to this destination
@@ -663,8 +662,8 @@ class Temporary(ShortTracebacks, ABC):
         """
         self._require_open_and_not_renamed("hand_over")
         with self._calls.add("hand_over") as call:
-            if self._held[-1].scratch:
-                raise scratch.build_fallback_forbids_error(
+            if self._held[-1].fallback_thing:
+                raise fallback_things.build_fallback_forbids_error(
                     "hand_over", "it cannot be passed on", "copy it into another temp_file"
                 )
             ttl_ms = to_milliseconds(ttl, "ttl")
@@ -815,7 +814,7 @@ class Temporary(ShortTracebacks, ABC):
         self._require_open(method)
         if self._block is not None and self._block.lease.lost.is_set():
             raise self._block.lease.loss()
-        for each in self._scratches:
+        for each in self._fallback_things:
             each.require_lease()
 
     async def _confirm_lease(self, timeout: float | None) -> bool:
@@ -969,10 +968,10 @@ class Temporary(ShortTracebacks, ABC):
         held.lock = places.lock_against_deletion(held.place, is_part=held.is_part)
 
     async def _exit(self, error: BaseException | None) -> None:
-        if not self._scratches:
+        if not self._fallback_things:
             await self._end_leases(error)
             return
-        used = self._scratches
+        used = self._fallback_things
         unused = self._stop_using_fallback_files()
         try:
             await self._end_leases(error)
@@ -980,15 +979,15 @@ class Temporary(ShortTracebacks, ABC):
                 for each in used:
                     each.require_lease()
         finally:
-            await scratch.delete_or_release_all(unused, on_thread=self._should_return_coroutines())
+            await fallback_things.delete_or_release_all(unused, on_thread=self._should_return_coroutines())
 
-    def _stop_using_fallback_files(self) -> list[Scratch]:
+    def _stop_using_fallback_files(self) -> list[FallbackThing]:
         """Stop counting this block as a user of the files and folders that were created with `fallback=True`.
 
         Return those that have no users left.
         """
-        left = self._scratches
-        self._scratches = []
+        left = self._fallback_things
+        self._fallback_things = []
         return [each for each in left if each.leave()]
 
     async def _end_leases(self, error: BaseException | None) -> None:
@@ -1135,22 +1134,22 @@ class New(Temporary):
         """Create the file or folder in a root if the cluster responds quickly, and else in the system's temporary
         folder.
         """
-        scratch.reject_bucket_location(location)
+        fallback_things.reject_bucket_location(location)
         if await self._try_lease_quickly(partial(self._create_in_root, location), falls_back=True):
             held = self._held[-1]
             assert held.block is not None
-            made = Scratch.register_leased(self.path, self._leasing.caller.connection, held.block, held.lock)
+            made = FallbackThing.register_leased(self.path, self._leasing.caller.connection, held.block, held.lock)
         elif location in self._leasing.folders_of_rows:
-            raise scratch.build_rows_error()
+            raise fallback_things.build_rows_error()
         else:
-            made = Scratch.create_local(self._random_name(), self._mode, is_folder=self._is_folder)
-        self._scratches.append(made)
+            made = FallbackThing.create_local(self._random_name(), self._mode, is_folder=self._is_folder)
+        self._fallback_things.append(made)
         if not made.is_leased:
             self._held.append(Held(build_message("", Place, path=made.path)))
-        self._held[-1].scratch = made
+        self._held[-1].fallback_thing = made
 
     @override
-    def _stop_using_fallback_files(self) -> list[Scratch]:
+    def _stop_using_fallback_files(self) -> list[FallbackThing]:
         unused = super()._stop_using_fallback_files()
         if not self._lease_context_managers():
             return unused
@@ -1206,9 +1205,9 @@ class New(Temporary):
         ):
             raise invalid("dir", problem)
         if self._fallback:
-            scratch.reject_bucket_location(found.place.root)
+            fallback_things.reject_bucket_location(found.place.root)
             if found.is_held_by_rows:
-                raise scratch.build_rows_error()
+                raise fallback_things.build_rows_error()
         name = self._random_name() + ("/" if found.name_parameter == "prefix" else "")
         parameters = dict(found.cleanup.parameters)
         place = Place()
@@ -1260,21 +1259,21 @@ class Existing(Temporary):
         file or folder instead.
         """
         connection = self._leasing.caller.connection
-        around = scratch.find_containing_scratch(location, asked)
+        around = fallback_things.find_containing_thing(location, asked)
         if around is not None and around.join(connection):
             await self._protect_path_in_fallback_block(around, asked, is_part=location != around.path)
         else:
             connection.outage.raise_if_down()
             await self._lease_owning_resource(asked)
-        self._held[-1].scratch = around
+        self._held[-1].fallback_thing = around
 
-    async def _protect_path_in_fallback_block(self, joined: Scratch, asked: Place, *, is_part: bool) -> None:
+    async def _protect_path_in_fallback_block(self, joined: FallbackThing, asked: Place, *, is_part: bool) -> None:
         """Protect a path that belongs to a file or folder which another block created with `fallback=True`.
 
         A lease is taken only if the cluster grants it quickly. The lease is optional, because this process does not
         release that file or folder until this block has ended.
         """
-        self._scratches.append(joined)
+        self._fallback_things.append(joined)
         is_leased = joined.is_leased and await self._try_lease_quickly(
             partial(self._lease_owning_resource, asked), falls_back=False
         )

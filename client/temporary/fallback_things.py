@@ -1,7 +1,7 @@
-"""Manages *scratch*: the file or folder of a `temp_file` or `temp_dir` block with `fallback=True`.
+"""Manages *fallback things*: the files and folders of `temp_file` and `temp_dir` blocks with `fallback=True`.
 
-If the cluster responds, the scratch is leased in a root as usual. Otherwise it *falls back*: it is created in the
-system's temporary folder, and this process deletes it. In both cases the scratch lasts until its own block and every
+If the cluster responds, such a thing is leased in a root as usual. Otherwise it *falls back*: it is created in the
+system's temporary folder, and this process deletes it. In both cases the thing lasts until its own block and every
 `use` of it in this process have ended (I15). So such a `use` works without the cluster.
 """
 
@@ -31,7 +31,7 @@ from garbagetruck.client.temporary import places
 from garbagetruck.v1.temporary_pb2 import Place
 
 RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH"
-"""The environment variable in which `garbagetruck run --fallback` lists its scratch folders for its command.
+"""The environment variable in which `garbagetruck run --fallback` lists its folders for its command.
 
 The value is a JSON object that maps each folder's path to whether the folder is leased.
 """
@@ -49,14 +49,14 @@ NESTING_BYTES_MAX = 400
 The paths of a deep tree would otherwise be too long for the system, and too deep for Python's stack.
 """
 
-_OPEN: dict[str, "Scratch"] = {}
+_OPEN: dict[str, "FallbackThing"] = {}
 """The files and folders with `fallback=True` that are in use in this process, by real path.
 
 Any thread may change this.
 """
 
 
-class Scratch:
+class FallbackThing:
     """A temporary file or folder with `fallback=True`, and a count of the `with` blocks that use it.
 
     It is thread-safe.
@@ -82,7 +82,7 @@ class Scratch:
 
     @classmethod
     def register_leased(cls, path: Path, client: object, block: Block, lock: Lock | None) -> Self:
-        """Register and return a `Scratch` for a file or folder that `block` has leased and created in a root."""
+        """Register and return a `FallbackThing` for a file or folder that `block` has leased and created in a root."""
 
         def release() -> None:
             if lock:
@@ -98,7 +98,7 @@ class Scratch:
 
     @classmethod
     def create_local(cls, name: str, mode: int | None, *, is_folder: bool) -> Self:
-        """Create an unleased file or folder in the system's temporary folder. Register and return its `Scratch`.
+        """Create an unleased file or folder in the system's temporary folder, and register and return it.
 
         The file or folder is deleted when the process exits, at the latest. It stays if the process is killed.
         """
@@ -159,7 +159,7 @@ class Scratch:
         return True
 
 
-def find_containing_scratch(location: str, place: Place) -> Scratch | None:
+def find_containing_thing(location: str, place: Place) -> FallbackThing | None:
     """Return the open `fallback=True` file or folder that is at the real path `location` or contains it, or else None.
 
     Raises `InvalidArgument` if that file or folder belongs to another process and has no lease.
@@ -176,7 +176,7 @@ def find_containing_scratch(location: str, place: Place) -> Scratch | None:
         if found := _OPEN.get(each):
             return found
         if each in run_folders:  # `garbagetruck run` uses this folder for longer than this process lives
-            return Scratch(each, is_leased=run_folders[each])
+            return FallbackThing(each, is_leased=run_folders[each])
         if DRAWN_NAME.search(Path(each).name) and os.path.lexists(_marker_path(Path(each))):
             problem = f"{each} is private to another process, which will delete it even if it is in use"
             raise invalid("path", f"{problem}; leave `fallback` out in that process")
@@ -187,7 +187,7 @@ def _marker_path(thing: Path) -> Path:
     return thing.with_name(MARKER_PREFIX + "".join(DRAWN_NAME.findall(thing.name)))
 
 
-async def delete_or_release_all(unused: list[Scratch], *, on_thread: bool) -> None:
+async def delete_or_release_all(unused: list[FallbackThing], *, on_thread: bool) -> None:
     """Delete these `fallback=True` files and folders, or release their leases, because no block uses them any more.
 
     Cancelling the caller does not stop the deletions and releases.
@@ -258,7 +258,7 @@ def check_destination(destination: Place) -> None:
     Such a folder will be deleted, but the cluster does not know of it and so cannot refuse the destination.
     """
     location = places.format_path_or_url(destination)
-    around = find_containing_scratch(location, destination)
+    around = find_containing_thing(location, destination)
     if around is not None and not around.is_leased:
         raise TargetOverlaps(f"{location} would be deleted with the temporary {around.path}; give a path outside it")
 
