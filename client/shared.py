@@ -42,9 +42,10 @@ from garbagetruck.client.records import NOTHING, Duration
 from garbagetruck.client.records.erasure import Erasure
 from garbagetruck.client.sync import SyncTruck, connect_sync
 from garbagetruck.client.temporary import TTL_S_DEFAULT, TemporaryCalls
-from garbagetruck.client.temporary.blocks import FORKED_IN_BLOCK, Temporary
+from garbagetruck.client.temporary.blocks import Temporary
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.client.temporary.places import Location
+from garbagetruck.client.temporary.state import FORKED_IN_BLOCK, BlockState
 from garbagetruck.client.world import monotonic_s
 
 VARIABLES = tuple(
@@ -105,7 +106,7 @@ class SharedClient(TemporaryCalls):
         """From when a fork waits again for unsent calls, so that a long burst of forks does not hold them up."""
 
     @override
-    def _borrow(self, block: Temporary) -> Leasing:
+    def _borrow(self, block: BlockState) -> Leasing:
         self._refuse_if_forked()
         with self._lock:
             leasing = self._get_or_open_client(_current_settings()).wrapped.leasing

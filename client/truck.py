@@ -51,8 +51,8 @@ from garbagetruck.client.records.translate import (
 )
 from garbagetruck.client.session import Session
 from garbagetruck.client.temporary import TemporaryCalls
-from garbagetruck.client.temporary.blocks import Temporary
 from garbagetruck.client.temporary.leasing import Leasing
+from garbagetruck.client.temporary.state import BlockState
 from garbagetruck.client.worker import CONCURRENCY_DEFAULT, Offer, work
 from garbagetruck.client.worker.tasks import Function
 from garbagetruck.client.world import World, real_world
@@ -131,7 +131,7 @@ class Truck(Leases, TemporaryCalls, Openable):
             await connection.__aexit__(kind, error, traceback)
 
     @override
-    def _borrow(self, block: Temporary) -> Leasing:
+    def _borrow(self, block: BlockState) -> Leasing:
         return self.leasing
 
     def in_namespace(self, name: str) -> "Truck":

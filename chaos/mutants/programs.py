@@ -11,7 +11,8 @@ from garbagetruck.client.session.holdings import Holdings
 from garbagetruck.client.session.leaked_leases import LeakedLeases
 from garbagetruck.client.session.state import SessionState
 from garbagetruck.client.session.tracked_lease import TrackedLease
-from garbagetruck.client.temporary.blocks import New, Temporary
+from garbagetruck.client.temporary import ending
+from garbagetruck.client.temporary.creating import Creation
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.cluster.api import places
 from garbagetruck.cluster.cleanup import store_watch
@@ -212,8 +213,8 @@ def a_lost_deletion_is_called_already_gone(patch: Patch) -> None:
 )
 def a_block_that_raised_ends_its_ticket(patch: Patch) -> None:
     """A failed job ends its ticket, so its file is gone when the queue delivers the ticket again."""
-    leave = Temporary._exit
-    patch.setattr(Temporary, "_exit", lambda self, error: leave(self, None))
+    end_block = ending.end_block
+    patch.setattr(ending, "end_block", lambda block, error: end_block(block, None))
 
 
 @mutant(
@@ -290,11 +291,11 @@ def a_lacking_handler_makes_things_permanent(patch: Patch) -> None:
 )
 def a_place_is_derived_twice(patch: Patch) -> None:
     """A new key uses the folder as typed, but its cleanup uses the node's spelling, so the cleanup misses it."""
-    begin = New._begin
+    begin = Creation.begin
 
-    async def begin_with_folder_as_typed(self: New) -> None:
+    async def begin_with_folder_as_typed(self: Creation) -> None:
         await begin(self)
-        place = self._require_place()
+        place = self._block.place
         place.path = str(self._folder).removeprefix(f"{place.root}/") + place.path.partition("/")[2]
 
-    patch.setattr(New, "_begin", begin_with_folder_as_typed)
+    patch.setattr(Creation, "begin", begin_with_folder_as_typed)

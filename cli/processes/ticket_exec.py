@@ -23,7 +23,7 @@ from garbagetruck.cli.processes.lease_exec import ExecCommand
 from garbagetruck.cli.processes.wrapped_command import NO_DEADLINE_MS
 from garbagetruck.client import Lease
 from garbagetruck.client.errors import GarbageTruckError, LeaseLost, invalid
-from garbagetruck.client.temporary import blocks, leasing, places
+from garbagetruck.client.temporary import blocks, leasing, places, using
 
 POLL_S = 0.1
 """How often to check for a stop signal while a keep request is waiting for the cluster."""
@@ -36,7 +36,7 @@ def is_ticket(resource: str) -> bool:
 
     A truncated or quoted ticket counts too, so that the node rejects it.
     """
-    return has_ticket(resource) and blocks.is_ticket(resource)
+    return has_ticket(resource) and using.is_ticket(resource)
 
 
 @dataclass

@@ -29,7 +29,7 @@ Erasable = str | os.PathLike[str] | Temporary
 def parse_thing(thing: object) -> Thing:
     """Return what the caller may mean by `thing`. Raises `InvalidArgument`."""
     if isinstance(thing, Temporary):
-        calls: Calls = thing._calls  # noqa: SLF001 - this must not become a public member of `Temporary`
+        calls: Calls = thing._state.calls  # noqa: SLF001 - this must not become a public member of `Temporary`
         if destination := calls.saved_as:
             raise invalid("thing", f"keep_as has saved {thing} as {destination}; erase that path")
         return _parse_path_or_url(str(thing))

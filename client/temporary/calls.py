@@ -1,6 +1,6 @@
 """Records the calls of `keep`, `keep_as`, `hand_over` and `end_ticket` that a program makes on one `Temporary`.
 
-The `Temporary` derives its state from this list, such as whether the file is kept, and whether its ticket may end.
+The block derives some of its state from this list, such as whether the file is kept, and whether its ticket may end.
 """
 
 import asyncio

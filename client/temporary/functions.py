@@ -5,9 +5,10 @@ from collections.abc import Mapping
 
 from garbagetruck.client.connection.tracebacks import ShortTracebacks
 from garbagetruck.client.records import NOTHING, Duration
-from garbagetruck.client.temporary.blocks import Existing, New, Temporary, Terms
+from garbagetruck.client.temporary.blocks import Existing, New, Temporary
 from garbagetruck.client.temporary.leasing import Leasing
 from garbagetruck.client.temporary.places import Location
+from garbagetruck.client.temporary.state import BlockState, Terms
 
 TTL_S_DEFAULT = 10.0
 
@@ -206,5 +207,5 @@ class TemporaryCalls(ShortTracebacks, ABC):
         return Existing(self._borrow, Terms(grace, ttl, labels), ticket, takes_over=True)
 
     @abstractmethod
-    def _borrow(self, block: Temporary) -> Leasing:
+    def _borrow(self, block: BlockState) -> Leasing:
         """Return the `Leasing` through which a block that is being entered talks to the cluster."""

@@ -13,18 +13,31 @@ If the program is killed at any point, the destination has either its old or its
 has a lease, so nothing is left behind.
 """
 
+import asyncio
+import os
 import stat
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.variables import read_variable
-from garbagetruck.client.errors import InvalidArgument, PermissionDenied, TargetOverlaps, Unavailable, invalid
-from garbagetruck.client.temporary import places, results
-from garbagetruck.v1.temporary_pb2 import KeepResponse, Place
+from garbagetruck.client.errors import (
+    GarbageTruckError,
+    InvalidArgument,
+    PermissionDenied,
+    TargetOverlaps,
+    Unavailable,
+    invalid,
+)
+from garbagetruck.client.session.holdings import KEEP_RETRY_S_MAX
+from garbagetruck.client.temporary import ending, entering, fallback_things, links, open_files, places, results
+from garbagetruck.client.temporary.calls import Call
+from garbagetruck.client.temporary.creating import Creation, check_mode
+from garbagetruck.client.temporary.places import Location
+from garbagetruck.client.temporary.state import BlockState, Terms
+from garbagetruck.v1.temporary_pb2 import Place
 
 UNUSABLE = (InvalidArgument, PermissionDenied, TargetOverlaps, PermissionError)
 """The errors that mean that `keep_as` may not create its temporary copy in a folder, and should try another folder.
@@ -33,30 +46,58 @@ For the default folder, `Unavailable` and any `OSError` also make `keep_as` try 
 """
 
 
+def validate(block: BlockState, path: Location, mode: int | None) -> Path:
+    """Check the arguments, and return the destination as an absolute path with its links unresolved."""
+    check_mode(mode)
+    typed = places.parse_location(path, "path")
+    if places.is_in_bucket(block.place) or is_object_url(typed):
+        remedy = "copy it to its key with your own client, or keep() it where it is"
+        raise invalid("path", f"keep_as works only between paths, because a bucket cannot rename; {remedy}")
+    ends_with_slash = os.fsdecode(path).endswith(("/", os.sep))
+    if ends_with_slash and not (block.path.is_dir() or block.calls.renamed_to):
+        raise invalid("path", f"{typed}/ names a folder; give the name of the file, too")
+    return Path(typed)
+
+
+async def run(block: BlockState, call: Call, typed: Path, mode: int | None, timeout: float | None) -> None:
+    """Find the root of the destination `typed`, and save the block's thing there, unless an earlier call has."""
+    destination = places.place_of_destination(typed)
+    fallback_things.check_destination(destination)
+    if block.held[-1].fallback_thing:
+        fallback_things.check_keep_as(block.path, destination)
+    destination = await block.rebase_on_outermost_root(destination)
+    if block.calls.renamed_to == places.to_local_path(destination) and places.is_missing(block.place):
+        return  # an earlier `keep_as` has already renamed the source to this destination
+    block.require_open_and_not_renamed("keep_as")
+    block.require_lease("keep_as")
+    if places.is_missing(block.place):  # a cleanup may have deleted the source
+        await block.runner.run(block.confirm_lease(timeout))
+    named = places.use_callers_root_spelling(destination, typed)
+    if block.place.root and not destination.root:
+        # The destination must be on the same mount as the source, where the source's root is visible. So that mount
+        # cannot be hiding the marker files by which a root is recognized.
+        named.mount_point = ""
+    await KeepAs(
+        block=block, call=call, source=block.place, destination=destination, named=named, mode=mode, timeout=timeout
+    ).run()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeepAs:
-    """Carries out one call of `Temporary.keep_as`, with callbacks that the `Temporary` provides.
+    """Carries out one call of `Temporary.keep_as`, once the destination's root is known."""
 
-    Under a plain `with` statement, the callbacks block instead of suspending.
-    """
-
+    block: BlockState
+    call: Call
     source: Place
     destination: Place
+    named: Place
+    """The destination as the cluster is told it, with the root as the caller has spelled it."""
     mode: int | None
-    record_keep: Callable[[], Awaitable[KeepResponse]]
-    is_alone: Callable[[], Awaitable[bool]]
-    """A callback that returns True if nobody but this block uses the source. It raises if the block's lease is lost."""
-    refuse_if_being_erased: Callable[[], Awaitable[None]]
-    open_files: Callable[[], Awaitable[dict[int, str]]]
-    link_problem: Callable[[], Awaitable[str]]
-    require_lease: Callable[[], None]
-    temp_file: Callable[[str | None], AbstractAsyncContextManager[Path]]
-    on_disk: Callable[..., Awaitable[Any]]
-    """A callback that runs a slow file system function without blocking the event loop."""
-    record_rename: Callable[[], None]
+    timeout: float | None
 
     async def run(self) -> None:
         """Check the source and the destination, record the keep, and then rename or copy the source."""
+        block = self.block
         source = places.to_local_path(self.source)
         destination = places.to_local_path(self.destination)
         kind = source.stat().st_mode
@@ -69,25 +110,40 @@ class KeepAs:
         if not is_same_mount and (is_folder or not (root and _is_on_mount_of(root, destination))):
             raise results.build_other_mount_error(source, destination)
         results.check_destination(destination, is_folder=is_folder)
-        is_alone = await self.is_alone() and not source.is_symlink()
+        is_alone = await self._is_sole_user() and not source.is_symlink()
         if self.source.root and not is_alone:
-            await self.refuse_if_being_erased()
+            await block.runner.run(block.leasing.refuse_if_being_erased(block.place, block.ticket, self.timeout))
         if is_folder and not is_alone:
             raise _build_shared_folder_error(source)
-        for file in (await self.open_files()).values():
+        for file in (await open_files.find_open_for_writing(block)).values():
             raise invalid("keep_as", f"{file} is still open for writing; close it first")
-        if is_folder and (problem := await self.link_problem()):
+        if is_folder and (problem := await links.describe_link_to_temporary(block, self.timeout, stays=False)):
             raise invalid("keep_as", problem)
         if not is_same_mount:
             return await self._copy_and_rename_to_destination(source, root)
         await self._record_and_verify_keep()
         if is_alone:
-            await self.on_disk(results.set_permissions_and_sync, source, source, destination, self.mode)
-        if is_alone and await self.is_alone():  # syncing can be slow, so another user may have appeared
-            return await self._rename_and_fsync(source, self.record_rename)
+            await block.runner.run_on_disk(results.set_permissions_and_sync, source, source, destination, self.mode)
+        if is_alone and await self._is_sole_user():  # syncing can be slow, so another user may have appeared
+            return await self._rename_and_fsync(source, self._record_rename)
         if is_folder:
             raise _build_shared_folder_error(source)
         return await self._copy_and_rename_to_destination(source, None)
+
+    async def _is_sole_user(self) -> bool:
+        """Return True if the block created the source, and the cluster confirms that nobody else uses it.
+
+        Raises `LeaseLost` if the block's lease is lost.
+        """
+        block = self.block
+        block.require_lease("keep_as")
+        if block.lease_block is None or not _may_rename(block):
+            return False
+        is_alone = await block.runner.run(
+            block.leasing.is_alone(block.place, block.session, block.lease_block.lease, self.timeout)
+        )
+        block.require_lease("keep_as")
+        return is_alone and _may_rename(block)  # another task may have called `hand_over` during the request
 
     async def _record_and_verify_keep(self) -> None:
         """Have the cluster record the destination as permanent.
@@ -95,19 +151,26 @@ class KeepAs:
         Raises `InvalidArgument` if this process and the cluster see different folders at the path of the destination's
         root.
         """
-        kept = await self.record_keep()
+        block = self.block
+        kept = await block.runner.run(
+            block.leasing.keep(self.named, "", self.timeout, is_destination=True, labels=block.labels)
+        )
         foreign = places.describe_cluster_mismatch(kept.place, kept.header.cluster_id)
         problem = foreign or places.describe_root_mismatch(kept.place, self.destination)
         if problem:
             raise invalid("path", problem)
 
     async def _rename_and_fsync(self, result: Path, note: Callable[[], None] = lambda: None) -> None:
-        self.require_lease()
+        self.block.require_lease("keep_as")
         folders = results.rename_to_destination(
             result, places.to_local_path(self.destination), is_in_root=bool(self.destination.root)
         )
         note()
-        await self.on_disk(results.fsync_paths, *folders)
+        await self.block.runner.run_on_disk(results.fsync_paths, *folders)
+
+    def _record_rename(self) -> None:
+        self.call.renamed_to = places.to_local_path(self.destination)
+        self.block.is_kept_as = bool(self.destination.root)
 
     async def _copy_and_rename_to_destination(self, source: Path, far_root: str | None) -> None:
         """Copy the source into a `temp_file` on the destination's mount, and rename that copy to the destination.
@@ -119,6 +182,7 @@ class KeepAs:
         for a while after the rename, and during that time an operator could not have that folder deleted.
         """
         destination = places.to_local_path(self.destination)
+        on_disk = self.block.runner.run_on_disk
         problems = []
         in_roots = (self.destination.root and destination.parent, self.source.root and source.parent, self.source.root)
         other_folders = [str(each) for each in in_roots if each]
@@ -128,20 +192,64 @@ class KeepAs:
                 continue
             async with AsyncExitStack() as stack:
                 try:
-                    copy = await stack.enter_async_context(self.temp_file(folder))
+                    copy = await stack.enter_async_context(_temp_file_for_copy(self.block, folder, self.timeout))
                 except (InvalidArgument, PermissionDenied, TargetOverlaps, Unavailable, OSError) as error:
                     if folder and not isinstance(error, UNUSABLE):
                         raise
                     problems.append(str(error))
                     continue
                 if results.is_on_same_mount(copy, destination):
-                    await self.on_disk(results.copy_into_open_file, source, copy.open("r+b"))
-                    await self.on_disk(results.set_permissions_and_sync, copy, source, destination, self.mode)
+                    await on_disk(results.copy_into_open_file, source, copy.open("r+b"))
+                    await on_disk(results.set_permissions_and_sync, copy, source, destination, self.mode)
                     if far_root:
                         await self._record_and_verify_keep()
                     return await self._rename_and_fsync(copy)
         problem = f"{source} has to be copied, and no temp_file can be made on the mount of {destination}"
         raise invalid("keep_as", ": ".join((problem, *problems[-1:])))
+
+
+def _may_rename(block: BlockState) -> bool:
+    """Return True if the block's thing may be renamed instead of copied.
+
+    The block must have created it. If it is a fallback thing, no other block may be using it. Otherwise, the block must
+    have called neither `hand_over` nor `keep`.
+    """
+    if not block.is_maker:
+        return False
+    if own := block.held[-1].fallback_thing:
+        return not own.is_shared
+    return not any(each.method in {"keep", "hand_over"} for each in block.calls)
+
+
+@asynccontextmanager
+async def _temp_file_for_copy(block: BlockState, folder: str | None, timeout: float | None) -> AsyncIterator[Path]:
+    """Yield the path of a new, leased file in `folder`, into which the source can be copied. Remove it afterwards.
+
+    Without a `timeout`, taking the lease is retried through any outage.
+    """
+    terms = Terms(None, block.terms.ttl, block.terms.labels)
+    while True:
+        copy = BlockState(terms)
+        creation = Creation(copy, folder, prefix=".", suffix="", mode=None, is_folder=False)
+        copy.is_maker = True
+        copy.is_kept_as = True
+        copy.ticket = block.ticket  # the ticket exempts the lease from alarms and quotas
+        try:
+            await entering.enter_block(
+                copy, lambda _: block.leasing, creation.begin, is_async=block.runner.may_suspend()
+            )
+            break
+        except GarbageTruckError as error:
+            if not block.leasing.should_retry(error, timeout):
+                raise
+        await block.runner.run(asyncio.sleep(KEEP_RETRY_S_MAX))
+    try:
+        yield copy.path
+    finally:
+        with suppress(OSError):  # a failed copy is removed right away, because it may have filled the disk
+            copy.path.unlink()
+        with suppress(GarbageTruckError):  # once the copy is renamed, losing its lease does no harm
+            await ending.end_block(copy, None)
 
 
 def _is_on_mount_of(folder: str, destination: Path) -> bool:

@@ -98,7 +98,7 @@ class Leasing:
     def __init__(self, caller: Caller, leases: Leases) -> None:
         self.caller = caller
         self.blocks: set[Any] = set()
-        """The client's open `Temporary` blocks. Any thread may add or remove one."""
+        """The `BlockState` of each open block of the client. Any thread may add or remove one."""
         self.folders: dict[Hashable, Folder] = {}
         """The cache of `find_folder` responses. Any thread may change it."""
         self.folders_of_rows: set[str] = set()

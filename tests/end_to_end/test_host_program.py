@@ -25,6 +25,8 @@ from garbagetruck import OutcomeUnknown, temp_file
 from garbagetruck.client.connection import Connection, process
 from garbagetruck.client.logs import get_client_logger
 from garbagetruck.client.shared import SHARED
+from garbagetruck.client.temporary.calls import run_without_loop
+from garbagetruck.client.temporary.ending import end_block
 from tests.support.waiting import eventually, until
 
 
@@ -185,7 +187,7 @@ def test_i15_block_that_is_never_left_stays_protected(truck):
     gc.collect()
     assert truck.get_lease(lease.id).state == "active"
     [block] = next(iter(SHARED._trucks.values())).wrapped.leasing.blocks
-    block.__exit__(None, None, None)
+    run_without_loop(end_block(block, None))
 
 
 @pytest.mark.parametrize("is_async", [False, True])

@@ -40,7 +40,7 @@ from garbagetruck.client.session import stream
 def stop_thread():
     async def hang():
         time.sleep(3600)
-    block._leasing.caller.connection.run_blocking(hang())
+    block._state.leasing.caller.connection.run_blocking(hang())
 
 def hear_no_such_session():
     async def refuse(*_, **__):

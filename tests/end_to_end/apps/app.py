@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import garbagetruck
-from garbagetruck.client.temporary import blocks, places, results
+from garbagetruck.client.temporary import places, results, running
 
 things, descriptors = [], []
 logging.getLogger().addHandler(log := logging.handlers.BufferingHandler(99))
@@ -64,10 +64,10 @@ def kill_at(step):
     def around(call):
         return lambda *arguments, **options: (count(), call(*arguments, **options), count())[1]
 
-    async def run(*arguments, call=blocks.Temporary._run):
+    async def run(*arguments, call=running.Runner.run):
         return (count(), await call(*arguments), count())[1]
 
-    blocks.Temporary._run = run
+    running.Runner.run = run
     shutil.copyfileobj = lambda file, into: (into.write(file.read(1)), into.flush(), count(), into.write(file.read()))
     for owner, name in (
         (places, "create_file_or_folder"),

@@ -11,7 +11,7 @@ import pytest
 import garbagetruck
 from garbagetruck import take_over, temp_dir, temp_file, use
 from garbagetruck.client import Limits
-from garbagetruck.client.temporary import blocks, results
+from garbagetruck.client.temporary import open_files, results
 from garbagetruck.client.temporary.leasing import Leasing
 from tests.integration.cleanup.mounting import Mounts
 from tests.integration.temporary.support import TICKETS, contents, goes, holders, sent
@@ -71,7 +71,7 @@ async def test_search_for_open_files_pauses_needs_no_thread_and_ends_no_lock(mon
         os.lockf(locked.fileno(), os.F_LOCK, 0)
         monkeypatch.setattr(os, "readlink", counted)
         await file.hand_over("1s")
-        assert (sum(read) > 700, max(read)) == (True, blocks.DESCRIPTORS_PER_YIELD)
+        assert (sum(read) > 700, max(read)) == (True, open_files.DESCRIPTORS_PER_YIELD)
         assert "lock:" in Path(f"/proc/self/fdinfo/{locked.fileno()}").read_text()  # noqa: ASYNC240
 
 

@@ -6,7 +6,8 @@ import pytest
 
 from garbagetruck.client.connection.outage import Outage
 from garbagetruck.client.errors import Gone
-from garbagetruck.client.temporary.blocks import Existing, Terms
+from garbagetruck.client.temporary.blocks import Existing
+from garbagetruck.client.temporary.state import Terms
 from garbagetruck.v1.temporary_pb2 import FindOwnerResponse
 
 

@@ -1,0 +1,65 @@
+"""The steps of `Temporary.hand_over`, which creates a ticket for a block's thing.
+
+The ticket is requested first, and then the files that the program still has open are flushed. If the call fails or is
+cancelled after the ticket may have been created, the ticket is *undelivered*, and a later heartbeat ends it (I15).
+"""
+
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from garbagetruck.client.errors import Gone, LeaseLost, Refused, ResourceBeingCleaned, ResourceNotFound, Unavailable
+from garbagetruck.client.lease import Lease
+from garbagetruck.client.records import Duration
+from garbagetruck.client.records.translate import to_milliseconds
+from garbagetruck.client.temporary import buffers, fallback_things, open_files, places
+from garbagetruck.client.temporary.state import BlockState
+
+STILL_OPEN = (
+    "is still open for writing, so a receiver may get only a part; close it before hand_over. Otherwise the client"
+    " has to search all Python objects to flush it, which takes about 0.1 s per million objects"
+)
+
+
+def validate(block: BlockState, ttl: Duration) -> int:
+    """Check that the thing may be passed on, and return `ttl` in milliseconds."""
+    if block.held[-1].fallback_thing:
+        raise fallback_things.build_fallback_forbids_error(
+            "hand_over", "it cannot be passed on", "copy it into another temp_file"
+        )
+    return to_milliseconds(ttl, "ttl")
+
+
+async def run(block: BlockState, ttl_ms: int, timeout: float | None) -> str:
+    """Create and return the ticket."""
+    lease = None if block.lease_block is None or block.is_kept else block.lease_block.lease
+    generation = lease.generation if lease else 0
+    asked = block.leasing.build_hand_over_fields(block.place, block.ticket, generation, ttl_ms)
+    try:
+        ticket = await block.runner.run(_make_ticket(block, lease, asked, timeout))
+        is_local = not places.is_in_bucket(block.place)
+        writing = await open_files.find_open_for_writing(block) if is_local else {}
+        if writing:
+            block.leasing.warn_once(STILL_OPEN, f"{min(writing.values())} {STILL_OPEN}")
+            buffers.flush(writing)  # this stays on the caller's thread, because text files are not thread-safe
+    except (Refused, Unavailable, LeaseLost):
+        raise
+    except BaseException:
+        if block.lease_block is not None:  # a ticket for a permanent file delays no deletion, so it may simply expire
+            block.session.owe(partial(block.leasing.end_undelivered_ticket, asked))
+        raise
+    return ticket
+
+
+async def _make_ticket(block: BlockState, lease: Lease | None, asked: dict[str, Any], timeout: float | None) -> str:
+    """Request a ticket. If the cluster does not know the resource, send a heartbeat, and try once more."""
+    if lease is not None:
+        if not lease.lost.is_set():
+            with suppress(Gone, ResourceNotFound, ResourceBeingCleaned):
+                return await block.leasing.hand_over(asked, timeout)
+            # A restore from backup may have lost the lease. A heartbeat then acquires it again.
+            await block.session.beat_now(block.leasing.caller.resolve_timeout_s(timeout))
+        if lease.lost.is_set():
+            raise lease.loss()
+        asked["generation"] = lease.generation
+    return await block.leasing.hand_over(asked, timeout)

@@ -1,0 +1,62 @@
+"""The steps of `Temporary.keep`, which makes a thing permanent under its current name.
+
+`keep` releases the block's own lease. A second lease would register the cleanup again after a restore (I14). A thing
+without a lease is kept by its path.
+"""
+
+from contextlib import suppress
+
+from garbagetruck.client.errors import Gone, LeaseEnded, LeaseNotFound, invalid
+from garbagetruck.client.lease import Lease
+from garbagetruck.client.temporary import fallback_things, links, places
+from garbagetruck.client.temporary.leasing import logger
+from garbagetruck.client.temporary.state import BlockState
+
+
+def validate(block: BlockState) -> None:
+    """Raise `InvalidArgument` if the thing cannot be kept where it is."""
+    if block.held[-1].fallback_thing:
+        raise fallback_things.build_fallback_forbids_error(
+            "keep", "it cannot be kept where it is", "call keep_as for a file"
+        )
+    if block.held[-1].is_part and not block.is_kept:
+        remedy = "copy it to a key outside the folder" if places.is_in_bucket(block.place) else "use keep_as"
+        raise invalid("keep", f"{block} is part of a leased folder; keep the folder, or {remedy}")
+
+
+async def run(block: BlockState, timeout: float | None) -> None:
+    """Make the thing permanent, and then check the result.
+
+    Raises `Gone` if it had no lease and has vanished. Logs a warning if it has a symbolic link to something temporary.
+    """
+    await block.runner.run(make_permanent(block, timeout))
+    place = block.place
+    if block.lease_block is None and places.is_missing(place):  # no lease protected the file before the keep
+        raise Gone(f"{block} was removed before it was kept")
+    with suppress(OSError, RuntimeError):  # the keep has succeeded, so a failed check must not raise
+        may_have_links = not places.is_in_bucket(place) and (block.path.is_dir() or block.path.is_symlink())
+        if may_have_links:
+            problem = await links.describe_link_to_temporary(block, timeout, stays=True)
+            if problem:
+                logger.warning("%s", problem)
+
+
+async def make_permanent(block: BlockState, timeout: float | None) -> None:
+    """Have the cluster record the keep. This runs on the client's thread."""
+    if block.is_kept:
+        return
+    place = block.place
+    if block.lease_block is not None:
+        block.lease_block.record_file_location(place)
+        await _release_lease_and_keep(block, block.lease_block.lease, timeout)
+    elif place.root or place.mount:
+        await block.leasing.keep_if_possible(place, block.ticket, timeout)
+
+
+async def _release_lease_and_keep(block: BlockState, lease: Lease, timeout: float | None) -> None:
+    if lease.lost.is_set():
+        raise lease.loss()
+    try:
+        await block.session.release(lease, keep_resource=True, timeout=timeout)
+    except (LeaseEnded, LeaseNotFound):
+        raise lease.loss() from None

@@ -1,0 +1,46 @@
+"""Lets the steps of a block serve both `with` and `async with`.
+
+Each step is written once, as a coroutine. Under a plain `with`, the coroutine makes blocking calls instead of awaiting,
+so it never suspends and needs no event loop.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, TypeVar
+
+from garbagetruck.client.connection import Connection
+from garbagetruck.client.connection.outage import BriefWait
+from garbagetruck.client.temporary.calls import has_running_loop
+
+T = TypeVar("T")
+
+
+class Runner:
+    """Waits for one block's requests and slow file operations, either by awaiting or by blocking."""
+
+    brief_wait: BriefWait | None = None
+    """The short time limit on requests while a fallback thing is being leased. Otherwise None."""
+
+    def __init__(self, connection: Connection, *, is_async: bool) -> None:
+        self._connection = connection
+        self.is_async = is_async
+        """True if the block was entered with `async with`."""
+
+    def may_suspend(self) -> bool:
+        """Return True if the program awaits the steps: under `async with`, on a thread that has an event loop."""
+        return self.is_async and has_running_loop()
+
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the client's background thread. Await its result, or block for it under a plain `with`."""
+        if self.brief_wait:
+            work = self.brief_wait.run(work)
+        return await self._connection.run(work) if self.may_suspend() else self._connection.run_blocking(work)
+
+    async def run_on_disk(
+        self, work: Callable[..., T], *arguments: object, pool: ThreadPoolExecutor | None = None
+    ) -> T:
+        """Call a slow file system function. Under `async with`, use a thread, so that the event loop keeps running."""
+        if not self.may_suspend():
+            return work(*arguments)
+        return await asyncio.get_running_loop().run_in_executor(pool, work, *arguments)

@@ -1,0 +1,139 @@
+"""The beginning of a `use` or `take_over` block: it finds the resource that owns a thing, and leases that.
+
+A path is protected together with the temporary folders that it leads through. A thing that no resource owns is
+permanent, and gets no lease.
+"""
+
+import os
+import re
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+
+from garbagetruck.base.roots import TICKET_PREFIX
+from garbagetruck.client.errors import Gone, LeaseLost, ResourceBeingCleaned, ResourceNotFound, invalid
+from garbagetruck.client.temporary import fallback, fallback_things, leases_and_locks, places
+from garbagetruck.client.temporary.leasing import logger
+from garbagetruck.client.temporary.state import BlockState, Held
+from garbagetruck.v1.temporary_pb2 import Place
+
+OWNER_LOOKUPS_MAX = 3
+"""How many times `use` looks up a path's resource, if the resource changes between the lookup and the acquire."""
+TICKET = re.compile(rf"{TICKET_PREFIX}[\w-]{{40,}}")
+USED_BEFORE = (
+    "was used before. Either the message with the ticket was delivered twice, or an operator ended the ticket, or "
+    "two receivers share it; call hand_over once for each receiver"
+)
+NOT_THERE = (
+    "is gone, or was never written; a temporary file or folder is deleted after its block, unless you call hand_over "
+    "or keep"
+)
+
+
+async def begin(block: BlockState, named: object) -> None:
+    """Protect the thing of the block's ticket, or else the one at the path or URL `named`."""
+    if block.ticket:
+        block.leasing.caller.connection.outage.raise_if_down()
+        await _lease_owning_resource(block, None)
+        return
+    for passed in places.iter_traversed_places(places.parse_location(named, "path")):
+        await _protect_location(block, places.format_path_or_url(passed), passed)
+    location = places.resolve_location(named, "path")
+    await _protect_location(block, location, places.split_into_root_and_path(location))
+
+
+async def _protect_location(block: BlockState, location: str, asked: Place) -> None:
+    """Protect one location from deletion, normally by leasing the resource whose cleanup would delete it.
+
+    If the location belongs to an open fallback thing, the block is counted as a user of that thing instead.
+    """
+    connection = block.leasing.caller.connection
+    around = fallback_things.find_containing_thing(location, asked)
+    if around is not None and around.join(connection):
+        lease = partial(_lease_owning_resource, block, asked)
+        await fallback.protect_path(block, around, asked, lease, is_part=location != around.path)
+    else:
+        connection.outage.raise_if_down()
+        await _lease_owning_resource(block, asked)
+    block.held[-1].fallback_thing = around
+
+
+async def _lease_owning_resource(block: BlockState, asked: Place | None) -> None:
+    """Find the resource whose cleanup would delete the file at `asked`, and lease that resource.
+
+    If `asked` is None, use the file that the ticket protects. If there is no such resource, the file is permanent and
+    gets no lease. Raises `Gone` if the file does not exist.
+    """
+    held_before = len(block.held)
+    asked = asked and await block.rebase_on_outermost_root(asked)
+    for retries_left in reversed(range(OWNER_LOOKUPS_MAX)):
+        # The file's existence is checked before the request. A file that appears after the request may have a lease
+        # that the response does not show.
+        was_missing = asked is not None and places.is_missing(asked)
+        found = await block.runner.run(block.leasing.find_owner(asked, block.ticket))
+        held = Held(found.place, found.is_part, found.is_kept and found.is_part)
+        block.held[held_before:] = [held]
+        location = places.format_path_or_url(found.place)
+        if problem := places.describe_root_mismatch(found.place, asked):
+            raise invalid("ticket" if block.ticket else "path", problem)
+        if (block.ticket or not found.resource) and (was_missing or places.is_missing(found.place)):
+            raise Gone(f"{location} {'was removed' if block.ticket else NOT_THERE}")
+        is_untracked = not (found.resource or found.is_kept)
+        if is_untracked and (problem := places.describe_cluster_mismatch(found.place, found.header.cluster_id)):
+            raise invalid("path", problem)
+        if is_untracked and not found.doubt and _is_leased_by_open_block(block, location):
+            raise LeaseLost(f"the lease on {location} is lost, so a cleanup may have deleted a part of it")
+        retried_errors = (ResourceNotFound, ResourceBeingCleaned) if retries_left else ()
+        with suppress(*retried_errors):
+            if found.resource:
+                fields = {"generation": found.generation, "ticket": block.ticket}
+                # The folder does not count as shared if this program's own open `with` block has leased it.
+                is_own = found.is_part and _is_leased_by_open_block(block, location)
+                await leases_and_locks.lease_and_lock(
+                    block, held, found.resource, existing=True, drawn=is_own, **fields
+                )
+            if found.ticket_was_used:
+                logger.warning("the ticket of %s %s", location, USED_BEFORE)
+            if found.doubt:
+                block.leasing.warn_once(found.doubt, f"`use` protects nothing at {location}: {found.doubt}")
+            return
+
+
+def _is_leased_by_open_block(block: BlockState, location: str) -> bool:
+    """Return True if another open block of the same client has leased `location`, or a folder above it.
+
+    Such a block counts even if its lease has since been lost. It does not count if its thing has been kept.
+    """
+    for other in block.leasing.blocks.copy():
+        is_leased = other.is_open and other.lease_block and not other.is_kept
+        if is_leased and f"{location}/".startswith(f"{str(other).removesuffix('/')}/"):
+            return True
+    return False
+
+
+# -- Telling a ticket from a path --------------------------------------------------------------------------------------
+
+
+def parse_ticket(named: object, *, takes_over: bool) -> str:
+    """Return the ticket that the argument of `use` or `take_over` is, or "" if it names a location."""
+    ticket = ""
+    text = named.decode(errors="replace") if isinstance(named, bytes) else named  # queues often deliver bytes
+    if isinstance(text, Path) and not takes_over:
+        text = str(text)
+    if isinstance(text, str) and (takes_over or is_ticket(text)):
+        ticket = text.strip()
+    if takes_over and not ticket:
+        raise invalid("ticket", f"is {named!r}; give the text that hand_over returned")
+    return ticket
+
+
+def is_ticket(text: str) -> bool:
+    """Return True if `use` should treat `text` as a ticket instead of a path.
+
+    A truncated or quoted ticket also counts, so that the node can reject it with a clear error.
+    """
+    is_name = TICKET_PREFIX in text and "/" not in text and os.sep not in text
+    is_in_message = text.startswith(("{", "[", "(")) and TICKET.search(text)
+    if (is_name or is_in_message) and not os.path.lexists(text):
+        return True
+    return bool(TICKET.fullmatch(text.strip()))
