@@ -77,6 +77,8 @@ def test_keep_as_and_its_copy_wait_for_the_cluster(app, proxy, admin, folder):
         go_down(app, proxy)
         refuses("NO_LEADER", file.hand_over, "1h")
         app.process.tell(["call", [0, "keep_as", folder / "result"], {}, {}, "/"])
+        until(lambda: proxy.asked.count("FindOwner") > 1)  # it asks whether the source is being erased
+        proxy.spared.add("FindOwner")
         until(lambda: proxy.asked.count("Keep") > 1)
         proxy.fault = ""
         assert "error" not in app.process.said()

@@ -18,6 +18,8 @@ class Proxy(grpc.GenericRpcHandler):
         self.fault, self.struck, self._node, self._channel = "", set(), node, grpc.insecure_channel(node)
         self.asked = []
         """The methods of all calls, in the order of their arrival."""
+        self.spared = {"Check"}
+        """The methods that are answered in an "outage". A node without a leader still answers that one."""
         self.outage_reason = "NO_LEADER"
         self.retry_after_s = 60
         """That is beyond every deadline, so in an "outage" the client gives up as if it had waited for that."""
@@ -49,7 +51,7 @@ class Proxy(grpc.GenericRpcHandler):
             if self.fault == "silence":
                 self._stay_silent(context)
             key = method in WRITES and _request_id(details.method, request)
-            if self.fault == "outage" and method != "Check":  # a node without a leader still answers that
+            if self.fault == "outage" and method not in self.spared:
                 self._say_unavailable(context)
             if self.fault == "cut" or (key and self.fault == "no_request"):
                 self._lose(key, context)
