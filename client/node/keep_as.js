@@ -19,7 +19,7 @@ const { invalid } = require("./error");
 const { isOnSameMount, isWithin } = require("./mounts");
 const { isObjectUrl } = require("./object_stores");
 const places = require("./places");
-const scratch = require("./scratch");
+const scratch = require("./fallback_things");
 const { readVariable } = require("./settings");
 
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;

@@ -11,7 +11,7 @@ const { BriefWait, NoAnswerInTime } = require("./brief_wait");
 const { GarbageTruckError, invalid, isBeingErased, isGone, isOver, isTooOld } = require("./error");
 const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
-const scratch = require("./scratch");
+const scratch = require("./fallback_things");
 const { shared } = require("./sharing");
 const { LOW_LEVEL_REMEDY, emitWarning } = require("./text");
 

@@ -17,7 +17,7 @@ const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd 
 const { labelsOrProgram } = require("./host");
 const { parseObjectUrl } = require("./object_stores");
 const { isInBucket, isMissing, isNameGone, isThere, locationOf } = require("./places");
-const scratch = require("./scratch");
+const scratch = require("./fallback_things");
 const { readVariable } = require("./settings");
 const { emitWarning } = require("./text");
 

@@ -1,4 +1,4 @@
-// Private scratch: the file or folder of a block with `fallback`. It agrees with client/temporary/scratch.py.
+// Private scratch: the file or folder of a block with `fallback`. It agrees with client/temporary/fallback_things.py.
 //
 // It is leased in a root if the cluster answers. Otherwise it lies in the system's temporary folder, and this process
 // deletes it. Either way it lasts until its own block and every `use` of it on this thread have ended (I15), so that
