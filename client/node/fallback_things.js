@@ -1,4 +1,4 @@
-// Private scratch: the file or folder of a block with `fallback`. It agrees with client/temporary/fallback_things.py.
+// A fallback thing: the file or folder of a block with `fallback`. It agrees with client/temporary/fallback_things.py.
 //
 // It is leased in a root if the cluster answers. Otherwise it lies in the system's temporary folder, and this process
 // deletes it. Either way it lasts until its own block and every `use` of it on this thread have ended (I15), so that
@@ -18,8 +18,8 @@ const { emitWarning } = require("./text");
 /** How `run --fallback` tells its command's clients of its folder: a JSON object that says by path if it is leased. */
 const RUN_VARIABLE = "GARBAGETRUCK_RUN_SCRATCH";
 /**
- * Begins the name of a file beside scratch that has fallen back into a root or a temporary folder, as under `run`.
- * Other processes then refuse to `use` that scratch, since no lease would protect it. Elsewhere the nodes refuse that.
+ * Begins the name of a file beside a thing that has fallen back into a root or a temporary folder, as under `run`.
+ * Other processes then refuse to `use` that thing, since no lease would protect it. Elsewhere the nodes refuse that.
  */
 const MARKER_PREFIX = ".garbagetruck-scratch-";
 const DRAWN_NAMES = new RegExp(places.DRAWN_NAME, "g");
@@ -31,13 +31,13 @@ const WHOLE_TREE = { recursive: true, force: true };
 /** @typedef {{ root: string, path: string }} Place */
 /** @typedef {import("garbagetruck-cluster").Lease} Lease */
 
-/** @type {Map<string, Scratch>} By real path. */
+/** @type {Map<string, FallbackThing>} By real path. */
 const open = new Map();
 /** @type {Set<string>} What has fallen back, and is not deleted yet. */
 const toDeleteAtExit = new Set();
 
-/** Counts the blocks that use one scratch. */
-class Scratch {
+/** Counts the blocks that use one fallback thing. */
+class FallbackThing {
   #blocks = 1;
   /** @type {Lease | undefined} There is none if it has fallen back, or if `run` holds it. */
   #lease;
@@ -63,7 +63,7 @@ class Scratch {
    * @param {() => Promise<void>} release
    */
   static async leased(place, client, lease, release) {
-    const made = new Scratch(await fs.promises.realpath(places.locationOf(place)), true);
+    const made = new FallbackThing(await fs.promises.realpath(places.locationOf(place)), true);
     made.#lease = lease;
     made.#client = client;
     made.#end = release;
@@ -80,7 +80,7 @@ class Scratch {
   static async local(name, mode, isFolder) {
     const folder = await fs.promises.realpath(os.tmpdir());
     const needsMarker = places.DRAWN_NAME.test(folder) || (await places.placeOf(folder)).root;
-    const made = new Scratch(path.join(folder, name), false);
+    const made = new FallbackThing(path.join(folder, name), false);
     await places.create(made.path, mode, isFolder);
     if (toDeleteAtExit.size === 0) process.on("exit", deleteAtExit);
     toDeleteAtExit.add(made.path);
@@ -101,7 +101,7 @@ class Scratch {
   }
 
   /**
-   * Count one more block of this client, if the scratch can promise to outlast it. Returns whether it can.
+   * Count one more block of this client, if the thing can promise to outlast it. Returns whether it can.
    * It cannot if it has ended, or if its lease is another client's, which the program may close at any time.
    * @param {object} client
    */
@@ -112,7 +112,7 @@ class Scratch {
     return true;
   }
 
-  /** Count one block less, and end the scratch if that was the last. */
+  /** Count one block less, and end the thing if that was the last. */
   async leave() {
     this.#blocks -= 1;
     if (this.#blocks > 0) return;
@@ -122,9 +122,9 @@ class Scratch {
 }
 
 /**
- * The open scratch that is or contains this real path.
- * A root within a scratch, as that of a test cluster under `run --fallback`, has its own rules.
- * It throws for the scratch of another process or thread that has fallen back.
+ * The open fallback thing that is or contains this real path.
+ * A root within such a thing, as that of a test cluster under `run --fallback`, has its own rules.
+ * It throws for the thing of another process or thread that has fallen back.
  * @param {string} location
  * @param {Place} place
  */
@@ -135,7 +135,7 @@ async function find(location, place) {
     if (each === place.root) break;
     if (open.has(each)) return open.get(each);
     // `run` outlasts this process, so it counts as a block that never ends.
-    if (each in ofRun) return new Scratch(each, ofRun[each]);
+    if (each in ofRun) return new FallbackThing(each, ofRun[each]);
     if (places.DRAWN_NAME.test(path.basename(each)) && (await places.isThere(markerOf(each)))) {
       const problem = `${each} is private to another process or thread, which will delete it even if it is in use`;
       throw invalid("path", `${problem}; leave \`fallback\` out in that process or thread`);
@@ -162,7 +162,7 @@ function readRunVariable() {
 // -- Refusals ---------------------------------------------------------------------------------------------------------
 
 /**
- * Throw if scratch cannot be made there.
+ * Throw if a fallback thing cannot be made there.
  * @param {string} location
  */
 function checkFolder(location) {
@@ -172,7 +172,7 @@ function checkFolder(location) {
 }
 
 /**
- * Throw unless the scratch could be copied to the destination from any mount.
+ * Throw unless the fallback thing could be copied to the destination from any mount.
  * @param {string} source
  * @param {Place} destination
  */
@@ -187,7 +187,7 @@ async function checkKeepAs(source, destination) {
 }
 
 /**
- * Throw for a `keepAs` into scratch that has fallen back, of which the cluster knows nothing.
+ * Throw for a `keepAs` into a folder that has fallen back, of which the cluster knows nothing.
  * @param {Place} destination
  */
 async function checkDestination(destination) {
@@ -251,7 +251,7 @@ function deleteAtExit() {
 const notDeleted = (thing, error) => `${thing} could not be deleted, so delete it yourself: ${error}`;
 
 /**
- * What is mounted in a scratch folder is not scratch.
+ * What is mounted in the folder is not ours to delete.
  * @param {string} thing
  */
 function refuseMounts(thing) {
@@ -290,4 +290,4 @@ function makeDeletable(top) {
   }
 }
 
-module.exports = { Scratch, checkDestination, checkFolder, checkKeepAs, find, refusal, rowsRefusal };
+module.exports = { FallbackThing, checkDestination, checkFolder, checkKeepAs, find, refusal, rowsRefusal };

@@ -155,9 +155,9 @@ class Heartbeat {
     const release = async () => {
       if (this.#leases.has(key) && !this.#isStopped) await this.#release(key, how);
     };
-    // If the thing has vanished while the lease is in doubt, the program needs the cluster's answer.
+    // If the thing has vanished while the lease is unconfirmed, the program needs the cluster's answer.
     const mayBeCleaned = how.movedAway && !how.keptAs && !this.#remainingMs;
-    await postponed().send(release, { ticket: request.ticket, isScratch: request.isScratch && !mayBeCleaned });
+    await postponed().send(release, { ticket: request.ticket, hasFallback: request.hasFallback && !mayBeCleaned });
   }
 
   /** Reject unless the cluster has the leases that were taken with this ticket, and are still needed. */

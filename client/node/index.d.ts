@@ -199,8 +199,8 @@ export interface NewOptions extends BlockOptions {
   /** Such as 0o640, whatever the umask. By default only this user has access. */
   mode?: number | null;
   /**
-   * If the cluster does not answer within a second, use the system's temporary folder instead. Such a block is private
-   * scratch. It refuses `keep`, `handOver` and a bucket, and its `keepAs` only takes a file into a root.
+   * If the cluster does not answer within a second, use the system's temporary folder instead. Such a block is
+   * private. It refuses `keep`, `handOver` and a bucket, and its `keepAs` only takes a file into a root.
    */
   fallback?: boolean;
 }

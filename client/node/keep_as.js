@@ -19,7 +19,7 @@ const { invalid } = require("./error");
 const { isOnSameMount, isWithin } = require("./mounts");
 const { isObjectUrl } = require("./object_stores");
 const places = require("./places");
-const scratch = require("./fallback_things");
+const fallbackThings = require("./fallback_things");
 const { readVariable } = require("./settings");
 
 const { SET_GROUP, ignoring, isInBucket, locationOf, nearest } = places;
@@ -58,8 +58,8 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   }
   await places.follow(typed, { refreshes: true });
   const seen = await places.placeOf(await places.realName(typed));
-  await scratch.checkDestination(seen);
-  if (block.scratch) await scratch.checkKeepAs(locationOf(block.place), seen);
+  await fallbackThings.checkDestination(seen);
+  if (block.fallbackThing) await fallbackThings.checkKeepAs(locationOf(block.place), seen);
   const place = await block.leasing.inKnownRoot(seen);
   const [source, destination] = [block.place, place].map(locationOf);
   if (block.renamedTo === destination && (await places.isMissing(block.place))) return;
@@ -176,7 +176,7 @@ async function copy(block, place, usual, { mode, timeoutMs, record }) {
     if (dir && !(await isFolderNear(dir, destination))) continue;
     // The ticket admits the copy past alarms and quotas.
     const terms = { ...block.terms, graceMs: undefined };
-    const inner = { terms, leases: [], scratches: [], ticket: block.ticket, isKeptAs: true };
+    const inner = { terms, leases: [], fallbackThings: [], ticket: block.ticket, isKeptAs: true };
     try {
       const make = () => leasing.make(inner, dir, { prefix: ".", isFolder: false });
       const made = await leasing.patiently(make, timeoutMs).catch((error) => {

@@ -11,7 +11,7 @@ const { BriefWait, NoAnswerInTime } = require("./brief_wait");
 const { GarbageTruckError, invalid, isBeingErased, isGone, isOver, isTooOld } = require("./error");
 const { acquireIn, beatNow, leave, openSession } = require("./leases");
 const places = require("./places");
-const scratch = require("./fallback_things");
+const fallbackThings = require("./fallback_things");
 const { shared } = require("./sharing");
 const { LOW_LEVEL_REMEDY, emitWarning } = require("./text");
 
@@ -168,7 +168,7 @@ class Leasing {
     return this.thread.wait(briefWait ? briefWait.run(send, undo) : send());
   }
 
-  /** Give the cluster a second to lease private scratch. Returns its place, or undefined without an answer. */
+  /** Give the cluster a second to lease a fallback thing. Returns its place, or undefined without an answer. */
   async #leaseBriefly(block, lease, { fallsBack }) {
     block.briefWait = new BriefWait(this.thread, fallsBack);
     try {
@@ -181,20 +181,21 @@ class Leasing {
   }
 
   /** As `make`, for a block with `fallback`. */
-  async makeScratch(block, dir, how) {
-    scratch.checkFolder(dir ?? "");
+  async makeWithFallback(block, dir, how) {
+    fallbackThings.checkFolder(dir ?? "");
     const place = await this.#leaseBriefly(block, () => this.make(block, dir, how), { fallsBack: true });
     if (place) {
-      block.scratch = await scratch.Scratch.leased(place, this, block.lease, () => this.#endLeases(block));
+      const release = () => this.#endLeases(block);
+      block.fallbackThing = await fallbackThings.FallbackThing.leased(place, this, block.lease, release);
     } else if (this.#foldersOfRows.size && this.#foldersOfRows.has(await realFolder(dir))) {
-      throw scratch.rowsRefusal();
+      throw fallbackThings.rowsRefusal();
     } else {
       const name = [how.prefix, drawName(), how.suffix].join("");
-      block.scratch = await scratch.Scratch.local(name, how.mode ?? undefined, how.isFolder);
+      block.fallbackThing = await fallbackThings.FallbackThing.local(name, how.mode ?? undefined, how.isFolder);
     }
-    block.scratches.push(block.scratch);
-    block.mayRename = block.endsWithScratch = Boolean(place);
-    return place ?? { root: "", path: block.scratch.path };
+    block.fallbackThings.push(block.fallbackThing);
+    block.mayRename = block.endsWithFallbackThing = Boolean(place);
+    return place ?? { root: "", path: block.fallbackThing.path };
   }
 
   /** Lease a new name in the folder `dir`, and make the thing. Returns its place. */
@@ -219,8 +220,8 @@ class Leasing {
   }
 
   async #makeIn(block, folder, { prefix, suffix, mode, isFolder, fallback }) {
-    if (fallback) scratch.checkFolder(folder.place.root);
-    if (fallback && folder.isHeldByRows) throw scratch.rowsRefusal();
+    if (fallback) fallbackThings.checkFolder(folder.place.root);
+    if (fallback && folder.isHeldByRows) throw fallbackThings.rowsRefusal();
     const { cleanup, nameParameter, resourcePrefix, choices, asked } = folder;
     const unseen = await places.sightProblem(folder.place, asked);
     const closed = unseen && (await places.accessProblem(folder.place.root, choices, isFolder, this.thread.access));
@@ -269,13 +270,13 @@ class Leasing {
     return this.#protect(block, real, await places.placeOf(real));
   }
 
-  /** Protect one place. In private scratch that needs no lease, because the scratch outlasts this block. */
+  /** Protect one place. In a fallback thing that needs no lease, because the thing outlasts this block. */
   async #protect(block, location, asked) {
-    const around = await scratch.find(location, asked);
+    const around = await fallbackThings.find(location, asked);
     const lease = () => this.#leaseOwner(block, asked);
-    block.scratch = around;
+    block.fallbackThing = around;
     if (!around?.join(this)) return this.admit().then(lease);
-    block.scratches.push(around);
+    block.fallbackThings.push(around);
     const place = around.isLeased && (await this.#leaseBriefly(block, lease, { fallsBack: false }));
     if (place) return place;
     Object.assign(block, { lease: null, isPart: location !== around.path, isKept: false });
@@ -324,7 +325,7 @@ class Leasing {
 
   async #acquire(block, resource, fields) {
     const { ttlMs, ...terms } = block.terms;
-    const request = { ...terms, ...fields, isScratch: Boolean(block.briefWait) };
+    const request = { ...terms, ...fields, hasFallback: Boolean(block.briefWait) };
     for (const isLast of [false, true]) {
       let entry;
       const open = () => {
@@ -362,13 +363,13 @@ class Leasing {
     return this.#sessions.set(ttlMs, { opened, blocks: new Set() }).get(ttlMs);
   }
 
-  /** End a block. The lease of scratch ends with the last block that uses it, which may be another. */
+  /** End a block. The lease of a fallback thing ends with the last block that uses it, which may be another. */
   async end(block) {
     this.blocks.delete(block);
     try {
-      if (!block.endsWithScratch) await this.#endLeases(block);
+      if (!block.endsWithFallbackThing) await this.#endLeases(block);
     } finally {
-      await Promise.all(block.scratches.splice(0).map((each) => each.leave()));
+      await Promise.all(block.fallbackThings.splice(0).map((each) => each.leave()));
     }
   }
 

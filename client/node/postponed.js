@@ -35,13 +35,13 @@ class Postponed {
   }
 
   /**
-   * Make the call now, or postpone it if the cluster is down. For scratch, a second without an answer is enough.
+   * Make the call now, or postpone it if the cluster is down. With `fallback`, a second without an answer is enough.
    * @param {Call} call
-   * @param {{ ticket?: string, isScratch?: boolean }} [block]
+   * @param {{ ticket?: string, hasFallback?: boolean }} [block]
    */
-  async send(call, { ticket = "", isScratch = false } = {}) {
+  async send(call, { ticket = "", hasFallback = false } = {}) {
     const mayGoNow = !this.#outage.isDown && !this.#latestByTicket.has(ticket);
-    const isAnswered = mayGoNow && (await (isScratch ? this.#tryBriefly(call) : this.#try(call)));
+    const isAnswered = mayGoNow && (await (hasFallback ? this.#tryBriefly(call) : this.#try(call)));
     if (!isAnswered) this.add(call, ticket);
   }
 

@@ -17,7 +17,7 @@ const { SESSION_TTL_MS_DEFAULT, beatNow, confirmed, generationOf, letProcessEnd 
 const { labelsOrProgram } = require("./host");
 const { parseObjectUrl } = require("./object_stores");
 const { isInBucket, isMissing, isNameGone, isThere, locationOf } = require("./places");
-const scratch = require("./fallback_things");
+const fallbackThings = require("./fallback_things");
 const { readVariable } = require("./settings");
 const { emitWarning } = require("./text");
 
@@ -88,12 +88,12 @@ class Block {
   renamedTo;
   /** This block has made the thing, and has neither kept it nor handed it over. */
   mayRename = false;
-  /** The private scratch that the thing is, or lies in. `scratches` also has those on the way to the thing. */
-  scratch;
-  scratches = [];
-  /** Whether its lease is that of the scratch that it has made. */
-  endsWithScratch = false;
-  /** Set while private scratch is being leased. */
+  /** The fallback thing that this thing is, or lies in. `fallbackThings` also has those on the way to the thing. */
+  fallbackThing;
+  fallbackThings = [];
+  /** Whether its lease is that of the fallback thing that it has made. */
+  endsWithFallbackThing = false;
+  /** Set while a fallback thing is being leased. */
   briefWait;
   #isOpen = false;
   #isAborted = false;
@@ -148,7 +148,7 @@ class Block {
     signal?.throwIfAborted();
     if (this.renamedTo) return;
     for (const each of this.leases) each.signal.throwIfAborted();
-    for (const each of this.scratches) each.requireLease();
+    for (const each of this.fallbackThings) each.requireLease();
   }
 
   async #runBody(body, signal) {
@@ -206,7 +206,7 @@ class Block {
     const { lease } = this;
     const isOver = lease && !lease.remainingMs && !lease.inDoubt;
     if (lease?.lost) throw lease.signal.reason;
-    for (const each of this.scratches) each.requireLease();
+    for (const each of this.fallbackThings) each.requireLease();
     if (isOver && !this.isKept && !this.#keeping) throw invalid(method, "the block's lease was released before");
   }
 
@@ -218,7 +218,9 @@ class Block {
     const { timeoutMs } = checkOptions(options, CALL);
     const location = locationOf(this.place);
     this.requireThing("keep");
-    if (this.scratch) throw scratch.refusal("keep", "it cannot be kept where it is", "call keepAs for a file");
+    if (this.fallbackThing) {
+      throw fallbackThings.refusal("keep", "it cannot be kept where it is", "call keepAs for a file");
+    }
     if (this.isKept) return;
     const remedy = isInBucket(this.place) ? "copy it to a key outside the folder" : "use keepAs";
     if (this.isPart) throw invalid("keep", `${location} is part of a leased folder; keep the folder, or ${remedy}`);
@@ -251,7 +253,7 @@ class Block {
     await keepAs(this, ...given);
   }
 
-  /** Ask the cluster about a lease in doubt. */
+  /** Ask the cluster about an unconfirmed lease. */
   async #confirmLease(timeoutMs) {
     const late = () => (timeoutMs === undefined ? [] : [sleep(timeoutMs, 0, UNREF)]);
     if (this.lease?.inDoubt) await Promise.race([beatNow(this.lease), ...late()]).catch(() => {});
@@ -262,7 +264,7 @@ class Block {
     this.requireLease("keepAs");
     const isAlone = this.mayRename && (await this.leasing.isAlone(this, timeoutMs));
     this.requireLease("keepAs");
-    return isAlone && !this.scratch?.isShared;
+    return isAlone && !this.fallbackThing?.isShared;
   }
 
   async handOver(ttl, options) {
@@ -271,7 +273,9 @@ class Block {
     const request = { ...thing, ttlMs: msOf("ttl", ttl), secret: randomBytes(SECRET_BYTES) };
     if (COUNT[1](ttl)) this.leasing.warnOnce("ttl", `handOver(${ttl}) means ${ttl / 1000} s; ${BARE_NUMBER}`);
     this.requireThing("handOver");
-    if (this.scratch) throw scratch.refusal("handOver", "it cannot be passed on", "copy it into another tempFile");
+    if (this.fallbackThing) {
+      throw fallbackThings.refusal("handOver", "it cannot be passed on", "copy it into another tempFile");
+    }
     this.#requireCaller("handOver", "no ticket is made");
     this.mayRename = false;
     const { thread } = this.leasing;
@@ -432,7 +436,7 @@ function temporaryCalls(borrow) {
     const dir = named === undefined ? readVariable("GARBAGETRUCK_DIR") : check("dir", textOf(named), LOCATION);
     const how = { ...asked.options, isFolder };
     return run(called, asked, async (leasing, block) => {
-      if (how.fallback) return leasing.makeScratch(block, dir, how);
+      if (how.fallback) return leasing.makeWithFallback(block, dir, how);
       await leasing.admit();
       return leasing.make(block, dir, how);
     });

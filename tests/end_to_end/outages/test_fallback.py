@@ -1,4 +1,4 @@
-"""With `fallback`, scratch in both clients and under `run` does not need the cluster."""
+"""With `fallback`, blocks in both clients and under `run` do not need the cluster."""
 
 import os
 import re
@@ -171,7 +171,7 @@ def test_i15_scratch_stays_until_its_last_use_has_ended(app, proxy, admin):
 
 
 def test_i1_other_program_is_refused_if_tmpdir_is_a_leased_folder(new_app, proxy, admin, monkeypatch):
-    """That is so under `run`. A lease on the outer folder would not protect the scratch."""
+    """That is so under `run`. A lease on the outer folder would not protect the fallback thing."""
     with admin.temp_dir() as outer:
         monkeypatch.setenv("TMPDIR", str(outer))
         with new_app() as owner, new_app() as other:

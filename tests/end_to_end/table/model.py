@@ -51,8 +51,8 @@ class Block:
     was_there = None
 
     def __post_init__(self):
-        self.is_scratch = self.entry.startswith("scratch")
-        self.is_own = self.entry.startswith("new") or self.is_scratch
+        self.has_fallback = self.entry.startswith("fallback")
+        self.is_own = self.entry.startswith("new") or self.has_fallback
         self.is_folder = self.entry.endswith("dir")
         self.is_kept, self.is_tracked = self.entry.endswith("kept"), self.entry != "use_untracked"
         self.takes_over = self.entry.startswith("take_over")
@@ -74,7 +74,7 @@ class Block:
 
     def enter(self):
         refuse("gone", not self.is_there)
-        if self.is_scratch and self.faults & UNANSWERED:
+        if self.has_fallback and self.faults & UNANSWERED:
             self.has_fallen_back = True
             return
         self.is_there = not self.is_own
@@ -85,7 +85,7 @@ class Block:
 
     def keep(self):
         """I15: it goes on when its caller has stopped waiting. In Python, only a keep through a lease does."""
-        refuse("invalid", self.is_renamed or self.is_scratch or self.entry == "use_part")
+        refuse("invalid", self.is_renamed or self.has_fallback or self.entry == "use_part")
         refuse("lost", self.is_lost)
         self.is_kept |= self.has_lease or self.client == "node" or not self.faults & {"no_request", "outage"}
         self.is_promised = True
@@ -98,12 +98,12 @@ class Block:
         refuse("invalid", destination == "bucket" or (self.is_renamed and destination != "free"))
         if self.is_renamed:
             return
-        refuse("invalid", self.is_scratch and (destination == "mount" or (self.is_folder and self.is_there)))
+        refuse("invalid", self.has_fallback and (destination == "mount" or (self.is_folder and self.is_there)))
         refuse("lost", self.is_lost)
         refuse("missing", not self.is_there)
         refuse("invalid", destination == "mount")
         refuse("exists" if self.is_folder else "is_folder", destination == "folder")
-        has_made_lease = self.is_own and not self.has_fallen_back and self.entry != "scratch_part"
+        has_made_lease = self.is_own and not self.has_fallen_back and self.entry != "fallback_part"
         is_alone = has_made_lease and not (self.is_promised or self.has_reader)
         refuse("invalid", self.is_folder and not is_alone)
         refuse("target_in_use", destination == "leased")
@@ -113,7 +113,7 @@ class Block:
 
     def hand_over(self):
         """I15: a ticket that the program never got does not stay."""
-        refuse("invalid", self.is_renamed or self.is_scratch)
+        refuse("invalid", self.is_renamed or self.has_fallback)
         self.is_promised = True
         refuse("lost", self.is_lost)
         refuse("storage_low", "alarm" in self.faults)

@@ -33,8 +33,8 @@ async function passGate(isDown) {
 
 let latestTurn = Promise.resolve();
 
-/** With all rows at once, a working cluster needs more than a second. So scratch takes turns, until it is leased. */
-function scratchTurn() {
+/** With all rows at once, a working cluster needs more than a second. So fallbacks take turns, until leased. */
+function fallbackTurn() {
   return new Promise((begin) => {
     latestTurn = latestTurn.then(() => new Promise(begin));
   });
@@ -44,16 +44,16 @@ async function enter(row, body) {
   const truck = trucks[row.grant];
   const method = row.function.replace(/_(.)/, (_, letter) => letter.toUpperCase());
   const terms = { ttlMs: given.ttl_s * 1000 };
-  if (!row.enter.startsWith("scratch")) return truck[method](row.argument, terms, body);
-  const endTurn = await scratchTurn();
+  if (!row.enter.startsWith("fallback")) return truck[method](row.argument, terms, body);
+  const endTurn = await fallbackTurn();
   const ifLeased = (thing) => {
     if (!thing.lease && row.unanswered_at !== 0) return "again";
     endTurn();
     return body(thing);
   };
-  const inScratch = row.enter === "scratch_part" ? (work) => truck.use(`${work}/file`, terms, ifLeased) : ifLeased;
+  const inFallback = row.enter === "fallback_part" ? (work) => truck.use(`${work}/file`, terms, ifLeased) : ifLeased;
   try {
-    while ((await truck[method](row.argument, { ...terms, fallback: true }, inScratch)) === "again") await sleep(200);
+    while ((await truck[method](row.argument, { ...terms, fallback: true }, inFallback)) === "again") await sleep(200);
   } finally {
     endTurn();
   }

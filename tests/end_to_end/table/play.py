@@ -17,8 +17,8 @@ TRUCKS = {
     grant: garbagetruck.connect_sync(GIVEN["endpoints"], token=token, timeout=30, fail_fast=GIVEN["fail_fast"]).open()
     for grant, token in GIVEN["tokens"].items()
 }
-SCRATCH_TURN = threading.Lock()
-"""With all rows at once, a working cluster needs more than a second. So scratch takes turns, until it is leased."""
+FALLBACK_TURN = threading.Lock()
+"""With all rows at once, a working cluster needs more than a second. So fallbacks take turns, until leased."""
 IS_DOWN_AFTER_GATE = iter((True, False))
 
 
@@ -85,12 +85,12 @@ async def enter(stack, row):
         made = getattr(truck, function)(argument, ttl=GIVEN["ttl_s"], **options)
         return stack.enter_context(made) if row["client"] == "with" else await stack.enter_async_context(made)
 
-    if not row["enter"].startswith("scratch"):
+    if not row["enter"].startswith("fallback"):
         return await entered(row["function"], row["argument"])
-    with SCRATCH_TURN:
+    with FALLBACK_TURN:
         while True:
             thing = await entered(row["function"], row["argument"], fallback=True)
-            if row["enter"] == "scratch_part":
+            if row["enter"] == "fallback_part":
                 thing = await entered("use", thing / "file")
             if thing.lease or row["unanswered_at"] == 0:
                 return thing

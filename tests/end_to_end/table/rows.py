@@ -7,9 +7,9 @@ CLIENTS = ("with", "async with", "node")
 ENTRIES = {
     "new_file": "temp_file",
     "new_dir": "temp_dir",
-    "scratch_file": "temp_file with fallback",
-    "scratch_dir": "temp_dir with fallback",
-    "scratch_part": "use of a file in the program's own temp_dir with fallback",
+    "fallback_file": "temp_file with fallback",
+    "fallback_dir": "temp_dir with fallback",
+    "fallback_part": "use of a file in the program's own temp_dir with fallback",
     "use_path": "use of a file whose maker is still in its block",
     "use_part": "use of a file in a folder whose maker is still in its block",
     "use_kept": "use of a kept file",

@@ -76,7 +76,7 @@ class Stage:
         """What the player gets."""
         folder.mkdir()
         function, argument, owner, grant = "use", folder / "untracked", "", "app"
-        if row.enter.startswith(("new", "scratch")):
+        if row.enter.startswith(("new", "fallback")):
             function = "temp_file" if row.enter.endswith("file") else "temp_dir"
             argument = folder
         elif row.enter == "use_untracked":
