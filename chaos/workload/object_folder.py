@@ -31,7 +31,7 @@ class _Object:
 class ObjectFolder:
     """Writes the clients' files, and records in the history when each file appears and disappears.
 
-    `folder` is the root of the file handler. `drafts` is a scratch folder on the same file system. The methods make
+    `folder` is the root of the file handler. `drafts` is another folder on the same file system. The methods make
     blocking system calls.
     """
 

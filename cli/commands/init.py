@@ -14,7 +14,7 @@ from garbagetruck.cli.arguments.flags import format_examples
 from garbagetruck.cli.commands.docs import SHARE
 from garbagetruck.cli.exits import Exit, UsageError
 from garbagetruck.cli.output.render import fail, print_data, print_note
-from garbagetruck.cli.setup.choices import SCRATCH, parse_hosts, parse_root
+from garbagetruck.cli.setup.choices import TRASHLESS_NAME, parse_hosts, parse_root
 from garbagetruck.cli.setup.folder import CLUSTER, Folder
 from garbagetruck.cli.setup.kubernetes import options
 from garbagetruck.cli.setup.kubernetes.commands import generate_next_step_commands
@@ -98,7 +98,7 @@ def init(
     """
     hosts = parse_hosts(node or ())
     roots = list(dict.fromkeys(parse_root(each, "--root") for each in root or ()))
-    scratch = "" if scratch is None else parse_root(scratch, "--scratch")
+    trashless_root = "" if scratch is None else parse_root(scratch, "--scratch")
     given = ReleaseOptions(
         release=None if kubernetes is None else options.parse_release(kubernetes),
         image=None if image is None else options.parse_image(image),
@@ -108,7 +108,7 @@ def init(
     if _is_for_kubernetes(path, given):
         if hosts:
             raise UsageError("is for machines; in Kubernetes the nodes are pods, so leave it out", "--node")
-        if scratch:
+        if trashless_root:
             raise UsageError(
                 "is for machines, not for Kubernetes; see `garbagetruck docs deploy/scratch-disk`", "--scratch"
             )
@@ -116,7 +116,7 @@ def init(
     else:
         if flags := values_set_by_options(given.image, given.claim, given.user):
             raise UsageError("is for a Helm release; add --kubernetes, or leave it out", next(iter(flags)))
-        _init_machines(path, hosts, roots, scratch, postgres)
+        _init_machines(path, hosts, roots, trashless_root, postgres)
 
 
 def _is_for_kubernetes(path: Path, given: ReleaseOptions) -> bool:
@@ -199,7 +199,9 @@ def _create_helm_release(folder: KubernetesFolder, given: ReleaseOptions, roots:
 # -- Machines ----------------------------------------------------------------------------------------------------------
 
 
-def _init_machines(path: Path, hosts: Sequence[str], roots: Sequence[str], scratch: str, postgres: str | None) -> None:
+def _init_machines(
+    path: Path, hosts: Sequence[str], roots: Sequence[str], trashless_root: str, postgres: str | None
+) -> None:
     folder = Folder(path, SHARE / "deploy")
     with _exit_on_setup_error(path / CLUSTER):
         folder.load_saved_state()
@@ -210,24 +212,24 @@ def _init_machines(path: Path, hosts: Sequence[str], roots: Sequence[str], scrat
         if not folder.is_new:
             folder.require_roots(roots)
         elif roots:
-            folder.prepare_new_cluster(roots, scratch)
+            folder.prepare_new_cluster(roots, trashless_root)
         else:
             raise UsageError(
                 "a new cluster needs a folder to clean; specify the folder's path on the machines", "--root"
             )
-        adds_scratch = bool(scratch) and folder.add_scratch(scratch)
+        adds_trashless = bool(trashless_root) and folder.add_trashless_root(trashless_root)
         adds_storage = postgres is not None and folder.add_storage(postgres)
         new = [each for each in hosts if each not in folder.hosts]
         for host in new:
             folder.add_machine(host)
         folder.write_files()
     _print_result(
-        folder, _generate_next_step_commands(folder, new, adds_scratch=adds_scratch, adds_storage=adds_storage)
+        folder, _generate_next_step_commands(folder, new, adds_trashless=adds_trashless, adds_storage=adds_storage)
     )
 
 
 def _generate_next_step_commands(
-    folder: Folder, new: Sequence[str], *, adds_scratch: bool, adds_storage: bool
+    folder: Folder, new: Sequence[str], *, adds_trashless: bool, adds_storage: bool
 ) -> Iterator[str]:
     """Yield the lines of a shell script with the operator's next steps.
 
@@ -236,7 +238,7 @@ def _generate_next_step_commands(
     file = partial(format_path_for_shell, folder.path)
     if adds_storage:
         yield f"# If the database needs a password, first save it as {file('secrets/db.password')}."
-    if adds_scratch and len(folder.hosts) > 1 and not folder.is_new:
+    if adds_trashless and len(folder.hosts) > 1 and not folder.is_new:
         yield "# First mount the same storage at the new root on every machine."
     if folder.is_new:
         founder, *new = new
@@ -248,12 +250,12 @@ def _generate_next_step_commands(
     if new or not folder.is_new:
         yield "# Give all machines the current files."
         yield f"sh {file('send')}"
-    if not folder.is_new and (adds_scratch or adds_storage):
+    if not folder.is_new and (adds_trashless or adds_storage):
         yield "# Then restart one node at a time: see `garbagetruck docs production`."
-    if folder.is_new or adds_scratch:
+    if folder.is_new or adds_trashless:
         yield "# Load the operator's variables. Applications use /etc/garbagetruck/app.env on each machine."
         yield f". {file('operator.env')}"
-    if adds_scratch:
-        yield f"garbagetruck namespace set {SCRATCH} --grace-min 10s"
+    if adds_trashless:
+        yield f"garbagetruck namespace set {TRASHLESS_NAME} --grace-min 10s"
     if folder.is_new and not adds_storage:
         yield "# The cluster has no backup yet: see `garbagetruck docs production`."

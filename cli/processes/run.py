@@ -159,7 +159,7 @@ class FolderCommand(WrappedCommand[Lease | None]):
             self._warnings.check_after_failure(self._exit_uid)
         if code > guardian.SIGNAL_BASE and not self._loss:
             # A signal killed the command. Briefly take a second lease on its folder: a folder that has had
-            # two leases gets the normal grace, instead of the shorter grace for scratch data.
+            # two leases gets the normal grace, instead of the shorter scratch grace.
             with suppress(GarbageTruckError, OSError):
                 async with self.truck.use(self._block):
                     pass

@@ -1,4 +1,4 @@
-"""Prepares a host's scratch folder for the pods of `deploy/worker/daemonset.yaml`.
+"""Prepares a host's root for the pods of `deploy/worker/daemonset.yaml`.
 
 The DaemonSet runs this module twice with `python -m`:
 

@@ -17,8 +17,8 @@ from garbagetruck.cli.exits import UsageError
 
 HOST_CHARACTERS_MAX = 253
 NODE_ID_CHARACTERS_MAX = 64
-SCRATCH = "scratch"
-"""The name of the grant and the namespace for scratch data."""
+TRASHLESS_NAME = "scratch"
+"""The name of the grant and the namespace for the *trashless root*, which is the root that `--scratch` adds."""
 _HOST = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?)*", re.ASCII)
 
 ADMIN_LINES = {"holders": 'holders = ["admin", "admin-*", "undo"]', "cleanups": 'cleanups = ["*"]'}
@@ -54,7 +54,7 @@ free_space_min = "5%"  # on a fuller disk, the oldest entries of the trash are p
 kind = "worker"
 per_host = true
 """
-_SCRATCH_HANDLER = """
+_TRASHLESS_HANDLER = """
 [handlers.tmp]
 kind = "file"
 roots = {roots}
@@ -90,7 +90,7 @@ proofs = ["{worker}"]
 namespaces = ["*"]
 handlers = ["host"]
 """
-_SCRATCH_GRANT = """
+_TRASHLESS_GRANT = """
 [scratch]
 role = "client"
 proofs = ["{proof}"]
@@ -138,7 +138,7 @@ def parse_root(given: str, flag: str) -> str:
     return "/" + posixpath.normpath(given).lstrip("/")
 
 
-def render_cluster_toml(cluster_id: str, roots: Sequence[str], *, has_scratch: bool) -> str:
+def render_cluster_toml(cluster_id: str, roots: Sequence[str], *, has_trashless_root: bool) -> str:
     """Return the initial text of cluster.toml."""
     written = _format_toml(roots)
     # In a TOML list, each root is named after its base name. If two base names are equal, explicit names are needed.
@@ -146,11 +146,11 @@ def render_cluster_toml(cluster_id: str, roots: Sequence[str], *, has_scratch: b
         named = tomlkit.inline_table()
         named.update({f"{posixpath.basename(each)}-{number}": each for number, each in enumerate(roots, start=1)})
         written = named.as_string()
-    return _CLUSTER.format(id=cluster_id, roots=written, is_default=_format_toml(not has_scratch))
+    return _CLUSTER.format(id=cluster_id, roots=written, is_default=_format_toml(not has_trashless_root))
 
 
-def render_scratch_handler(root: str) -> str:
-    return _SCRATCH_HANDLER.format(roots=_format_toml([root]))
+def render_trashless_handler(root: str) -> str:
+    return _TRASHLESS_HANDLER.format(roots=_format_toml([root]))
 
 
 def render_storage_table(dsn: str) -> str:
@@ -176,8 +176,8 @@ def render_kubernetes_grants_file(root: str, admin_proof: str, app_proof: str) -
     )
 
 
-def render_scratch_grant(root: str, proof: str) -> str:
-    return _SCRATCH_GRANT.format(proof=proof, cleanups=_format_cleanup_patterns([root]))
+def render_trashless_grant(root: str, proof: str) -> str:
+    return _TRASHLESS_GRANT.format(proof=proof, cleanups=_format_cleanup_patterns([root]))
 
 
 def _format_cleanup_patterns(roots: Sequence[str]) -> str:

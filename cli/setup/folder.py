@@ -26,7 +26,7 @@ from garbagetruck.base.files import path_exists
 from garbagetruck.cli.arguments.lists import check_new_root
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.setup import choices, machine, operator_folder
-from garbagetruck.cli.setup.choices import SCRATCH, node_id_for_host
+from garbagetruck.cli.setup.choices import TRASHLESS_NAME, node_id_for_host
 from garbagetruck.cli.setup.operator_folder import AUTHORITIES, DATABASE_PASSWORD, GRANTS, OperatorFolder
 from garbagetruck.cluster.config.loading import load_settings
 from garbagetruck.cluster.config.tables import HANDLERS, parse_handler
@@ -42,7 +42,7 @@ CERTIFICATE_DAYS = operator_folder.CERTIFICATE_DAYS
 SetupError = operator_folder.SetupError
 
 _RESERVED = re.compile(r"tls|secrets|send|machines|ca|api-ca|.*\.(toml|token|env|json)")
-_ENVIRONMENTS = {"app": "", "worker": "", SCRATCH: SCRATCH}
+_ENVIRONMENTS = {"app": "", "worker": "", TRASHLESS_NAME: TRASHLESS_NAME}
 """The grants for which each machine gets a NAME.env file, mapped to the namespace that the file selects."""
 _NODE_HEADER = "# Made by `garbagetruck init` from cluster.toml. To change all nodes, edit that file.\n\n"
 
@@ -80,14 +80,16 @@ class Folder(OperatorFolder):
 
     # -- Sources -------------------------------------------------------------------------------------------------------
 
-    def prepare_new_cluster(self, roots: Sequence[str], scratch: str) -> None:
+    def prepare_new_cluster(self, roots: Sequence[str], trashless_root: str) -> None:
         """Prepare the source files of a new cluster in memory. `write_files` saves them."""
         for root in roots:
             check_new_root(root, "--root", REPEAT_ROOT)
         cluster_id = self._create_cluster_identity(self.path.resolve().name)
-        self._append_to_source_file(CLUSTER, choices.render_cluster_toml(cluster_id, roots, has_scratch=bool(scratch)))
+        self._append_to_source_file(
+            CLUSTER, choices.render_cluster_toml(cluster_id, roots, has_trashless_root=bool(trashless_root))
+        )
         proofs = {each: self._ensure_token(each) for each in ("admin", "app", "worker")}
-        all_roots = [*roots, scratch] if scratch else roots
+        all_roots = [*roots, trashless_root] if trashless_root else roots
         self._append_to_source_file(GRANTS, choices.render_initial_grants_file(all_roots, **proofs))
 
     def require_roots(self, roots: Sequence[str]) -> None:
@@ -99,21 +101,23 @@ class Folder(OperatorFolder):
                 f"{missing[0]} is not a root of this cluster, and only the first `init` sets roots; {remedy}", "--root"
             )
 
-    def add_scratch(self, root: str) -> bool:
-        """Add a handler and a grant for a scratch folder. Return False if that folder is already configured."""
+    def add_trashless_root(self, root: str) -> bool:
+        """Add a handler and a grant for a root without a trash. Return False if that root is already configured."""
         handler = HANDLERS.parse(self._read_toml(CLUSTER).get("handlers", {})).get("tmp")
         if isinstance(handler, dict) and handler.get("roots") == [root]:
             return False
         check_new_root(root, "--scratch", "name one folder")
         if root in self._configured_roots():
             raise UsageError(f"{root} is a root already; name a separate folder", "--scratch")
-        grant = self._read_toml(GRANTS).get(SCRATCH)  # an interrupted run may have added it
+        grant = self._read_toml(GRANTS).get(TRASHLESS_NAME)  # an interrupted run may have added it
         if handler is not None or (grant is not None and f"{root}/" not in str(grant)):
             remedy = f"edit {self.path / CLUSTER} and {self.path / GRANTS}"
             raise UsageError(f"there is a handler `tmp` or a grant `scratch` already; {remedy}", "--scratch")
         if grant is None:
-            self._append_to_source_file(GRANTS, choices.render_scratch_grant(root, self._ensure_token(SCRATCH)))
-        self._append_to_source_file(CLUSTER, choices.render_scratch_handler(root))
+            self._append_to_source_file(
+                GRANTS, choices.render_trashless_grant(root, self._ensure_token(TRASHLESS_NAME))
+            )
+        self._append_to_source_file(CLUSTER, choices.render_trashless_handler(root))
         return True
 
     def add_storage(self, dsn: str) -> bool:
@@ -173,7 +177,7 @@ class Folder(OperatorFolder):
     def _generate_files(self) -> Iterator[tuple[str, bytes]]:
         self._check_grants(("admin", *_ENVIRONMENTS))
         self.warnings += self._generate_admin_grant_warnings()
-        texts = self._render_env_files(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", SCRATCH))
+        texts = self._render_env_files(str(self.path.absolute() / "tls/api-ca.pem"), ("admin", "app", TRASHLESS_NAME))
         texts["machines"] = "".join(f"{each}\n" for each in self.hosts)
         texts["send"] = machine.render_script(self._templates / "systemd/send", programs=sysconfig.get_path("scripts"))
         yield from ((name, text.encode()) for name, text in texts.items())
@@ -216,8 +220,8 @@ class Folder(OperatorFolder):
         roots = self._configured_roots()
         systemd = self._templates / "systemd"
         node_id = node_id_for_host(host)
-        own_scratch = self._configured_roots("tmp") if self.hosts == [host] else []
-        values = {"cluster": settings["cluster"]["id"], "roots": "\n".join(roots), "scratch": "\n".join(own_scratch)}
+        own_trashless = self._configured_roots("tmp") if self.hosts == [host] else []
+        values = {"cluster": settings["cluster"]["id"], "roots": "\n".join(roots), "scratch": "\n".join(own_trashless)}
         texts = self._render_env_files(f"{machine.CONFIG_FOLDER}/api-ca.pem", [*_ENVIRONMENTS]) | {
             "node.toml": _NODE_HEADER + tomlkit.dumps(settings),
             "garbagetruck.service": machine.render_systemd_unit(systemd / "garbagetruck.service", roots),
