@@ -1,5 +1,7 @@
 """The transport that carries the client's calls to the cluster.
 
+A *given* address was passed to `connect`. A *learned* address comes from the cluster's list of members.
+
 The package exports `Connection`, and the `Reply` and `Incarnation` of its responses. Its modules are:
 
 - `connection`: sends a call, and retries it on other nodes.

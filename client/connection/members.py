@@ -1,7 +1,5 @@
 """Discovers the cluster's other members in the background, so that a client keeps working when its nodes are replaced.
 
-A *given* address was passed to `connect`. A *learned* address comes from the cluster's list of members.
-
 - Addresses are learned only if a given address is in that list. Otherwise the client reaches the cluster through a load
   balancer or another port.
 - A client with a token learns addresses only over TLS. A learned address is verified in the same way as a given one.

@@ -1,6 +1,6 @@
 """Finds the leases of a session that the cluster no longer has, and acquires them again where that is safe.
 
-- A lease that a restore lost is *registered anew*, with its cleanup, grace and labels (docs/decisions/0024).
+- A lease that a restore lost is registered anew, with its cleanup, grace and labels (docs/decisions/0024).
 - With `resume`, the resource of a lease whose session expired is *taken back*. The cluster allows that only for the
   same generation, and only if no part of the resource can have been deleted (docs/decisions/0036).
 - In both cases the lease gets a new id and a higher fencing token. The new acquire never sends `unkeep`, because
