@@ -119,7 +119,7 @@ class Removal:
         """The failed deletions and aborts, as (object or upload, error)."""
         self._locked: dict[Deletable, Lock] = {}
         """The objects and uploads whose deletion failed and that are known to be under a retention or hold."""
-        self._in_doubt: set[Deletable] = set()
+        self._maybe_removed: set[Deletable] = set()
         """The objects and uploads whose deletion is unconfirmed, but may have taken effect or may still do so."""
         self.has_hidden = False
         """True if a deleted object is known to stay as an old version."""
@@ -153,7 +153,7 @@ class Removal:
                     settled.add(found)
                 elif outcome.retryable and not outcome.is_definite_rejection:
                     # The store did not clearly reject the request, so it may have deleted the object anyway.
-                    self._in_doubt.add(found)
+                    self._maybe_removed.add(found)
 
         batches = list(batched(fitting, OBJECTS_MAX))
         with self._batch_requests.reserve_request_slots(min(len(batches), REQUESTS_IN_FLIGHT_MAX)) as concurrency:
@@ -170,7 +170,7 @@ class Removal:
         except StoreError as error:
             self._record_outcome(found, error)
         else:
-            went_with_batch = deletion is Deletion.MISSING and found in self._in_doubt
+            went_with_batch = deletion is Deletion.MISSING and found in self._maybe_removed
             self._record_outcome(found, Deletion.REMOVED if went_with_batch else deletion)
 
     async def _abort_upload(self, upload: Upload) -> None:
@@ -212,7 +212,7 @@ class Removal:
             if outcome.put_off:
                 self._stopped = True
             if outcome.may_have_acted:
-                self._in_doubt.add(item)
+                self._maybe_removed.add(item)
         elif outcome is Deletion.MISSING:
             self._missing += 1
         else:
@@ -228,7 +228,7 @@ class Removal:
         """
         sizes = [each.size for each in self._removed if isinstance(each, ObjectVersion)]
         refused = all(error.is_definite_rejection or error.put_off for _, error in self._errors)
-        is_answered = refused and self._in_doubt <= self._removed
+        is_answered = refused and self._maybe_removed <= self._removed
         frees = self._store.deletion_frees_space(self._place.bucket)
         has_aborted_uploads = len(sizes) < len(self._removed)
         if has_aborted_uploads or not is_answered or (sizes and frees is None):
@@ -278,7 +278,10 @@ class Removal:
             return CleanupResult.goes_on(f"{progress}; {contents.describe()}")
         again_in_s = self._locks.cache_locks(self._place, contents)
         return CleanupResult.accepted(
-            contents.describe(), again_in_s=again_in_s, put_off=not self._in_doubt, untouched=self._has_deleted_nothing
+            contents.describe(),
+            again_in_s=again_in_s,
+            put_off=not self._maybe_removed,
+            untouched=self._has_deleted_nothing,
         )
 
     def _find_possibly_locked_objects(self) -> set[ObjectVersion]:
@@ -300,7 +303,9 @@ class Removal:
         if worst.put_off:
             if again_in_s is None and self._removed:
                 again_in_s = RETRY_DELAY_S_MIN
-            return CleanupResult.accepted(message, again_in_s=again_in_s, put_off=not (self._removed or self._in_doubt))
+            return CleanupResult.accepted(
+                message, again_in_s=again_in_s, put_off=not (self._removed or self._maybe_removed)
+            )
         retryable = any(error.retryable for _, error in self._errors)
         return CleanupResult.failed(
             message,
@@ -314,4 +319,4 @@ class Removal:
     def _has_deleted_nothing(self) -> bool:
         """True if this attempt has certainly deleted nothing, because the store refused all its deletions."""
         refused = all(error.is_definite_rejection for _, error in self._errors)
-        return refused and not (self._removed or self._missing or self._in_doubt)
+        return refused and not (self._removed or self._missing or self._maybe_removed)
