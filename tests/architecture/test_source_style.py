@@ -16,6 +16,13 @@ CALLS_WITH_EFFECTS = re.compile(
 MODULE_NAMES_THAT_SAY_NOTHING = frozenset({"common", "helper", "helpers", "misc", "util", "utils"})
 CLASS_ENDINGS_THAT_SAY_NOTHING = ("Manager", "Helper", "Data", "Info", "Utils")
 
+MODULES_WHOSE_DOCSTRINGS_ARE_OUTPUT = (
+    "cluster/config/settings.py",
+    "chaos/scenarios/loads.py",
+    "chaos/mutants/programs.py",
+)
+"""Their docstrings are the reference of the settings, and the summaries that `garbagetruck chaos` prints."""
+
 
 def line_count(path: Path) -> int:
     return len((ROOT / path).read_text(encoding="utf-8").splitlines())
@@ -45,6 +52,20 @@ def test_every_module_has_docstring() -> None:
         str(path) for path in handwritten_modules() if line_count(path) and not ast.get_docstring(syntax_of(path))
     ]
     assert silent == [], "an empty __init__.py may be silent, nothing else"
+
+
+def test_summary_fits_on_first_line() -> None:
+    spilling = []
+    for path in handwritten_modules():
+        if path.parts[0] == "tests" or str(path) in MODULES_WHOSE_DOCSTRINGS_ARE_OUTPUT:
+            continue
+        for node in statements(syntax_of(path)):
+            match node:
+                case ast.Expr(value=ast.Constant(value=str(docstring))):
+                    summary = docstring.strip().partition("\n\n")[0]
+                    if "\n" in summary:
+                        spilling.append(f"{path}:{node.lineno}")
+    assert spilling == [], "leave out what is not needed, or give the second thought a paragraph of its own"
 
 
 def test_no_module_has_vague_name() -> None:
