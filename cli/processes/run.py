@@ -1,7 +1,7 @@
 """Runs the command of `garbagetruck run` with a leased temporary folder as its TMPDIR.
 
 - The lease is held until the command's last process has exited (I15). The processes are killed only if the lease is
-  lost or `run` itself is killed. So the guardian (the helper process that supervises them) is given no deadline.
+  lost or `run` itself is killed. So the guardian is given no deadline.
 - If `run` is killed, the processes get SIGTERM and a second to clean up, but only while the folder cannot be deleted
   (I1). The guardian holds the folder's lock for that. Without a lock, that second ends before the lease does.
 - A forked child holds the lease from outside the shell's job, so that Ctrl-Z and SIGSTOP do not stop the heartbeats.

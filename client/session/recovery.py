@@ -157,9 +157,7 @@ class Recovery:
         return bool(lease.generation)
 
     async def _drop_cleaned_resources(self, requests: dict[TrackedLease, LeaseRequest]) -> None:
-        """Remove the requests whose resources the restored cluster has already cleaned, and mark their leases as
-        lost.
-        """
+        """Remove the requests whose resources the restored cluster has cleaned, and mark their leases as lost."""
         resources = Resources(self.caller)
         for batch in batched(list(requests), CONCURRENT_READS_MAX):
             reads = (was_cleaned(resources, each.lease, requests[each], self.call_timeout_s()) for each in batch)

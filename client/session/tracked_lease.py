@@ -109,7 +109,7 @@ class TrackedLease:
     lease: Lease = field(init=False)
     """The lease. This attribute does not exist until the acquire has been answered."""
     incarnation: Incarnation = UNKNOWN_INCARNATION
-    """The cluster's id and incarnation number (which each restore raises) when it was last known to have this lease."""
+    """The cluster's id and incarnation number when it was last known to have this lease."""
     is_admitted: bool = False
     """True if the acquire skips the `fail_fast` check for a known outage.
 

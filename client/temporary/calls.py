@@ -94,8 +94,7 @@ class Calls(list[Call]):
         return ""
 
     def find_call_blocking_ticket_end(self) -> str:
-        """Return the method name of a call, such as `keep_as`, that must finish before the block's ticket may end, or
-        "".
+        """Return the name of a call, such as `keep_as`, that must finish before the block's ticket may end, or "".
 
         Such a call is either still running, or has failed in another task or thread. In the second case, the code that
         ends the ticket may not know of the failure.

@@ -377,9 +377,7 @@ class Leasing:
         self._sessions[ttl_s] = await session.start()
 
     async def _holder_name(self) -> str:
-        """Return the holder name for temporary files: the client's default, with `temp@HOST` in place of
-        `user@HOST`.
-        """
+        """Return the holder for temporary files: the client's default, with `temp@HOST` in place of `user@HOST`."""
         usual = await self.caller.default_holder(None)
         return usual.replace(default_holder_name(), TEMPORARY_HOLDER + default_holder_name().rpartition("@")[2])
 

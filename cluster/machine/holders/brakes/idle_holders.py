@@ -7,7 +7,7 @@ not failed. If they stopped too, it probably has. So an idle holder can be evide
 - It is *silent* if it stopped renewing at about the same time, and its stream gave no sign of an exit.
 - If it has exited, it counts as missing only if no holder is left. In that case, a proxy that all holders use may have
   stopped.
-- Any other idle holder is *doubtful*. It never engages a brake, but it cancels out one present holder (I18).
+- Any other idle holder is *uncertain*. It never engages a brake, but it cancels out one present holder (I18).
 
 If there are too many sessions to read, the brakes count only holders with leases.
 """
@@ -155,8 +155,8 @@ def count_idle_holders(state: State, names: Collection[str], heard_times_ms: Ite
                 silent.append(key)
 
     present = sum(not _may_be_replacement(state, key, times_ms[-1]) for key in renewing)
-    doubtful = len(not_renewing - renewing) - len(silent)
-    return IdleCount(silent, max(0, present - doubtful))
+    uncertain = len(not_renewing - renewing) - len(silent)
+    return IdleCount(silent, max(0, present - uncertain))
 
 
 def _can_count_idle_holders(state: State, names: Collection[str]) -> bool:
