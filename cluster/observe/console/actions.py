@@ -104,7 +104,7 @@ def _make_api_call_runner(visit: Visit, summary: str, method: str, **fields: Any
 
 
 def _get_selected_scope(visit: Visit) -> tuple[str, dict[str, Any]]:
-    """Describe the selected namespace, or of the whole cluster, and return the request fields that select it."""
+    """Describe the selected namespace or the whole cluster, and return the request fields that select it."""
     name = visit.get("ns")
     fields = {"namespace": name, "all_namespaces": not name, "reason": visit.get("reason")}
     where = f"namespace {name}" if name else "the whole cluster"
