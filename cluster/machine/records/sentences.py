@@ -420,7 +420,7 @@ MADE_AGAIN = "it may have been made again since the backup that was restored"
 """The prefix of an attempt's error when a restored resource's target may have been recreated since the backup."""
 FOLDER_IN_PLACE = "no folder or prefix in or around"
 """The prefix of an attempt's error when rows may refer to files in the cleanup's target."""
-_WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED, EventType.BRAKE_ENGAGED})
+_WITH_DURATION = frozenset({EventType.CLEANUP_FAILED, EventType.BREAKER_OPENED})
 
 
 def get_report_text(detail: str) -> str:
@@ -448,6 +448,8 @@ def format_event_detail(event: Event) -> str:
     """Return an event's detail for display, with durations such as `1227966 ms` formatted as `20m27s`."""
     if event.type is EventType.CLEANUPS_PAUSED:
         return format_pause_reason(event.detail)
+    if event.type is EventType.BRAKE_ENGAGED:
+        return format_brake_reason(event.detail)
     return reword_duration(event.detail) if event.type in _WITH_DURATION else event.detail
 
 
@@ -467,4 +469,5 @@ def format_pause_reason(reason: str) -> str:
 
 def format_brake_reason(reason: str) -> str:
     """Return the reason of a namespace's brake for display, with its duration formatted like `20m27s`."""
-    return reword_duration(reason)
+    losses, comma, silences = reason.partition(", and ")
+    return f"{reword_duration(losses)}{comma}{silences}"

@@ -27,3 +27,10 @@ def test_only_machine_written_durations_are_reworded():
 def test_moved_target_is_read_from_version_0_2_error():
     assert sentences.is_target_moved_error("the root is another folder now, or the handler is configured otherwise")
     assert not sentences.is_target_moved_error("permission denied")
+
+
+def test_window_of_a_brake_is_readable_wherever_it_stands():
+    reason = sentences.describe_brake_engaged_by_silence(2, 6, 60_000, 3)
+    assert sentences.format_brake_reason(reason).endswith(" within 1m, and 3 more are not heard")
+    event = Event(index=1, at_ms=0, type=EventType.BRAKE_ENGAGED, detail=reason)
+    assert sentences.format_event_detail(event) == sentences.format_brake_reason(reason)
