@@ -67,9 +67,7 @@ class FallbackThing:
         self.is_leased = is_leased
         self._block: Block | None = None
         self._client: object = None
-        """The client that holds the lease on the file or folder. None if there is no lease, or `garbagetruck run` holds
-        it.
-        """
+        """The client that holds the thing's lease. None if there is no lease, or `garbagetruck run` holds it."""
         self.end: Callable[[], None] = lambda: None
         """A callback that deletes the file or folder, or releases its lease.
 

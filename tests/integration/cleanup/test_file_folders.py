@@ -40,7 +40,7 @@ def test_i4_observe_reopens_replaced_folder(root: Path) -> None:
 
     def look(name: int) -> str:
         place = Place(Root("root", str(root), str(root)), f"uploads/{name}")
-        return observe(place, folders, device, directories=False)
+        return observe(place, folders, device, directories=False).identity
 
     with Folders(Root("root", str(root), str(root)), identity) as folders:
         assert look(FILES) == ABSENT
