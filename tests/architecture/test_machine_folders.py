@@ -1,12 +1,14 @@
 """Each folder of the machine's rules is used only through the entry points on its first page."""
 
 import ast
+from collections import Counter
 from functools import cache
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
+from garbagetruck.cluster.machine.reads import Queries
 from tests.architecture.checkout import PRODUCT_FOLDERS, ROOT, handwritten_modules, syntax_of
 
 MACHINE = Path("cluster/machine")
@@ -70,6 +72,12 @@ def test_first_page_names_every_file(folder):
     page = import_module(package_of(folder)).__doc__
     files = [each.stem for each in (ROOT / folder).glob("[a-z]*.py")]
     assert [each for each in files if f"`{each}`" not in page and f"{each}.py`" not in page] == []
+
+
+def test_no_query_hides_another():
+    names = Counter(name for each in Queries.__bases__ for name in vars(each) if not name.startswith("__"))
+    assert len(names) > 100
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_architecture_names_every_part_of_the_machine():

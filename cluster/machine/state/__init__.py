@@ -23,6 +23,7 @@ Files:
 - `kinds` tells whether a lease is a heartbeat, a timer or a ticket.
 - `time_of_day` converts cluster time to Unix time.
 - `digest` hashes the whole state.
+- `reader` has the base of the classes that answer queries.
 - `lease_ids` keeps the ids of a resource's leases, however many they are.
 - `tables` has the classes of the tables, and `indexes` those of the indexes.
 """
