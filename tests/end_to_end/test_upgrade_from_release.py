@@ -50,7 +50,9 @@ def sources(request, tmp_path_factory):
 @pytest.fixture
 def cluster(tmp_path, sources):
     released, _ = sources.values()
-    with LocalCluster(tmp_path, environ={"PYTHONSAFEPATH": "1", "PYTHONPATH": str(released)}) as cluster:
+    environ = {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(released)}
+    # Without a storage, a release's `up` writes a `storage.kind` that has no effect, and today's nodes warn of it.
+    with LocalCluster(tmp_path, environ=environ, storage=tmp_path / "copies") as cluster:
         yield cluster
 
 

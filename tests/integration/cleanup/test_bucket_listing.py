@@ -69,7 +69,7 @@ async def test_lists_current_objects_over_pages(store, monkeypatch, capsys):
     for key in ("up/folder/", "up/spark_$folder$", "up/empty"):
         await store.write(key, b"")
     await store.client.delete_object(Bucket=store.name, Key="up/gone")
-    await store.begin_upload("up/unfinished")
+    upload_id = await store.begin_upload("up/unfinished")
 
     with open_bucket(f"s3://{store.name}/up", endpoint_url=store.url) as bucket:
         found = list(bucket.rows())
@@ -77,6 +77,8 @@ async def test_lists_current_objects_over_pages(store, monkeypatch, capsys):
         asked = [*there, "up/gone", "up/job", "up/unfinished", "up/a b", "up/empty/"]
         assert [key for key in asked if bucket.find_object(key)] == there
         assert bucket.find_object(ODD[0])[1:4] in [row[1:4] for row in found]
+    # MinIO would list this upload in the buckets of other tests.
+    await store.client.abort_multipart_upload(Bucket=store.name, Key="up/unfinished", UploadId=upload_id)
 
     assert sorted((row.name, row.size) for row in found) == sorted(
         [("up/empty", 0), *((k, len(k.encode())) for k in ODD)]
