@@ -18,7 +18,7 @@ from garbagetruck.cluster.machine.records import (
     Revival,
 )
 from garbagetruck.cluster.machine.records.target_index import _hash
-from garbagetruck.cluster.machine.snapshots import capturing, loading
+from garbagetruck.cluster.machine.snapshots import capturing, inspecting, loading
 from garbagetruck.cluster.machine.state import State, indexes
 from garbagetruck.cluster.machine.state.indexes import TimerKey, TimerKind
 from garbagetruck.cluster.machine.state.tables import DigestSum, keep_table
@@ -315,8 +315,13 @@ def _counted(counts: Mapping[Any, int]) -> Counter[Any]:
 
 
 def restored(machine: Machine) -> Machine:
-    """A machine that is loaded from the other's snapshot."""
-    _, state = loading.read(list(capturing.write(state_of(machine), applied_index=1, term=1)))
+    """A machine that is loaded from the other's snapshot, which must also pass the inspection before a restore."""
+    written = list(capturing.write(state_of(machine), applied_index=1, term=1))
+    inspection = inspecting.Inspection()
+    for chunk in written:
+        inspection.add(chunk)
+    inspection.finish()
+    _, state = loading.read(written)
     return Machine(state)
 
 

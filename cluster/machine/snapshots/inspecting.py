@@ -82,6 +82,7 @@ class Inspection:
             Loader(self._rest).load(kind, rows)
         else:
             state = State()
+            state.raise_feature_level(self.header.format)  # The level decides which rows are valid.
             state.clock_ms = self.header.clock_ms
             Loader(state).load(kind, rows)
             self._add_to_totals(_strip_timers(state))
