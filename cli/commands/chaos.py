@@ -130,7 +130,11 @@ def simulate_one_seed(world: SimulatedWorld, seed: int) -> dict[str, Any]:
     from garbagetruck.chaos.simulator.worlds import WORLDS, format_rerun_command, silence_logs
 
     silence_logs()
-    result = WORLDS[world](seed, ())
+    try:
+        result = WORLDS[world](seed, ())
+    except Exception as error:
+        error.add_note(f"the simulator failed with seed {seed}")
+        raise
     return {
         "seed": seed,
         "verdict": result.verdict.value,
