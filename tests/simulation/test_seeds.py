@@ -37,6 +37,17 @@ def test_i1_i2_i3_i4_i5_i6_i7_i8_i11_i14_i15_all_hold(world, seed):
 
 
 @pytest.mark.long
+def test_terms_of_a_lone_node_are_counted():
+    """A node without peers sends no Raft message. With this seed, it restarts again and again during a store outage."""
+    result = result_of("cluster", 279)
+    elections = [line for line in result.history if " is leader of term " in line]
+    assert len(elections) > 1
+    assert all(" n1 " in line for line in elections)
+    assert f" terms={len(elections)} " in result.summary
+    assert result.violations == ()
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("world", SEEDS)
 def test_seeds_differ_and_faults_take_effect(world):
     results = [result_of(world, seed) for seed in ALL_SEEDS[world]]

@@ -284,6 +284,8 @@ class RaftNode(LogListener):
             RaftNode.on_entries(self, (), status.applied_index)
         if self.name in status.voters and self.replica.voter_view.is_certain:
             self._cluster.oracle.electorate.check_voters_at(self.name, status.applied_index, status.voters)
+        if status.role is Role.LEADER:
+            self._cluster.oracle.record_leader(status.term)
         if status.role is not self.role:
             self.role = status.role
             self._cluster.world.note(f"{self.name} is {status.role.value} of term {status.term}")

@@ -111,6 +111,10 @@ class RaftOracle:
         if index != state_index or index >= len(self._checksums) or self._checksums[index] != checksum:
             self._fail(f"I3: {name} loaded a snapshot that differs from the state at index {index}")
 
+    def record_leader(self, term: int) -> None:
+        """Record that a node leads `term`. A node without peers sends no message that would show its term."""
+        self.term_max = max(self.term_max, term)
+
     def record_acknowledgement(self, index: int) -> None:
         """Record that the entry at `index` was acknowledged to its proposer."""
         self.acknowledgements += 1
