@@ -21,7 +21,8 @@ def get_key(operation: EraseResource | CancelErasure) -> ResourceKey:
 def check_erasure(state: State, operation: EraseResource) -> Refused | None:
     """Return the refusal of this erasure, or None if it would be accepted. This changes nothing."""
     resource = state.resources.get(get_key(operation))
-    if operation.generation != (0 if resource is None else resource.generation):
+    generation = 0 if resource is None else resource.generation
+    if operation.generation != generation:
         return Refused(Reason.RESOURCE_CHANGED, f"resource {operation.resource!r} has changed; look again", "resource")
     if resource is not None and (refusal := _check_resource(state, resource)):
         return refusal

@@ -113,8 +113,8 @@ def on_session_opened(state: State, session: Session, caller: Caller | None) -> 
     brakes.on_holder_returned(state, session.namespace, session.holder)
 
 
-def before_session_is_renewed(state: State, session: Session, caller: Caller | None) -> None:
-    """Record a heartbeat: the holder is neither locked out, nor missing, nor overdue."""
+def before_session_is_renewed(state: State, session: Session, caller: Caller | None, deadline_ms: int) -> None:
+    """Record a heartbeat that lasts until `deadline_ms`: the holder is neither locked out, nor missing, nor overdue."""
     if state.lockouts.rows or (caller is not None and caller.expires_unix_ms):
         lockouts.on_call_accepted(state, lockouts.session_key(session.id), caller)
     is_brake_waiting = brakes.is_waiting_for_holders(state, session.namespace)
@@ -122,7 +122,7 @@ def before_session_is_renewed(state: State, session: Session, caller: Caller | N
     if session.id in state.streams.rows:
         streams.record_if_heartbeat_late(state, session)
     if session.id in state.overdue.rows:
-        overdue.record_heartbeat(state, session)
+        overdue.record_heartbeat(state, session, deadline_ms)
 
 
 def on_session_ended(state: State, session: Session, heard_ms: int) -> None:

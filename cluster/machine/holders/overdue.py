@@ -76,12 +76,12 @@ def renew_by_stream(state: State, session: Session) -> int:
     return max(0, deadline_ms - state.clock_ms)
 
 
-def record_heartbeat(state: State, session: Session) -> None:
-    """Record that an overdue session has been renewed by its holder, and so is not overdue any more."""
+def record_heartbeat(state: State, session: Session, deadline_ms: int) -> None:
+    """Record that an overdue session's holder has renewed it until `deadline_ms`, so that it is no longer overdue."""
     state.overdue.pop(session.id)
     # The session had outlived its TTL, so its timer may be set to the end of the silence wait. That would be too late
     # for the new deadline.
-    state.timers.schedule(state.clock_ms + session.ttl_ms + 1, TimerKind.SESSION, session.id, session.namespace)
+    state.timers.schedule(deadline_ms + 1, TimerKind.SESSION, session.id, session.namespace)
 
 
 def _stream_renewal_limit_ms(state: State, session: Session) -> int:

@@ -70,8 +70,8 @@ def respond_to_retried_open(state: State, operation: OpenSession, session_id: st
 
 def renew_session(state: State, session: Session, caller: Caller | None) -> Session:
     """Extend a session's deadline to one full TTL from now, and return the updated session."""
-    holders.before_session_is_renewed(state, session, caller)
     deadline_ms = state.clock_ms + session.ttl_ms
+    holders.before_session_is_renewed(state, session, caller, deadline_ms)
     if deadline_ms == session.deadline_ms:
         return session
     renewed = replace(session, deadline_ms=deadline_ms)

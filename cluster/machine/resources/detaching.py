@@ -91,16 +91,17 @@ def _make_orphan(state: State, resource: Resource, ends: LeaseEnds | None, why: 
     if resource.erasure_id:
         due_ms = grace.grace_ends_ms(state, replace(resource, ends=ends), state.clock_ms)
     else:
-        due_ms = grace.compute_due_ms(
-            state.clock_ms, 0 if resource.grace_ended else grace_ms, ends.relied_until_ms if ends else 0
-        )
+        grace_left_ms = 0 if resource.grace_ended else grace_ms
+        relied_until_ms = ends.relied_until_ms if ends else 0
+        due_ms = grace.compute_due_ms(state.clock_ms, grace_left_ms, relied_until_ms)
+    is_kept = state.kept.rows and resource.key in state.kept.rows
     orphan = transitions.end_last_lease(
         state,
         resource,
         ends,
         why if is_recorded else resource.why,
         grace_ms=resource.grace_ms if state.features.retiming else grace_ms,
-        due_ms=0 if state.kept.rows and resource.key in state.kept.rows else due_ms,
+        due_ms=0 if is_kept else due_ms,
     )
     state.emit(
         EventType.RESOURCE_ORPHANED, orphan.namespace, orphan.name, detail=sentences.describe_orphaned(orphan.due_ms)

@@ -14,7 +14,7 @@ def compute_digest(state: State) -> int:
     in a later feature level is omitted while it is unset, so that older nodes compute the same hash.
     """
     as_maps = state.features.holder_maps
-    rest = (
+    fields: list[object] = [
         state.digest.value,
         state.cluster_id,
         state.incarnation,
@@ -28,14 +28,33 @@ def compute_digest(state: State) -> int:
         state.bounds,
         [(name, some if as_maps else list(some.items())) for name, some in state.expired_holders.items() if some],
         [(name, missing if as_maps else list(missing)) for name, missing in state.brake_missing.items()],
-        *((state.level_used, state.skipped) if state.level_used > features.LEVEL_OLDEST else ()),
-        *(() if state.quarantine is None else (state.quarantine,)),
-        *((state.incarnation_id,) if state.incarnation_id else ()),
-        *((state.stories_ms_max,) if state.stories_ms_max else ()),
-        *((state.history_mib_max,) if state.history_mib_max != HISTORY_MIB_DEFAULT else ()),
-        *((state.time_notes,) if state.time_notes else ()),
-        *([(name, known if as_maps else list(known)) for name, known in state.renewers.items() if known]),
-        *(() if state.fleet is None else (state.fleet, state.fleet_missing if as_maps else list(state.fleet_missing))),
-        *(() if state.keeping is None else (state.keeping,)),
-    )
-    return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(rest))
+    ]
+    fields += _list_later_fields(state)
+    return xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(fields))
+
+
+def _list_later_fields(state: State) -> list[object]:
+    """Return the fields that later feature levels added, without those that are unset. Their order is format."""
+    as_maps = state.features.holder_maps
+    fields: list[object] = []
+    if state.level_used > features.LEVEL_OLDEST:
+        fields += [state.level_used, state.skipped]
+    if state.quarantine is not None:
+        fields.append(state.quarantine)
+    if state.incarnation_id:
+        fields.append(state.incarnation_id)
+    if state.stories_ms_max:
+        fields.append(state.stories_ms_max)
+    if state.history_mib_max != HISTORY_MIB_DEFAULT:
+        fields.append(state.history_mib_max)
+    if state.time_notes:
+        fields.append(state.time_notes)
+    for name, known in state.renewers.items():
+        if known:
+            fields.append((name, known if as_maps else list(known)))
+    if state.fleet is not None:
+        missing = state.fleet_missing if as_maps else list(state.fleet_missing)
+        fields += [state.fleet, missing]
+    if state.keeping is not None:
+        fields.append(state.keeping)
+    return fields
