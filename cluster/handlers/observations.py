@@ -3,14 +3,16 @@
 The executor sends an `ObserveCall`, and receives an `Observation`. But `Handler.observe`, which plug-ins implement,
 takes only the parameters, and returns a string. This module translates between the two:
 
-- A handler that implements only `observe` is given the parameters, and nothing else of the call. So is every plug-in,
-  even if it wraps or subclasses a built-in handler.
+- A handler that implements only `observe` is given the parameters, and nothing else of the call. So is every plug-in.
+- If a plug-in wraps or subclasses a built-in handler, the call's witness reaches that handler through a context
+  variable. So a file that is still in use stays (I18).
 - The string that a built-in handler's `observe` returns carries the whole observation. A plug-in that returns this
   string unchanged therefore loses nothing, such as the need for an embargo (I14).
 """
 
 from abc import abstractmethod
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from typing import Self
 
 import msgspec
@@ -18,6 +20,9 @@ from typing_extensions import override
 
 from garbagetruck.cluster.handlers.interface import Handler, SizedIdentity
 from garbagetruck.cluster.handlers.witnesses import Witness
+
+_current_witness: ContextVar[Witness | None] = ContextVar("witness", default=None)
+"""The witness of the call that `Handler.observe` is answering. asyncio copies it to the plug-in's loop and tasks."""
 
 
 def _is_unknown() -> bool:
@@ -94,7 +99,7 @@ class InspectingHandler(Handler):
 
     @override
     async def observe(self, parameters: Mapping[str, str]) -> str:
-        observation = await self.inspect_target(ObserveCall(parameters=parameters, witness=None))
+        observation = await self.inspect_target(ObserveCall(parameters=parameters, witness=_current_witness.get()))
         return observation.to_text()
 
 
@@ -105,7 +110,11 @@ async def observe_one(handler: Handler, call: ObserveCall) -> object:
     """
     if isinstance(handler, InspectingHandler):
         return await handler.inspect_target(call)
-    result: object = await handler.observe(call.parameters)
+    token = _current_witness.set(call.witness)
+    try:
+        result: object = await handler.observe(call.parameters)
+    finally:
+        _current_witness.reset(token)
     match result:
         case _ObservationAsText():
             return result.observation

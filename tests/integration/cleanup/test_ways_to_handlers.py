@@ -209,9 +209,7 @@ async def through_a_subclass(root):
         yield describe_way(leader)
 
 
-WITH_WITNESSES = [in_a_group, alone, a_second_time, after_a_reload, through_a_worker]
-"""A plug-in gets only the parameters, so the handler within it is not asked whether the target is in use."""
-ALL_WAYS = [*WITH_WITNESSES, through_a_wrapper, through_a_subclass]
+ALL_WAYS = [in_a_group, alone, a_second_time, after_a_reload, through_a_worker, through_a_wrapper, through_a_subclass]
 
 
 @pytest.fixture
@@ -230,7 +228,7 @@ async def first_proposal(way):
 
 
 @pytest.mark.parametrize("is_erased", [False, True])
-@pytest.mark.parametrize("open_way", WITH_WITNESSES)
+@pytest.mark.parametrize("open_way", ALL_WAYS)
 async def test_i18_locked_file_stays(root, open_way, is_erased):
     write(root, "a")
     async with open_way(root) as way:
@@ -245,7 +243,7 @@ async def test_i18_locked_file_stays(root, open_way, is_erased):
     assert (root / "a").exists()
 
 
-@pytest.mark.parametrize("open_way", WITH_WITNESSES)
+@pytest.mark.parametrize("open_way", ALL_WAYS)
 async def test_i18_file_that_is_still_written_stays(root, open_way):
     write(root, "a")
     async with open_way(root) as way:
@@ -255,7 +253,7 @@ async def test_i18_file_that_is_still_written_stays(root, open_way):
     assert (root / "a").exists()
 
 
-@pytest.mark.parametrize("open_way", WITH_WITNESSES)
+@pytest.mark.parametrize("open_way", ALL_WAYS)
 async def test_i18_folder_that_was_written_after_its_release_stays(root, open_way):
     async with open_way(root) as way:
         write(root, f"{DRAWN}/log")
