@@ -7,6 +7,7 @@ step of the state machine. So readers that come and go never miss each other's r
 Invariants (I19):
 - A protection never gives a resource a cleanup that runs, however its holder comes back.
 - A protection is granted only if the file is still there once the lease exists. From then on no cleanup can begin.
+- A protection is never released for want of an answer from the store (I18).
 - No protection comes beside another program's resource, such as an upload's, unless a row holds the file.
 - A reader whose protection is refused hears that the resource is not found, and so asks `FindOwner` again: see
   `reader_limits`.
@@ -184,13 +185,20 @@ async def _confirm_file(call: Call, item: _Item) -> None:
     presence = await row_files.inspect(call, item.file)
     if presence is Presence.FILE:
         return
+    if presence is Presence.UNKNOWN:
+        # The lease must stay, because a retry at another node may already have delivered it to the reader.
+        item.result = _build_unknown_outcome(item, f"this node cannot confirm that {item.file.location} is still there")
+        return
     try:
         await call.commit((ReleaseLeases(call.entered_ms, call.namespace, (granted.lease.id,)),))
     except OperatingError:
-        unknown = OutcomeUnknown("the lease protects no file, and may not have been released")
-        item.result = errors.from_operating_error(unknown, repeatable=bool(item.asked.request_id))
+        item.result = _build_unknown_outcome(item, "the lease protects no file, and may not have been released")
     else:
         item.result = _refuse_reader(call, item.file, PRESENCE_PROBLEMS[presence])
+
+
+def _build_unknown_outcome(item: _Item, why: str) -> CallError:
+    return errors.from_operating_error(OutcomeUnknown(why), repeatable=bool(item.asked.request_id))
 
 
 def _build_result(call: Call, item: _Item) -> Outcome | CallError:

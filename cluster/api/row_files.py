@@ -69,11 +69,16 @@ def _choose_file(call: Call, matches: Sequence[Match]) -> RowFile | None:
 
 
 async def inspect(call: Call, file: RowFile) -> Presence:
-    """Ask the store what it has at the file's path."""
+    """Ask the store what it has at the file's path. If it does not answer in time, that is unknown."""
     with suppress(TimeoutError):
-        async with asyncio.timeout(call.timeout_s * INSPECT_SHARE):
-            return await call.node.cleanups.inspect_target(file.cleanup.handler, dict(file.cleanup.parameters))
+        return await inspect_or_time_out(call, file)
     return Presence.UNKNOWN
+
+
+async def inspect_or_time_out(call: Call, file: RowFile) -> Presence:
+    """Ask the store what it has at the file's path. Raise `TimeoutError` if it does not answer in time."""
+    async with asyncio.timeout(call.timeout_s * INSPECT_SHARE):
+        return await call.node.cleanups.inspect_target(file.cleanup.handler, dict(file.cleanup.parameters))
 
 
 def is_left_to_rows(record: Resource | Tombstone | None) -> bool:

@@ -268,9 +268,7 @@ async def _respond_to_reader(
     """
     was_going = call.node.machine.find_ownership(file.cleanup.target).is_going
     may_ask = bool(request.ticket) or row_files.may_read(call, file)
-    presence = await row_files.inspect(call, file) if may_ask else Presence.UNKNOWN
-    if may_ask and places.is_in_bucket(thing.place):
-        _require_object_was_found(thing.place, None if presence is Presence.UNKNOWN else presence is Presence.FILE)
+    presence = await _inspect_for_reader(call, thing, file) if may_ask else Presence.UNKNOWN
     offer = await readers.make_offer(call, file, presence, request.ticket)
     if not was_going and call.node.machine.find_ownership(file.cleanup.target).is_going:
         # Its cleanup was claimed while the store was asked. So the file is gone, unless a row holds it.
@@ -282,6 +280,17 @@ async def _respond_to_reader(
         ticket_was_used=_was_ticket_used(call, request),
         doubt=offer.describe_doubt(),
     )
+
+
+async def _inspect_for_reader(call: Call, thing: _Thing, file: RowFile) -> Presence:
+    """Ask the store about the file. Raise `CallError` if it is slow, so that the reader does not go without a lease."""
+    try:
+        presence = await row_files.inspect_or_time_out(call, file)
+    except TimeoutError:
+        raise _owner_unknown_error(thing.place, "its store does not answer this node in time; try again") from None
+    if places.is_in_bucket(thing.place):
+        _require_object_was_found(thing.place, None if presence is Presence.UNKNOWN else presence is Presence.FILE)
+    return presence
 
 
 def _explain_deletion_risk(call: Call, thing: _Thing) -> str:

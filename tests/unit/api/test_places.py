@@ -10,9 +10,10 @@ import pytest
 
 import garbagetruck
 from garbagetruck.base.references import Holding, PlaceFacts
+from garbagetruck.base.roots import TemporaryRoot
 from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.client.records.overview import Limits
-from garbagetruck.cluster.api import reader_limits, readers
+from garbagetruck.cluster.api import reader_limits, readers, row_files
 from garbagetruck.cluster.errors import NoLeader, StorageLow
 from garbagetruck.cluster.machine.records import Resource
 from garbagetruck.cluster.machine.records.features import Features
@@ -29,7 +30,7 @@ from tests.support.orphans import claim
 from tests.support.waiting import eventually
 from tests.unit.api.buckets import DRAWN, Bucket, backup_of, outcome, restore
 from tests.unit.api.callers import Caller, grant, token
-from tests.unit.api.stand import closed, stand
+from tests.unit.api.stand import OnlyFiles, closed, stand
 from tests.unit.cli.running import output_of
 
 PLACE = "s3://media/ours/photos/"
@@ -202,6 +203,58 @@ async def test_i17_file_that_is_claimed_while_its_store_is_asked_is_gone(api):
 
     api.bucket.inspect_target = inspect_and_claim
     assert (await outcome(api.reader.use(URL))).startswith("GONE")
+
+
+def miss_next_inspection(api, monkeypatch):
+    """The store's next answer comes too late, as it does for a node that was frozen."""
+    store = api.backend.cleanups
+    inspect_target = store.inspect_target
+
+    async def hang_once(*_arguments):
+        store.inspect_target = inspect_target
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(row_files, "INSPECT_SHARE", 0.01)
+    store.inspect_target = hang_once
+
+
+async def test_i18_late_attempt_does_not_release_the_lease_that_its_retry_has_delivered(api, monkeypatch):
+    caller = Caller(api.channel, "reader")
+    asked = {"resource": URL, "holder": "reader", "ttl_ms": 10_000, "existing": True, "request_id": "the only one"}
+    lease = (await caller("Acquire", **asked)).lease
+    miss_next_inspection(api, monkeypatch)
+    assert await caller.reason("Acquire", **asked) == "OUTCOME_UNKNOWN"
+    assert owner(api).leases == (lease.id,)
+
+
+async def test_i18_reader_gets_its_lease_although_the_store_misses_an_answer(api, monkeypatch):
+    missed = []
+
+    def miss_once():
+        if not missed:
+            missed.append(miss_next_inspection(api, monkeypatch))
+
+    before_each_acquire(api, miss_once)
+    assert await outcome(api.reader.use(URL)) == "leased"
+    assert missed
+    assert owner(api) is None
+
+
+async def test_i18_reader_of_a_slow_folder_is_told_to_try_again(api, monkeypatch):
+    class Folder(OnlyFiles):
+        def temporary_roots(self):
+            return [("file", TemporaryRoot(location="/srv", parameters={}, id="r1"))]
+
+        async def target_exists(self, handler, parameters):
+            return True
+
+    api.backend.cleanups = Folder()
+    (place,) = api.rows.list_places()
+    api.rows.find_place_of = lambda _target: place
+    caller, asked = Caller(api.channel, "admin"), {"root": "/srv", "root_id": "r1", "path": "photos/a.jpg"}
+    miss_next_inspection(api, monkeypatch)
+    assert await caller.reason("FindOwner", place=asked) == "OWNER_UNKNOWN"
+    assert (await caller("FindOwner", place=asked)).resource == "/srv/photos/a.jpg"
 
 
 @pytest.mark.parametrize("name", ["narrow", "guest"])
