@@ -51,7 +51,7 @@ async def answer(truck, number, call, *arguments):
     print(json.dumps({"number": number, **said}), flush=True)
 
 async def main():
-    async with garbagetruck.connect() as truck, asyncio.TaskGroup() as group:
+    async with garbagetruck.connect(timeout=float(sys.argv[1])) as truck, asyncio.TaskGroup() as group:
         while line := await asyncio.to_thread(sys.stdin.readline):
             group.create_task(answer(truck, *json.loads(line)))
 
@@ -90,7 +90,7 @@ async function answer(truck, number, call, ...given) {
   }
   console.log(JSON.stringify({ number, ...said }));
 }
-require(process.argv[1]).connect().then(async (truck) => {
+require(process.argv[1]).connect({ timeoutMs: 1000 * process.argv[2] }).then(async (truck) => {
   for await (const line of require("node:readline").createInterface({ input: process.stdin })) {
     answer(truck, ...JSON.parse(line));
   }
@@ -130,7 +130,7 @@ class Program:
 @asynccontextmanager
 async def running_program(name, code, endpoints):
     """`name` begins with the language, and `code` is the folder of the repository or of a release."""
-    environ = os.environ | {"GARBAGETRUCK_ENDPOINTS": endpoints, "GARBAGETRUCK_TIMEOUT": f"{PATIENCE_S:g}s"}
+    environ = os.environ | {"GARBAGETRUCK_ENDPOINTS": endpoints}
     if name.startswith("Node.js"):
         command = [programs.program("node"), "-e", NODE, code / "client/node"]
         environ["NODE_PATH"] = str(programs.node_modules("node"))
@@ -138,7 +138,7 @@ async def running_program(name, code, endpoints):
         command = [sys.executable, "-c", PYTHON]
         environ |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": str(code)}
     pipe = asyncio.subprocess.PIPE
-    process = await asyncio.create_subprocess_exec(*command, env=environ, stdin=pipe, stdout=pipe)
+    process = await asyncio.create_subprocess_exec(*command, str(PATIENCE_S), env=environ, stdin=pipe, stdout=pipe)
     program = Program(name, process)
     try:
         async with asyncio.TaskGroup() as group:
