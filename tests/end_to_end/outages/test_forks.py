@@ -78,6 +78,8 @@ def forks(proxy, node, admin):
         assert program.said() == 0, "the child has failed"
         return program, path
 
+    # A heartbeat has the whole TTL for its call, so it would sit out the usual minute. The program's calls give up.
+    proxy.retry_after_s = 3
     with ExitStack() as started:
         yield start
 
@@ -93,14 +95,14 @@ def test_i15_child_works_and_parent_finishes(forks, proxy, admin, case, fault):
     before, end = CASES[case]
     _, path = forks(before, fault)
     assert holders(admin, path)
-    proxy.fault = ""
+    proxy.recover()
     assert end_of(admin, path) == end
 
 
 @pytest.mark.long
 def test_i15_ticket_of_an_unanswered_hand_over_ends(forks, proxy, admin):
     _, path = forks(CASES["hand_over"][0], "no_answer")
-    proxy.fault = ""
+    proxy.recover()
     assert end_of(admin, path) == "free"
 
 
@@ -112,7 +114,7 @@ def test_i15_postponed_calls_are_sent_in_order(forks, proxy, admin, monkeypatch,
     program.tell()
     assert "(fail_fast)" in program.said()
     proxy.asked.clear()
-    proxy.fault = ""
+    proxy.recover()
     assert end_of(admin, path) == "free"
     assert [each for each in proxy.asked if each.endswith(("EndTicket", "Release"))] == ["EndTicket", "Release"]
 
@@ -121,7 +123,7 @@ def test_i15_postponed_calls_are_sent_in_order(forks, proxy, admin, monkeypatch,
 @pytest.mark.parametrize("after", ["fork(False)", "while True: fork(False); time.sleep(0.05)"], ids=["exit", "burst"])
 def test_i15_keep_arrives_although_the_parent_exits_or_goes_on_forking(forks, proxy, admin, after):
     program, path = forks(CASES["keep"][0], "outage", after)
-    proxy.fault = ""
+    proxy.recover()
     program.tell()
     assert end_of(admin, path) == "kept"
 

@@ -23,6 +23,7 @@ class Proxy(grpc.GenericRpcHandler):
         self.outage_reason = "NO_LEADER"
         self.retry_after_s = 60
         """That is beyond every deadline, so in an "outage" the client gives up as if it had waited for that."""
+        self._unanswered = []
 
     @contextmanager
     def serving(self):
@@ -43,6 +44,12 @@ class Proxy(grpc.GenericRpcHandler):
             grpc.insecure_channel(self._node, [("grpc.use_local_subchannel_pool", 1)]),
         )
         before.close()
+
+    def recover(self):
+        """End the fault. The calls that met "silence" fail, as they do when a dead connection is noticed."""
+        self.fault = ""
+        for given_up in self._unanswered:
+            given_up.set()
 
     def service(self, details):
         def forward(request, context):
@@ -68,7 +75,8 @@ class Proxy(grpc.GenericRpcHandler):
 
     def _stay_silent(self, context):
         given_up = threading.Event()
-        if context.add_callback(given_up.set):
+        self._unanswered.append(given_up)
+        if self.fault == "silence" and context.add_callback(given_up.set):
             given_up.wait()
         context.abort(grpc.StatusCode.UNAVAILABLE, "nobody hears this")
 
