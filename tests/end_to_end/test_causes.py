@@ -13,6 +13,8 @@ HANDLERS = """
 kind = "file"
 roots = ["{root}"]
 """
+CAUSES = set(HistoryCause) - {HistoryCause.REFERENCED, HistoryCause.DROPPED, HistoryCause.UNKNOWN}
+"""Those that commands bring about. The others need a database, or a history of an old version."""
 
 
 @pytest.fixture
@@ -54,7 +56,7 @@ def test_i13_history_tells_each_cause(run, root):
     run("cleanup finish finished --done --actor bob --yes --reason by-hand")
     run("cleanup discard discarded --actor eve --yes --reason hopeless")
 
-    until(lambda: len(told()) == len(HistoryCause) - 1)
+    until(lambda: len(told()) == len(CAUSES))
     assert told() == {
         "released": ("released", "deleted", None),
         "expired": ("expired", "deleted", None),
