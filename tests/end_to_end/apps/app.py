@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 import garbagetruck
-from garbagetruck.client.temporary import places, results, running
+from garbagetruck.client.temporary import places, results
 
 things, descriptors = [], []
 logging.getLogger().addHandler(log := logging.handlers.BufferingHandler(99))
@@ -55,6 +55,9 @@ def become(user, group):
 
 def kill_at(step):
     """The steps are before and after each call to the cluster and each change on the disk."""
+    # This file also runs on released clients, which lack this module.
+    from garbagetruck.client.temporary import running
+
     steps = itertools.count()
 
     def count():
