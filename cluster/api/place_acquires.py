@@ -27,6 +27,7 @@ from garbagetruck.cluster.api.reader_limits import ALARM, RefusalKey
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.errors import MemoryLow, OperatingError, OutcomeUnknown, StorageLow
 from garbagetruck.cluster.gateway import Presence
+from garbagetruck.cluster.machine.records import Resource
 from garbagetruck.cluster.machine.records.operations import AcquireLease, ReleaseLeases
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Outcome, Reason, Refused
 from garbagetruck.cluster.references import RowsUnavailable
@@ -171,7 +172,12 @@ def _should_try_other_form(call: Call, item: _Item) -> bool:
     if item.is_protection:
         return bool(item.asked.lost_generation)  # Its holder must get a lease, even one that owns no target.
     was_cleaned = ("state", "cleaned") in refusal.metadata
-    return refusal.reason is Reason.RESOURCE_NOT_FOUND and not was_cleaned and _is_left_to_rows(call, item.asked)
+    if refusal.reason is not Reason.RESOURCE_NOT_FOUND or was_cleaned:
+        return False
+    record = call.node.machine.resource(call.namespace, item.asked.resource)
+    # A follower may still have the very generation that the leader has just not found.
+    is_outdated = isinstance(record, Resource) and record.generation == item.asked.generation
+    return is_outdated or row_files.is_left_to_rows(record)
 
 
 async def _confirm_file(call: Call, item: _Item) -> None:

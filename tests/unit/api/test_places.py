@@ -422,6 +422,18 @@ async def test_i19_holder_comes_back_for_a_forgotten_resource_and_only_protects(
     assert len(owner(api).leases) == 2
 
 
+async def test_i19_holder_comes_back_through_a_node_that_still_has_the_forgotten_resource(api, monkeypatch):
+    caller = Caller(api.channel, "admin")
+    first = await caller.acquire(URL, cleanup={"handler": "media", "parameters": {"bucket": "media", "key": KEY}})
+    api.gateway.apply(at_ms=api.gateway.clock_ms + 61_000)
+    outdated = owner(api)
+    forget(api, URL)
+    monkeypatch.setattr(type(api.gateway.machine), "resource", lambda *_: outdated)
+    again = await caller.acquire(URL, existing=True, generation=first.generation)
+    assert again.generation == first.generation
+    assert owner(api).only_protects
+
+
 async def test_holder_does_not_come_back_for_a_file_that_went(api):
     caller = Caller(api.channel, "reader")
     first = await caller.acquire(URL, existing=True)
