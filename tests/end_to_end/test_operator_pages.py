@@ -28,7 +28,7 @@ def test_dead_letters_are_explained_retried_and_finished(reader):
     def both_are_dead():
         return [each["state"] for each in listed(reader)] == ["dead_letter"] * 2
 
-    look, _approve, retry, finish = (each.commands for each in blocks("docs/operations/stuck-cleanups.md"))
+    look, _erasures, _approve, retry, finish = (each.commands for each in blocks("docs/operations/stuck-cleanups.md"))
     reader.run("garbagetruck namespace set default --attempts-max 1")
     for name in ("uploads/42", "uploads/43"):
         reader.run(f"garbagetruck lease acquire {name} --ttl 1s --grace 0s --cleanup http:path={name}")
