@@ -90,7 +90,7 @@ async function answer(truck, number, call, ...given) {
   }
   console.log(JSON.stringify({ number, ...said }));
 }
-require(process.argv[1]).connect({ timeoutMs: 1000 * process.argv[2] }).then(async (truck) => {
+require(process.argv[1]).connect(undefined, { timeoutMs: 1000 * process.argv[2] }).then(async (truck) => {
   for await (const line of require("node:readline").createInterface({ input: process.stdin })) {
     answer(truck, ...JSON.parse(line));
   }
