@@ -309,9 +309,11 @@ class _Lane:
     ) -> None:
         """Retry an item that failed within a batch, or pass the error to its caller if it cannot be retried."""
         too_old = isinstance(error, errors.RequestTooOld) and not reply.uncertain
-        is_retryable = too_old or isinstance(error, errors.Unavailable)
+        has_request_id = isinstance(call.item, lease_pb2.AcquireItem) and bool(call.item.request_id)
+        is_repeatable = isinstance(error, errors.OutcomeUnknown) and has_request_id
+        is_retryable = too_old or is_repeatable or isinstance(error, errors.Unavailable)
         if is_retryable and remaining_s > LAST_ATTEMPT_S_MIN:
-            call.uncertain_ns = reply.first_sent_ns if reply.uncertain else None
+            call.uncertain_ns = reply.first_sent_ns if reply.uncertain or is_repeatable else None
             self._start_sending([call], remaining_s)
             return
         if isinstance(error, errors.LeaseNotFound | errors.SessionNotFound | errors.LeaseEnded | errors.SessionEnded):

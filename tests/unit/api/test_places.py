@@ -240,6 +240,17 @@ async def test_i18_reader_gets_its_lease_although_the_store_misses_an_answer(api
     assert owner(api) is None
 
 
+async def test_reader_in_a_batch_tries_again_if_the_store_misses_an_answer(api, monkeypatch):
+    api.bucket.objects.add("ours/photos/other")
+    commits = []
+    before_each_acquire(api, lambda: commits.append(len(api.gateway.submitted)))
+    async with api.reader.session(ttl=10) as session:
+        miss_next_inspection(api, monkeypatch)
+        await asyncio.gather(*(session.acquire(each, existing=True) for each in (URL, f"{PLACE}other")))
+        assert commits[1] - commits[0] == 2, "the two were not sent as a batch, and then one of them again"
+        assert len(owner(api).leases) == len(owner(api, "ours/photos/other").leases) == 1
+
+
 async def test_i18_reader_of_a_slow_folder_is_told_to_try_again(api, monkeypatch):
     class Folder(OnlyFiles):
         def temporary_roots(self):
