@@ -18,8 +18,10 @@ from tests.cluster_fixtures.releases import RELEASES, ROOT, code_of
 from tests.support.waiting import eventually, until
 
 VERSIONS = {commit: each.version for commit, each in RELEASES.items() if each.level >= 7}
+WITHOUT_HISTORY = {"0.1.0"}
 WITHOUT_TICKETS = {"0.1.0", "0.3.0"}
 WITHOUT_SILENCE_WAIT = WITHOUT_TICKETS | {"0.4.0", "0.5.0"}
+HISTORY_GAP = "the history of cleanups has a gap"
 CATCH_UP_S = 15
 WRITERS = 4
 DAY_S = 86_400.0
@@ -131,9 +133,12 @@ async def lead_and_compare(cluster, truck, leader):
 async def roll(cluster, truck, sources, load):
     old, new = sources
     versions = dict.fromkeys(cluster.nodes, old)
+    expected_warnings = ["feature level", "keeps"]
+    if old in WITHOUT_HISTORY:  # No node writes the history while the only upgraded one has stepped back.
+        expected_warnings.append(HISTORY_GAP)
 
     def has_settled(status):
-        others = [each for each in status.warnings if "feature level" not in each and "keeps" not in each]
+        others = [each for each in status.warnings if not any(words in each for words in expected_warnings)]
         return {each.id: each.version for each in status.nodes} == versions and not others
 
     steps = (  # the node, its new version, and who leads in turn afterwards
@@ -199,11 +204,14 @@ async def keeps_wait_for_their_budget(cluster, truck):
             await truck.release(lease, keep_resource=keep)
         return lease.kept
 
+    def has_kept_one(status):
+        return status.cleanup.kept == 1 and all(HISTORY_GAP in each for each in status.warnings)
+
     await cluster.until_status("n3", lambda status: "--keeps-mib-max 64" in "".join(status.warnings))
     assert not await keep_and_lease_again("erased")
     await truck.namespaces.set_limits(keeps_mib_max=64)
     assert await keep_and_lease_again("retried")
-    await cluster.until_status("n3", lambda status: status.cleanup.kept == 1 and not status.warnings)
+    await cluster.until_status("n3", has_kept_one)
     await eventually(lambda: not (cluster.files / "erased").exists())
     assert (cluster.files / "retried").exists()
 
