@@ -74,8 +74,8 @@ async function keepAs(block, given, { mode, timeoutMs }) {
   if (!isInReach) throw otherMount(source, destination);
   await checkDestination(destination, isFolder);
   const isAlone = (await block.isAlone(timeoutMs)) && !(await fs.lstat(source)).isSymbolicLink();
-  if (block.place.root && !isAlone) await block.leasing.refuseIfBeingErased(block, timeoutMs);
   if (isFolder && !isAlone) throw sharedFolder(source);
+  if (block.place.root && !isAlone) await block.leasing.refuseIfBeingErased(block, timeoutMs);
   const file = await block.leasing.thread.run("fileBeingWritten", [source]);
   if (file) throw invalid("keepAs", `${file} is still open for writing; close it first`);
   const broken = isFolder && (await linkProblem(block, timeoutMs, false));

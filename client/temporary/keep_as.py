@@ -111,10 +111,10 @@ class KeepAs:
             raise results.build_other_mount_error(source, destination)
         results.check_destination(destination, is_folder=is_folder)
         is_alone = await self._is_sole_user() and not source.is_symlink()
-        if self.source.root and not is_alone:
-            await block.runner.run(block.leasing.refuse_if_being_erased(block.place, block.ticket, self.timeout))
         if is_folder and not is_alone:
             raise _build_shared_folder_error(source)
+        if self.source.root and not is_alone:
+            await block.runner.run(block.leasing.refuse_if_being_erased(block.place, block.ticket, self.timeout))
         for file in (await open_files.find_open_for_writing(block)).values():
             raise invalid("keep_as", f"{file} is still open for writing; close it first")
         if is_folder and (problem := await links.describe_link_to_temporary(block, self.timeout, stays=False)):
