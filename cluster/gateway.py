@@ -191,7 +191,10 @@ class CleanupResolver(Protocol):
         return None
 
     async def inspect_target(self, handler: str, parameters: Mapping[str, str]) -> Presence:
-        """Return what the handler's store has at the target. Unlike `target_exists`, this recognizes a local folder."""
+        """Return what the handler's store has at the target. Unlike `target_exists`, this recognizes a local folder.
+
+        Raises `StoreUnavailable` if the fault lies with this node or the store, and not with the target.
+        """
         is_there = await self.target_exists(handler, parameters)
         if is_there is None:
             return Presence.UNKNOWN

@@ -7,6 +7,7 @@ step of the state machine. So readers that come and go never miss each other's r
 Invariants (I19):
 - A protection never gives a resource a cleanup that runs, however its holder comes back.
 - A protection is granted only if the file is still there once the lease exists. From then on no cleanup can begin.
+- This node's state may lag, so it only suggests the first form. What follows "not found" rests on a linearizable read.
 - A protection is never released for want of an answer from the store (I18).
 - No protection comes beside another program's resource, such as an upload's, unless a row holds the file.
 - A reader whose protection is refused hears that the resource is not found, and so asks `FindOwner` again: see
@@ -27,7 +28,6 @@ from garbagetruck.cluster.api.reader_limits import ALARM, RefusalKey
 from garbagetruck.cluster.api.row_files import RowFile
 from garbagetruck.cluster.errors import MemoryLow, OperatingError, OutcomeUnknown, StorageLow
 from garbagetruck.cluster.gateway import Presence
-from garbagetruck.cluster.machine.records import Resource
 from garbagetruck.cluster.machine.records.operations import AcquireLease, ReleaseLeases
 from garbagetruck.cluster.machine.records.outcomes import LeaseGranted, Outcome, Reason, Refused
 from garbagetruck.cluster.references import RowsUnavailable
@@ -54,6 +54,8 @@ class _Item:
     """The file that the acquire may protect, or None if it is not a reader's."""
     is_protection: bool = False
     """True if the latest operation is the protection, instead of `asked`."""
+    visits_unsaved_file: bool = False
+    """True if it gets no protection, because that would be a guest of an upload which no row is known to hold."""
     result: Outcome | CallError | None = None
 
     @property
@@ -71,12 +73,15 @@ async def commit(
         items[position].result = refusal
     await _spare_unsaved_files(call, items)
     await _send(call, [each for each in items if each.result is None], is_first=True)
+    await _catch_up_with_leader(call, [each for each in items if _was_not_found(each)])
     repeated = [each for each in items if _should_try_other_form(call, each)]
     for each in repeated:
         each.is_protection = not each.is_protection
     await _send(call, repeated, is_first=False)
     await asyncio.gather(*(_confirm_file(call, each) for each in items if each.is_protection))
-    return [_build_result(call, each) for each in items]
+    results = [_build_result(call, each) for each in items]
+    _fail_if_all_are_unknown(call, results)
+    return results
 
 
 def generation_allowed_by_ticket(call: Call, request: AnyAcquireRequest) -> int:
@@ -122,6 +127,8 @@ def _is_left_to_rows(call: Call, operation: AcquireLease) -> bool:
 async def _spare_unsaved_files(call: Call, items: Sequence[_Item]) -> None:
     """Take the protection from each item that would be a guest of an upload which no row is known to hold."""
     visits = [(each, each.file.cleanup.target) for each in items if each.file and _visits_upload(call, each, each.file)]
+    for item in items:
+        item.visits_unsaved_file = False
     if not visits:
         return
     saved: set[str] = set()
@@ -130,7 +137,7 @@ async def _spare_unsaved_files(call: Call, items: Sequence[_Item]) -> None:
         saved = {target for target, holding in holdings.items() if row_files.is_saved(holding)}
     for item, target in visits:
         if target not in saved:
-            item.file = None
+            item.visits_unsaved_file = True
             item.is_protection = False
 
 
@@ -157,27 +164,42 @@ async def _send(call: Call, items: Sequence[_Item], *, is_first: bool) -> None:
         is_alarm = isinstance(error, StorageLow | MemoryLow)
         if is_first and not (is_alarm and any(each.file for each in items)):
             raise
-        results = [errors.from_operating_error(error, repeatable=bool(each.asked.request_id)) for each in items]
+        results = [_to_call_error(each, error) for each in items]
     for item, result in zip(items, results, strict=True):
         item.result = result
+
+
+def _was_not_found(item: _Item) -> bool:
+    """Return True if a reader's acquire, sent as it was asked, has found neither its resource nor a cleaned one."""
+    refusal = item.result
+    if item.file is None or item.is_protection or not isinstance(refusal, Refused):
+        return False
+    return refusal.reason is Reason.RESOURCE_NOT_FOUND and ("state", "cleaned") not in refusal.metadata
+
+
+async def _catch_up_with_leader(call: Call, items: Sequence[_Item]) -> None:
+    """Bring this node's state up to the one that refused these items, and decide again which visit unsaved files."""
+    if not items:
+        return
+    try:
+        await call.read()
+    except OperatingError as error:
+        for item in items:
+            item.result = _to_call_error(item, error)
+    else:
+        await _spare_unsaved_files(call, items)
 
 
 def _should_try_other_form(call: Call, item: _Item) -> bool:
     """Return True if a refused acquire should be sent as its protection, or a refused protection as it was asked."""
     refusal = item.result
-    if item.file is None or not isinstance(refusal, Refused):
+    if item.file is None or item.visits_unsaved_file or not isinstance(refusal, Refused):
         return False
     if refusal.reason is Reason.REQUEST_ID_REUSED:  # This is a retry, and its first attempt took the other form.
         return True
     if item.is_protection:
         return bool(item.asked.lost_generation)  # Its holder must get a lease, even one that owns no target.
-    was_cleaned = ("state", "cleaned") in refusal.metadata
-    if refusal.reason is not Reason.RESOURCE_NOT_FOUND or was_cleaned:
-        return False
-    record = call.node.machine.resource(call.namespace, item.asked.resource)
-    # A follower may still have the very generation that the leader has just not found.
-    is_outdated = isinstance(record, Resource) and record.generation == item.asked.generation
-    return is_outdated or row_files.is_left_to_rows(record)
+    return _was_not_found(item) and _is_left_to_rows(call, item.asked)
 
 
 async def _confirm_file(call: Call, item: _Item) -> None:
@@ -193,18 +215,26 @@ async def _confirm_file(call: Call, item: _Item) -> None:
         return
     if presence is Presence.UNKNOWN:
         # The lease must stay, because a retry at another node may already have delivered it to the reader.
-        item.result = _build_unknown_outcome(item, f"this node cannot confirm that {item.file.location} is still there")
+        why = f"this node cannot confirm that {item.file.location} is still there"
+        item.result = _to_call_error(item, OutcomeUnknown(why))
         return
     try:
         await call.commit((ReleaseLeases(call.entered_ms, call.namespace, (granted.lease.id,)),))
     except OperatingError:
-        item.result = _build_unknown_outcome(item, "the lease protects no file, and may not have been released")
+        item.result = _to_call_error(item, OutcomeUnknown("the lease protects no file, and may not have been released"))
     else:
         item.result = _refuse_reader(call, item.file, PRESENCE_PROBLEMS[presence])
 
 
-def _build_unknown_outcome(item: _Item, why: str) -> CallError:
-    return errors.from_operating_error(OutcomeUnknown(why), repeatable=bool(item.asked.request_id))
+def _to_call_error(item: _Item, error: OperatingError) -> CallError:
+    return errors.from_operating_error(error, repeatable=bool(item.asked.request_id))
+
+
+def _fail_if_all_are_unknown(call: Call, results: Sequence[Outcome | CallError]) -> None:
+    """Fail a repeatable call that has settled none of its items, because only then does a client try another node."""
+    unknown = [each for each in results if isinstance(each, CallError) and each.answer.reason == "OUTCOME_UNKNOWN"]
+    if call.request_id and unknown and len(unknown) == len(results):
+        raise unknown[0]
 
 
 def _build_result(call: Call, item: _Item) -> Outcome | CallError:

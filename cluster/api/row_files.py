@@ -23,7 +23,7 @@ from garbagetruck.cluster.api import places, tickets
 from garbagetruck.cluster.api.call import Call
 from garbagetruck.cluster.api.errors import CallError
 from garbagetruck.cluster.api.places import Match
-from garbagetruck.cluster.gateway import Presence
+from garbagetruck.cluster.gateway import Presence, StoreUnavailable
 from garbagetruck.cluster.machine.records import Cause, CleanupSpec, Resource, Tombstone
 from garbagetruck.cluster.machine.records.operations import AcquireLease
 from garbagetruck.cluster.machine.records.validation import check_operation
@@ -69,16 +69,19 @@ def _choose_file(call: Call, matches: Sequence[Match]) -> RowFile | None:
 
 
 async def inspect(call: Call, file: RowFile) -> Presence:
-    """Ask the store what it has at the file's path. If it does not answer in time, that is unknown."""
-    with suppress(TimeoutError):
-        return await inspect_or_time_out(call, file)
+    """Ask the store what it has at the file's path. If it does not answer this node, that is unknown."""
+    with suppress(StoreUnavailable):
+        return await inspect_or_fail(call, file)
     return Presence.UNKNOWN
 
 
-async def inspect_or_time_out(call: Call, file: RowFile) -> Presence:
-    """Ask the store what it has at the file's path. Raise `TimeoutError` if it does not answer in time."""
-    async with asyncio.timeout(call.timeout_s * INSPECT_SHARE):
-        return await call.node.cleanups.inspect_target(file.cleanup.handler, dict(file.cleanup.parameters))
+async def inspect_or_fail(call: Call, file: RowFile) -> Presence:
+    """Ask the store what it has at the file's path. Raise `StoreUnavailable` if it does not answer this node."""
+    try:
+        async with asyncio.timeout(call.timeout_s * INSPECT_SHARE):
+            return await call.node.cleanups.inspect_target(file.cleanup.handler, dict(file.cleanup.parameters))
+    except TimeoutError:
+        raise StoreUnavailable("it has not answered in time") from None
 
 
 def is_left_to_rows(record: Resource | Tombstone | None) -> bool:

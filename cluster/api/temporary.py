@@ -42,7 +42,7 @@ from garbagetruck.cluster.api.parsing import OTHER_BYTES_MAX, check_text
 from garbagetruck.cluster.api.place_folders import describe_folder
 from garbagetruck.cluster.api.places import ANY_NAME, Match
 from garbagetruck.cluster.api.row_files import RowFile
-from garbagetruck.cluster.gateway import Presence
+from garbagetruck.cluster.gateway import Presence, StoreUnavailable
 from garbagetruck.cluster.machine.records import (
     TICKET_HOLDER,
     CleanupSpec,
@@ -283,11 +283,14 @@ async def _respond_to_reader(
 
 
 async def _inspect_for_reader(call: Call, thing: _Thing, file: RowFile) -> Presence:
-    """Ask the store about the file. Raise `CallError` if it is slow, so that the reader does not go without a lease."""
+    """Ask the store about the file. Raise `CallError` if it does not answer this node.
+
+    The leader may still reach the store and delete the file, so the reader must not go on without a lease (I18).
+    """
     try:
-        presence = await row_files.inspect_or_time_out(call, file)
-    except TimeoutError:
-        raise _owner_unknown_error(thing.place, "its store does not answer this node in time; try again") from None
+        presence = await row_files.inspect_or_fail(call, file)
+    except StoreUnavailable as error:
+        raise _owner_unknown_error(thing.place, f"this node cannot ask its store: {error}; try again") from None
     if places.is_in_bucket(thing.place):
         _require_object_was_found(thing.place, None if presence is Presence.UNKNOWN else presence is Presence.FILE)
     return presence

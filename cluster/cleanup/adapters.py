@@ -49,15 +49,17 @@ from garbagetruck.cluster.handlers.file import Markers
 from garbagetruck.cluster.handlers.file.walk import is_folder_identity
 from garbagetruck.cluster.handlers.interface import (
     ABSENT,
+    Handler,
     InvalidParametersError,
     Keep,
     NotYet,
     ObservationError,
     WrongStore,
 )
+from garbagetruck.cluster.handlers.observations import Observation, ObserveCall, observe_one
 from garbagetruck.cluster.handlers.settings import HandlerSettings, HandlerSettingsError
 from garbagetruck.cluster.handlers.sql.handler import SqlHandler
-from garbagetruck.cluster.handlers.witnesses import Retained
+from garbagetruck.cluster.handlers.witnesses import Locked, Retained
 from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.reads import Page
 from garbagetruck.cluster.machine.records import (
@@ -170,34 +172,53 @@ class RegistryResolver(CleanupResolver):
 
     @override
     async def target_exists(self, handler: str, parameters: Mapping[str, str]) -> bool | None:
-        presence = await self.inspect_target(handler, parameters)
+        try:
+            presence = await self.inspect_target(handler, parameters)
+        except StoreUnavailable:
+            return None
         return None if presence is Presence.UNKNOWN else presence is not Presence.ABSENT
 
     @override
     async def inspect_target(self, handler: str, parameters: Mapping[str, str]) -> Presence:
         registered = self._registry.find(handler)
-        if registered is not None and handler not in self._registry.disabled:
-            with suppress(ObservationError, InvalidParametersError, NotYet, Keep, WrongStore):
-                try:
-                    identity = await registered.handler.observe(parameters)
-                except Retained:
-                    return Presence.FILE
-                if identity == ABSENT:
-                    return Presence.ABSENT
-                return Presence.FOLDER if is_folder_identity(identity) else Presence.FILE
-        return Presence.UNKNOWN
+        if registered is None:
+            raise StoreUnavailable(f"this node has no handler {handler!r}")
+        self._require_enabled(handler)
+        return await _find_presence(registered.handler, parameters)
 
     @override
     async def find_traces(self, handler: str, parameters: Mapping[str, str], namespace: str) -> Traces | None:
         finder = self._registry.find_trace_finder(handler)
         if finder is None:
             return None
-        if reason := self._registry.disabled.get(handler):
-            raise StoreUnavailable(f"the handler {handler!r} is disabled on this node: {reason}")
+        self._require_enabled(handler)
         try:
             return await finder.find_traces(parameters, namespace)
         except (ObservationError, InvalidParametersError, WrongStore) as error:
             raise StoreUnavailable(str(error)) from error
+
+    def _require_enabled(self, handler: str) -> None:
+        if (reason := self._registry.disabled.get(handler)) is not None:
+            raise StoreUnavailable(f"the handler {handler!r} is disabled on this node: {reason}")
+
+
+async def _find_presence(handler: Handler, parameters: Mapping[str, str]) -> Presence:
+    """Do the work of `CleanupResolver.inspect_target` with a handler that is enabled."""
+    try:
+        found = await observe_one(handler, ObserveCall(parameters=parameters, witness=None))
+    except (Retained, Locked):
+        return Presence.FILE
+    except (InvalidParametersError, Keep):
+        return Presence.UNKNOWN
+    except (ObservationError, NotYet, WrongStore) as error:
+        if isinstance(error, ObservationError) and error.of_target:
+            return Presence.UNKNOWN
+        raise StoreUnavailable(str(error)) from error
+    if not isinstance(found, Observation):
+        return Presence.UNKNOWN
+    if found.identity == ABSENT:
+        return Presence.ABSENT
+    return Presence.FOLDER if is_folder_identity(found.identity) else Presence.FILE
 
 
 def collect_disk_usage(registry: HandlerRegistry) -> tuple[Space, ...]:

@@ -5,7 +5,7 @@ takes only the parameters, and returns a string. This module translates between 
 
 - A handler that implements only `observe` is given the parameters, and nothing else of the call. So is every plug-in.
 - If a plug-in wraps or subclasses a built-in handler, the call's witness reaches that handler through a context
-  variable. So a file that is still in use stays (I18).
+  variable. So a file that is still in use stays (I18). If the plug-in loses that context, locks are still checked.
 - The string that a built-in handler's `observe` returns carries the whole observation. A plug-in that returns this
   string unchanged therefore loses nothing, such as the need for an embargo (I14).
 """
@@ -21,7 +21,8 @@ from typing_extensions import override
 from garbagetruck.cluster.handlers.interface import Handler, SizedIdentity
 from garbagetruck.cluster.handlers.witnesses import Witness
 
-_current_witness: ContextVar[Witness | None] = ContextVar("witness", default=None)
+_ONLY_LOCKS = Witness(quiet_ms=0)
+_current_witness: ContextVar[Witness | None] = ContextVar("witness", default=_ONLY_LOCKS)
 """The witness of the call that `Handler.observe` is answering. asyncio copies it to the plug-in's loop and tasks."""
 
 

@@ -4,6 +4,8 @@ A witness that got lost would delete a file in use, and a lost embargo would let
 """
 
 import asyncio
+import contextvars
+import errno
 import json
 import os
 import threading
@@ -20,7 +22,9 @@ from garbagetruck.base.in_use import Lock
 from garbagetruck.base.roots import ID_FILE
 from garbagetruck.cli.processes.worker_files import start_file_cleaner
 from garbagetruck.cluster.api.rights import EVERYTHING
+from garbagetruck.cluster.cleanup.adapters import RegistryResolver
 from garbagetruck.cluster.cleanup.wrappers import OnOwnLoop, Retirable, retire
+from garbagetruck.cluster.gateway import Presence, StoreUnavailable
 from garbagetruck.cluster.handlers.blocking import run_directly
 from garbagetruck.cluster.handlers.file import FileHandler, Markers, fence, make_file_handler_factory
 from garbagetruck.cluster.handlers.file.removal import observe
@@ -74,6 +78,13 @@ class Wrapper(Handler):
 
     async def clean(self, call):
         return await self.inner.clean(call)
+
+
+class DetachedWrapper(Wrapper):
+    """A plug-in that observes outside the caller's context, as a thread pool or a task with a queue does."""
+
+    async def observe(self, parameters):
+        return await asyncio.create_task(self.inner.observe(parameters), context=contextvars.Context())
 
 
 class Subclass(FileHandler):
@@ -202,6 +213,12 @@ async def through_a_wrapper(root):
 
 
 @asynccontextmanager
+async def through_a_detached_wrapper(root):
+    async with leader_with(file=as_plug_in(DetachedWrapper(make_file_handler(root)))) as leader:
+        yield describe_way(leader)
+
+
+@asynccontextmanager
 async def through_a_subclass(root):
     handler = make_file_handler(root)
     handler.__class__ = Subclass
@@ -224,11 +241,46 @@ async def first_proposal(way):
     return way.proposed[0]
 
 
+# -- From the API to the handler ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("open_way", [in_a_group, through_a_wrapper, through_a_detached_wrapper])
+async def test_reader_finds_a_file_that_another_has_locked(root, open_way):
+    write(root, "a")
+    async with open_way(root) as way:
+        lock = Lock(str(root / ID_FILE), ["a"])
+        lock.take()
+        presence = await RegistryResolver(way.leader.registry).inspect_target("file", {"path": "a"})
+        lock.release()
+    assert presence is Presence.FILE
+
+
+async def test_i18_failing_disk_is_not_mistaken_for_a_target_that_nobody_may_clean(root):
+    (root / "link").symlink_to(root.parent)
+    async with in_a_group(root) as way:
+        resolver = RegistryResolver(way.leader.registry)
+        assert await resolver.inspect_target("file", {"path": "link/a"}) is Presence.UNKNOWN
+        failure = OSError(errno.EIO, "Input/output error")
+        with mock.patch("garbagetruck.cluster.handlers.file.handler.observe", side_effect=failure):
+            with pytest.raises(StoreUnavailable, match="Input/output error"):
+                await resolver.inspect_target("file", {"path": "a"})
+            assert await resolver.target_exists("file", {"path": "a"}) is None
+
+
+async def test_i18_disabled_handler_cannot_say_what_its_store_has(root):
+    async with in_a_group(root) as way:
+        with (
+            mock.patch.object(type(way.leader.registry), "disabled", {"file": "its disk has stalled"}),
+            pytest.raises(StoreUnavailable, match="its disk has stalled"),
+        ):
+            await RegistryResolver(way.leader.registry).inspect_target("file", {"path": "a"})
+
+
 # -- From the leader to the handler ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("is_erased", [False, True])
-@pytest.mark.parametrize("open_way", ALL_WAYS)
+@pytest.mark.parametrize("open_way", [*ALL_WAYS, through_a_detached_wrapper])
 async def test_i18_locked_file_stays(root, open_way, is_erased):
     write(root, "a")
     async with open_way(root) as way:

@@ -15,6 +15,8 @@ from garbagetruck.client.errors import FeatureNotEnabled
 from garbagetruck.client.records.overview import Limits
 from garbagetruck.cluster.api import reader_limits, readers, row_files
 from garbagetruck.cluster.errors import NoLeader, StorageLow
+from garbagetruck.cluster.gateway import StoreUnavailable
+from garbagetruck.cluster.machine.machine import Machine
 from garbagetruck.cluster.machine.records import Resource
 from garbagetruck.cluster.machine.records.features import Features
 from garbagetruck.cluster.machine.records.operations import (
@@ -25,6 +27,7 @@ from garbagetruck.cluster.machine.records.operations import (
     ReleaseLeases,
 )
 from garbagetruck.cluster.machine.records.outcomes import DroppedKept, DroppedOrphaned, Refused
+from garbagetruck.cluster.machine.snapshots import loading
 from garbagetruck.cluster.references import NoReferences, RowsUnavailable
 from tests.support.orphans import claim
 from tests.support.waiting import eventually
@@ -251,7 +254,25 @@ async def test_reader_in_a_batch_tries_again_if_the_store_misses_an_answer(api, 
         assert len(owner(api).leases) == len(owner(api, "ours/photos/other").leases) == 1
 
 
-async def test_i18_reader_of_a_slow_folder_is_told_to_try_again(api, monkeypatch):
+async def test_batch_that_only_waits_for_this_nodes_store_fails_so_that_the_client_tries_another(api, monkeypatch):
+    item = {"resource": URL, "holder": "reader", "ttl_ms": 10_000, "existing": True, "request_id": "the only one"}
+    miss_next_inspection(api, monkeypatch)
+    assert await Caller(api.channel, "reader").reason("BatchAcquire", items=[item]) == "OUTCOME_UNKNOWN"
+
+
+def fail_next_inspection(api, _monkeypatch):
+    store = api.backend.cleanups
+    inspect_target = store.inspect_target
+
+    async def fail_once(*_arguments):
+        store.inspect_target = inspect_target
+        raise StoreUnavailable("the handler is disabled on this node")
+
+    store.inspect_target = fail_once
+
+
+@pytest.mark.parametrize("disturb", [miss_next_inspection, fail_next_inspection])
+async def test_i18_reader_of_a_folder_that_does_not_answer_is_told_to_try_again(api, monkeypatch, disturb):
     class Folder(OnlyFiles):
         def temporary_roots(self):
             return [("file", TemporaryRoot(location="/srv", parameters={}, id="r1"))]
@@ -263,7 +284,7 @@ async def test_i18_reader_of_a_slow_folder_is_told_to_try_again(api, monkeypatch
     (place,) = api.rows.list_places()
     api.rows.find_place_of = lambda _target: place
     caller, asked = Caller(api.channel, "admin"), {"root": "/srv", "root_id": "r1", "path": "photos/a.jpg"}
-    miss_next_inspection(api, monkeypatch)
+    disturb(api, monkeypatch)
     assert await caller.reason("FindOwner", place=asked) == "OWNER_UNKNOWN"
     assert (await caller("FindOwner", place=asked)).resource == "/srv/photos/a.jpg"
 
@@ -433,16 +454,83 @@ async def test_i19_holder_comes_back_for_a_forgotten_resource_and_only_protects(
     assert len(owner(api).leases) == 2
 
 
-async def test_i19_holder_comes_back_through_a_node_that_still_has_the_forgotten_resource(api, monkeypatch):
-    caller = Caller(api.channel, "admin")
-    first = await caller.acquire(URL, cleanup={"handler": "media", "parameters": {"bucket": "media", "key": KEY}})
+def lag_behind(api, backup):
+    """The node has only the state of `backup`, until it makes a linearizable read."""
+    outdated, read = Machine(), api.gateway.read
+    outdated.restore(loading.read(backup)[1])
+    api.backend.machine = outdated
+
+    async def catch_up_and_read(consistency, *, timeout_s):
+        api.backend.machine = api.gateway.machine
+        return await read(consistency, timeout_s=timeout_s)
+
+    api.gateway.read = catch_up_and_read
+
+
+async def lease_upload(api, name=URL):
+    cleanup = {"handler": "media", "parameters": {"bucket": "media", "key": KEY}}
+    return await Caller(api.channel, "admin").acquire(name, cleanup=cleanup)
+
+
+def let_leases_expire(api):
     api.gateway.apply(at_ms=api.gateway.clock_ms + 61_000)
-    outdated = owner(api)
+
+
+async def test_i19_holder_comes_back_through_a_node_that_still_has_the_forgotten_resource(api):
+    first = await lease_upload(api)
+    let_leases_expire(api)
+    backup = backup_of(api)
     forget(api, URL)
-    monkeypatch.setattr(type(api.gateway.machine), "resource", lambda *_: outdated)
-    again = await caller.acquire(URL, existing=True, generation=first.generation)
+    lag_behind(api, backup)
+    again = await Caller(api.channel, "admin").acquire(URL, existing=True, generation=first.generation)
     assert again.generation == first.generation
     assert owner(api).only_protects
+
+
+@pytest.mark.parametrize("is_back", [False, True], ids=["new", "back"])
+@pytest.mark.parametrize("upload_name", [URL, "upload"])
+async def test_i19_reader_gets_its_lease_through_a_node_that_still_has_an_earlier_upload(api, upload_name, is_back):
+    caller = Caller(api.channel, "admin")
+    await lease_upload(api, upload_name)
+    let_leases_expire(api)
+    backup = backup_of(api)
+    forget(api, upload_name)
+    first = await caller.acquire(URL, existing=True)
+    api.gateway.apply(ReleaseLeases(api.gateway.clock_ms, "default", (first.id,)))
+    lag_behind(api, backup)
+    again = await caller.acquire(URL, existing=True, generation=first.generation if is_back else 0)
+    assert owner(api).leases == (again.id,)
+    assert owner(api).only_protects
+
+
+@pytest.mark.parametrize("knows_first", [False, True])
+async def test_holder_does_not_come_back_to_a_newer_upload_through_a_node_that_lags(api, knows_first):
+    before = backup_of(api)
+    first = await lease_upload(api)
+    let_leases_expire(api)
+    backup = backup_of(api) if knows_first else before
+    forget(api, URL)
+    newer = await lease_upload(api)
+    lag_behind(api, backup)
+    asked = {"resource": URL, "holder": "reader", "ttl_ms": 10_000, "existing": True, "generation": first.generation}
+    assert await Caller(api.channel, "admin").reason("Acquire", **asked) == "RESOURCE_NOT_FOUND"
+    assert owner(api).leases == (newer.id,)
+
+
+async def test_node_that_cannot_catch_up_does_not_end_a_comeback(api):
+    first = await lease_upload(api)
+    let_leases_expire(api)
+    forget(api, URL)
+    submit = api.gateway.submit
+
+    async def submit_and_lose_the_leader(operations, *, timeout_s):
+        outcomes = await submit(operations, timeout_s=timeout_s)
+        api.gateway.failure = NoLeader("an election has begun")
+        return outcomes
+
+    api.gateway.submit = submit_and_lose_the_leader
+    asked = {"resource": URL, "holder": "reader", "ttl_ms": 10_000, "existing": True, "generation": first.generation}
+    assert await Caller(api.channel, "admin").reason("Acquire", **asked) == "NO_LEADER"
 
 
 async def test_holder_does_not_come_back_for_a_file_that_went(api):
