@@ -1,5 +1,6 @@
 """Both clients end each situation of the table as its model says. `make test` plays a sample, `make chaos` all."""
 
+import math
 import random
 
 import pytest
@@ -8,7 +9,8 @@ from tests.end_to_end.table.rows import FAULTS, TIMINGS, for_each_client, situat
 from tests.end_to_end.table.stage import Stage
 
 AT_ONCE = 100
-BATCHES = [(kind, start) for kind in (*TIMINGS, *FAULTS) for start in range(0, len([*situations(kind)]), AT_ONCE)]
+BATCH_COUNTS = {kind: math.ceil(len([*situations(kind)]) / AT_ONCE) for kind in (*TIMINGS, *FAULTS)}
+BATCHES = [(kind, batch) for kind, count in BATCH_COUNTS.items() for batch in range(count)]
 
 
 @pytest.mark.parametrize("kinds", [TIMINGS, *([each] for each in FAULTS)], ids="-".join)
@@ -20,7 +22,9 @@ def test_sample(kinds, seed, tmp_path, node_project):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("kind", "start"), BATCHES)
-def test_all(kind, start, tmp_path, node_project):
-    wrong = Stage(tmp_path, node_project).play(for_each_client([*situations(kind)][start : start + AT_ONCE]))
+@pytest.mark.parametrize(("kind", "batch"), BATCHES)
+def test_all(kind, batch, tmp_path, node_project):
+    """A batch takes rows from the whole table, because some faults cannot bite if none of its blocks has a lease."""
+    rows = [*situations(kind)][batch :: BATCH_COUNTS[kind]]
+    wrong = Stage(tmp_path, node_project).play(for_each_client(rows))
     assert not wrong, "\n".join(wrong)
