@@ -3,7 +3,7 @@
 Four ways take turns on one server, and each gets new blobs. The cluster's time runs from the resumption of its cleanups
 until it tracks nothing. `--capture=no` shows the figures, and AZURE_BLOBS sets their number.
 
-Azurite's time for a deletion grows with the number of its blobs, so the test takes about ten minutes on idle cores.
+Azurite's time for a deletion grows with the number of its blobs. With 10,000, a slow machine runs into the timeout.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(3_600)]
 
-BLOBS = int(os.environ.get("AZURE_BLOBS", "10000"))
+BLOBS = int(os.environ.get("AZURE_BLOBS", "3000"))
 PREFIX = "uploads/garbage/"
 KEYS = [f"{PREFIX}{number:06}" for number in range(BLOBS)]
 BATCH_BLOBS_MAX = 256

@@ -67,9 +67,9 @@ def cleanups(plan: Plan) -> Table:
 
 
 def azure(plan: Plan) -> Table:
-    blobs = plan.size(10_000, 2_000)
+    blobs = plan.size(3_000, 2_000)
     path = "tests/end_to_end/test_azure_speed.py"
-    taken = plan.take(long_test(path, 420, needs=("azurite",), AZURE_BLOBS=blobs))
+    taken = plan.take(long_test(path, 200, needs=("azurite",), AZURE_BLOBS=blobs))
 
     def line(what: str, name: str) -> Line:
         rate = taken.number(name)
