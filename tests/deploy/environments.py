@@ -15,7 +15,7 @@ from tests.programs import leave_out
 TEST_TOOLS = [
     each
     for each in project_table()["dependency-groups"]["dev"]
-    if each.startswith(("freezegun", "grpcio-status", "hypothesis", "pytest"))
+    if each.startswith(("freezegun", "grpcio-status", "hypothesis", "psycopg", "pytest"))
 ]
 SUITES = {
     "formats": "released unit/storage integration/raft/test_snapshots.py",

@@ -119,6 +119,11 @@ def forget(api, name):
     assert not isinstance(api.gateway.machine.resource("default", name), Resource)
 
 
+def logged_by_product(caplog):
+    """Old gRPC logs errors of its own if two event loops use it."""
+    return [each.getMessage() for each in caplog.records if each.name.startswith("garbagetruck")]
+
+
 def before_each_acquire(api, act):
     submit = api.gateway.submit
 
@@ -143,7 +148,7 @@ async def test_i19_reader_outlasts_the_row_and_deletes_nothing(api, caplog, name
         assert isinstance(drop(api, key), Refused)
     assert owner(api, key) is None
     assert isinstance(drop(api, key), DroppedOrphaned)
-    assert not caplog.text
+    assert not logged_by_product(caplog)
 
 
 async def test_readers_of_several_tenants_come_and_go_without_an_error(api):
@@ -317,7 +322,7 @@ async def test_i19_reader_and_its_ticket_outlast_a_reader_of_another_grant(api, 
     assert isinstance(drop(api), Refused)
     assert await outcome(getattr(api, second).take_over(again)) == "leased"
     assert isinstance(drop(api), DroppedOrphaned)
-    assert not caplog.text
+    assert not logged_by_product(caplog)
 
 
 async def test_reader_gains_no_right_to_the_resource_of_another(api):
