@@ -144,6 +144,7 @@ def test_new_root_is_not_taken_before_its_mount(site, as_unit):
     site.type("garbagetruck init production --scratch /mnt/new")
     assert "the files are in place" in site.refusal("sh production/send")
     systemctl(site, "restart", "garbagetruck")
+    site.type("garbagetruck namespace set scratch --grace-min 10s")  # the last step that `init` prints
     until_missing(site, "/mnt/new")
     server(site, "answers")
     systemctl(site, "start", "/mnt/new")
