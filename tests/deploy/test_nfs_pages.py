@@ -8,6 +8,7 @@ from tests.architecture.checkout import ROOT as CHECKOUT
 from tests.cluster_fixtures.pages import blocks
 from tests.deploy.nfs.guest import booted
 from tests.deploy.nfs.site import ADVISED, NODES, PATIENT_RAFT, ROOT, USER, Site
+from tests.programs import program
 
 pytestmark = [pytest.mark.long, pytest.mark.deploy, pytest.mark.timeout(2_400)]
 
@@ -17,6 +18,7 @@ GROWING = "docs/operations/three-nodes.md"
 
 @pytest.fixture(params=["4.2", "3"])
 def site(request, tmp_path):
+    program("rsync")
     with booted(tmp_path) as guest:
         site = Site(guest, request.param)
         try:
