@@ -2,8 +2,8 @@
 
 Usage: python tools/pin_requirements.py
 
-Each file holds exact versions, also of indirect dependencies, and no address of an index. Later files are resolved
-under the pins of earlier ones, so that one environment can hold them all.
+Each file holds exact versions, also of indirect dependencies, and no address of an index. All files are resolved
+together, so that one environment can hold them all. A file leaves out what an earlier one pins.
 """
 
 import json
@@ -54,9 +54,11 @@ def lines_of(pins: dict[str, str]) -> str:
 
 
 def main() -> int:
+    files = wanted()
+    together = resolve([*chain(*files.values())], {})
     known: dict[str, str] = {}
-    for file_name, requirements in wanted().items():
-        pins = resolve(requirements, known)
+    for file_name, requirements in files.items():
+        pins = resolve(requirements, together)
         added = {name: version for name, version in pins.items() if name not in known}
         header = "# Written by tools/pin_requirements.py from pyproject.toml: do not edit.\n"
         (ROOT / file_name).write_text(header + lines_of(added), encoding="utf-8")

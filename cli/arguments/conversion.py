@@ -33,7 +33,7 @@ class _Conversion:
         parser = self._descriptor.parameter_info.parser
         is_list = param.multiple or param.nargs == -1
         if value is None:
-            return () if is_list else None
+            return None
         if parser is not None:
             if not is_list:
                 return parser(value)

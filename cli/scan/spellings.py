@@ -36,6 +36,7 @@ _ESCAPE = re.compile(
 )
 _HEXADECIMAL = re.compile(r"[0-9a-fA-F]{10,}")
 _PACKED = re.compile(r"[A-Za-z0-9+/_-]{7,}")
+_TO_STANDARD_BASE64 = str.maketrans("-_", "+/")
 _LIKE_A_NAME = re.compile(r"\w[./]\w|\w{8}")
 _SIGNS_TO_SPACES = bytes(each if chr(each).isalnum() or each >= 0x80 else ord(" ") for each in range(256))  # noqa: PLR2004
 
@@ -65,7 +66,7 @@ def decode_hex_and_base64(text: str) -> Iterator[str]:
         base64_candidates = {run, *run.split("/")} if has_capitals else ()
         for part in base64_candidates:
             with suppress(ValueError):
-                contents.append(base64.urlsafe_b64decode(f"{part}=="))
+                contents.append(base64.b64decode(part.translate(_TO_STANDARD_BASE64), padded=False))
         for each in contents:
             plain = each.decode(errors="surrogateescape")
             if plain.isprintable() and _LIKE_A_NAME.search(plain):

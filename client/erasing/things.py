@@ -68,7 +68,7 @@ def _find_place_of_text(text: str) -> Place | None:
 def _find_place(location: str) -> Place | None:
     try:
         place = places.place_of_destination(Path(location))
-    except (OSError, RuntimeError) as error:  # Before Python 3.13, a loop of links is a `RuntimeError`.
+    except OSError as error:
         raise invalid("thing", f"the path {location} cannot be followed: {error}; give its real path") from error
     return place if place.root else None
 

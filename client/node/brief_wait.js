@@ -13,7 +13,7 @@ class BriefWait {
   #leftMs = BRIEF_WAIT_MS;
 
   /**
-   * @param {import("./bridge").Thread} thread
+   * @param {InstanceType<typeof import("./bridge").Thread>} thread
    * @param {boolean} fallsBack Without an answer the block uses the system's temporary folder, and warns of that.
    */
   constructor(thread, fallsBack) {

@@ -30,8 +30,8 @@ const TOO_OLD = "erase needs version 0.8 on every node; upgrade the cluster";
 const NEW_CALL = "a new call with the name erases whatever has the name then";
 const STANDS = `The erasure stands and goes on. To wait for it, call erase(error.erasure); ${NEW_CALL}`;
 
-/** @typedef {import("./bridge").Thread} Thread */
-/** @typedef {import("./leasing").Leasing} Leasing */
+/** @typedef {InstanceType<typeof import("./bridge").Thread>} Thread */
+/** @typedef {InstanceType<typeof import("./leasing").Leasing>} Leasing */
 /** @typedef {import("garbagetruck-cluster").Erasure} Erasure */
 /** @typedef {import("garbagetruck-cluster").GarbageTruckError} ClientError */
 /** @typedef {[string, (value: unknown) => boolean]} Rule */

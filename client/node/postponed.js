@@ -25,7 +25,7 @@ class Postponed {
   /** @type {Promise<void> | undefined} The `ended` of the outage during which a last try has failed. */
   #givenUpIn;
 
-  /** @param {import("./outage").Outage} outage */
+  /** @param {InstanceType<typeof import("./outage").Outage>} outage */
   constructor(outage) {
     this.#outage = outage;
   }

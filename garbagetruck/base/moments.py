@@ -71,7 +71,7 @@ def parse_moment(text: str, now: dt.datetime) -> Moment:
     with suppress(ValueError, OverflowError):
         dated = f"{today} {typed}" if no_date else typed
         if found := re.fullmatch(ISO_TIME, dated):
-            parsed = dt.datetime.fromisoformat(found[0].upper())
+            parsed = dt.datetime.fromisoformat(_to_standard_form(found))
             parsed = parsed.replace(tzinfo=parsed.tzinfo or now.tzinfo)
             if no_date:
                 # Shift by whole days to the most recent occurrence of this time of day.
@@ -80,6 +80,15 @@ def parse_moment(text: str, now: dt.datetime) -> Moment:
                 parsed += whole_days * day
             return Moment(_to_unix_ms(parsed), _compute_period_end_ms(parsed, found))
     raise MomentError(f"{reprlib.repr(text)} is not a time; write it as in {FORMS}")
+
+
+def _to_standard_form(typed: re.Match[str]) -> str:
+    """Return the time in capitals, and with a dot before its fraction, where some logs put a colon."""
+    text = typed[0].upper()
+    if not typed["fraction"]:
+        return text
+    separator = typed.start("fraction")
+    return f"{text[:separator]}.{text[separator + 1 :]}"
 
 
 def _compute_period_end_ms(first: dt.datetime, typed: re.Match[str]) -> int:

@@ -201,7 +201,7 @@ def test_client_imports_only_what_the_light_wheel_brings(light_folder: Path) -> 
     "script", ["import garbagetruck.testing", "from garbagetruck import cli", "import garbagetruck.cluster.node.clock"]
 )
 def test_missing_part_names_the_full_package(light_folder: Path, script: str) -> None:
-    assert last_error(light_folder, script).endswith("install garbagetruck-cluster")
+    assert "is not part of garbagetruck-client; install garbagetruck-cluster" in last_error(light_folder, script)
 
 
 def test_different_versions_say_so(light_folder: Path) -> None:

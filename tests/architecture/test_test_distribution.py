@@ -12,11 +12,22 @@ from tests import durations, fixed_disk, folders
 from tests.architecture.checkout import ROOT
 
 
-@pytest.mark.xdist_group("distribution")
-@pytest.mark.skipif("PYTEST_XDIST_WORKER" not in os.environ, reason="needs the workers of `make test`")
-def test_the_test_runner_honours_groups(request: pytest.FixtureRequest) -> None:
+GROUP = """
+import pathlib, pytest
+
+@pytest.mark.xdist_group("clusters")
+@pytest.mark.parametrize("number", range(4))
+def test_member(number, worker_id):
+    pathlib.Path(f"{worker_id}.ran").touch()
+"""
+
+
+def test_the_test_runner_honours_groups(tmp_path) -> None:
     """Tests that start clusters share one worker; a test runner that ignores groups does so without a word."""
-    assert request.node.nodeid.endswith("@distribution")
+    (tmp_path / "test_group.py").write_text(GROUP)
+    options = ["--disable-plugin-autoload", "-p", "xdist", "--numprocesses", "2", "--dist", "loadgroup"]
+    subprocess.run([sys.executable, "-m", "pytest", *options], cwd=tmp_path, check=True)
+    assert len(list(tmp_path.glob("*.ran"))) == 1
 
 
 @pytest.mark.long

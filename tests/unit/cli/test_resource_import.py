@@ -64,7 +64,8 @@ def test_flags_supply_line_defaults() -> None:
     [
         (b"{", "is not JSON"),
         (b"\xff", "is not JSON"),
-        (b"[" * 50_000, "nested more than 32 levels"),
+        (b"[" * 500_000, "nested more than 32 levels"),
+        (b"[" * 50_000 + b"]" * 50_000, "nested more than 32 levels"),
         (b"# uploads", "at '# uploads"),
         (b'{"resource": "a", "cleanup": "file:path=a", "cleanup": "file:path=b"}', "'cleanup' is given twice"),
         (b'{"labels": ' + b"[" * 40 + b"]" * 40 + b"}", "nested more than 32 levels"),
@@ -358,7 +359,7 @@ async def test_dot_slash_names_get_one_warning(api, tmp_path):
         (b"RESOURCE  STATE\n", "use `resource list -o json`"),
         (b"PK\x03\x04\x14\x00", "spreadsheet"),
         (b"\x1f\x8b\x08\x00", "cut off"),
-        (b"[" * 50_000, "nested more than"),
+        (b"[" * 500_000, "nested more than"),
         (b'[\n{"resource": "a"}\n{"resource": "b"}]', "not JSON in line 3 (Expecting ',' or ']')"),
         (b'[\n{"resource": "a"},\n]', "not JSON in line 3"),
         (b'{"resources": [{"resource": "a"}', "not JSON in line 1"),
