@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from garbagetruck.base.files import sync_folder
+from garbagetruck.base.files import path_is_folder, sync_folder
 from garbagetruck.base.platforms import fcntl
 from garbagetruck.storage.errors import StorageFull, StorageMisconfigured, StorageTimedOut, StorageUnreachable
 
@@ -55,7 +55,7 @@ def _try_lock(fd: int) -> bool:
 
 def make_folder(folder: Path) -> None:
     """Create the folder and its missing parents durably."""
-    if folder.is_dir():
+    if path_is_folder(folder):
         return
     make_folder(folder.parent)
     folder.mkdir(mode=0o700, exist_ok=True)

@@ -12,6 +12,7 @@ from typing import ClassVar
 
 from typing_extensions import override
 
+from garbagetruck.base.files import path_exists, path_is_file, path_is_folder, path_is_link
 from garbagetruck.base.roots import ID_FILE, TemporaryRoot
 from garbagetruck.base.traces import Traces
 from garbagetruck.cluster.handlers.file import FileOptions
@@ -41,7 +42,7 @@ class PlainFiles(Handler):
 
     def _mark_as_root(self, name: str, folder: Path) -> TemporaryRoot:
         """Write an id file into the folder if it has none, and return the folder's description as a root."""
-        if not (folder / ID_FILE).exists():
+        if not path_exists(folder / ID_FILE):
             (folder / ID_FILE).write_text(secrets.token_hex(16))
         return TemporaryRoot(
             location=str(folder),
@@ -81,12 +82,12 @@ def find_traces_at(path: Path) -> Traces:
     """Return what is at a path in a root without a trash."""
     exists = os.path.lexists(path)
     is_link = exists and os.path.realpath(path) != str(path)
-    return Traces(exists=exists, is_folder=path.is_dir() and not is_link, is_link=is_link)
+    return Traces(exists=exists, is_folder=path_is_folder(path) and not is_link, is_link=is_link)
 
 
 def delete_file_or_folder(path: Path, *, directories: bool) -> int:
     """Delete a file, or with `directories` also a folder, and return the number of bytes that were removed."""
-    if directories and path.is_dir() and not path.is_symlink():
+    if directories and path_is_folder(path) and not path_is_link(path):
         size_bytes = sum(map(_size_in_bytes, path.rglob("*")))
         shutil.rmtree(path)
     else:
@@ -96,7 +97,7 @@ def delete_file_or_folder(path: Path, *, directories: bool) -> int:
 
 
 def _size_in_bytes(path: Path) -> int:
-    return path.stat().st_size if path.is_file() and not path.is_symlink() else 0
+    return path.stat().st_size if path_is_file(path) and not path_is_link(path) else 0
 
 
 def _to_posix_path(path: str | Path) -> str:

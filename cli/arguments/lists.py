@@ -63,4 +63,4 @@ def warn_about_list(text: str, flag: str, noun: str, remedy: str) -> None:
 
 
 def _is_folder(text: str) -> bool:
-    return os.path.isdir(text)  # noqa: PTH112  # `Path.is_dir` raises for a folder that we may not enter
+    return os.path.isdir(text)  # noqa: PTH112 - never raises

@@ -16,6 +16,7 @@ from pathlib import Path
 import uvloop  # a slower event loop in the client would be measured as latency of the cluster
 
 from garbagetruck.base import pods
+from garbagetruck.base.files import path_is_file, path_is_folder
 from garbagetruck.cli.bench import etcd
 from garbagetruck.cli.bench.load import Row, Run, merge_rounds_by_median
 from garbagetruck.cli.bench.scenarios import SCENARIOS
@@ -81,13 +82,13 @@ def _python_for_target(target: str) -> str:
     if target in TARGETS:
         return sys.executable
     path = Path(target).absolute()
-    return str(path / ".venv" / "bin" / "python" if path.is_dir() else path)
+    return str(path / ".venv" / "bin" / "python" if path_is_folder(path) else path)
 
 
 def _read_target_version(target: str) -> tuple[int, ...]:
     """Return the major and minor version of another installation."""
     python = _python_for_target(target)
-    if not Path(python).is_file():
+    if not path_is_file(Path(python)):
         raise UsageError(
             f"--target {target!r} is not known; choose {', '.join(TARGETS)},"
             " the path of a Python interpreter, or a checkout with a .venv"

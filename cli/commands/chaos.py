@@ -22,6 +22,7 @@ import typer
 
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.durations import DurationError, parse_duration_ms
+from garbagetruck.base.files import path_exists
 from garbagetruck.cli.arguments.flags import Shape, format_examples
 from garbagetruck.cli.exits import Exit, treat_termination_as_interrupt
 from garbagetruck.cli.output.render import print_data, print_note
@@ -428,7 +429,7 @@ def _format_rerun_command(name: str, seed: int, flags: Flags) -> str:
 def _create_run_folder(folder: Path, name: str) -> Path:
     """Create and return a new numbered folder for one run, without reusing the folder of an earlier run."""
     number = 1
-    while (made := folder / f"{name}-{number}").exists():
+    while path_exists(made := folder / f"{name}-{number}"):
         number += 1
     made.mkdir(parents=True)
     return made

@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from garbagetruck.base.files import path_is_folder
 from garbagetruck.cli.arguments.flags import Output, format_examples
 from garbagetruck.cli.exits import Exit
 from garbagetruck.cli.output.render import Column, fail, print_data, print_note, print_rows
@@ -13,7 +14,7 @@ from garbagetruck.cli.output.render import Column, fail, print_data, print_note,
 app = typer.Typer()
 
 PACKAGE = Path(__file__).resolve().parents[2]
-SHARE = PACKAGE / "share" if (PACKAGE / "share").is_dir() else PACKAGE
+SHARE = PACKAGE / "share" if path_is_folder(PACKAGE / "share") else PACKAGE
 """The folder that contains docs/, deploy/ and examples/. It is in the installed package, or is the source checkout."""
 MANUAL = SHARE / "docs"
 PARTS = ("learn", "guides", "operations", "reference")
@@ -58,7 +59,7 @@ def docs(
         print_note(
             "Begin with `garbagetruck docs tutorial`. `docs deploy` and `docs examples` list files to start from."
         )
-    elif found.is_dir():
+    elif path_is_folder(found):
         print_data("\n".join(sorted(f"{name.rstrip('/')}/{each.name}" for each in found.glob("[!_.]*"))))
     else:
         typer.echo(found.read_bytes(), nl=False)

@@ -15,7 +15,7 @@ from typing import Annotated
 
 import typer
 
-from garbagetruck.base.files import open_replacement_file
+from garbagetruck.base.files import open_replacement_file, path_is_file, path_is_link
 from garbagetruck.base.hosts import HostError
 from garbagetruck.base.object_stores import OBJECT_STORES, find_store_of_url
 from garbagetruck.base.plurals import counted
@@ -173,7 +173,7 @@ def _check_placeholders(placeholders: set[str], bucket: str) -> None:
 
 def _check_import_file(file: str, read: list[str]) -> None:
     path = Path(file)
-    if file == "-" or (os.path.lexists(path) and (path.is_symlink() or not path.is_file())):
+    if file == "-" or (os.path.lexists(path) and (path_is_link(path) or not path_is_file(path))):
         problem = f"{file} is not a regular file; specify another path"
     elif os.path.realpath(file) in [os.path.realpath(each) for each in read if each]:
         problem = f"{file} is an input of this scan; specify another file"

@@ -14,6 +14,7 @@ import typer
 
 from garbagetruck.base.commands import shell_quote
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.variables import read_variable
 from garbagetruck.cli.arguments.flags import (
     CONFIRMATION,
@@ -625,7 +626,7 @@ def _build_post_restore_commands(restored: Fields, config: Path, settings: "Node
     wait_ms = restored["wait_ms"]
     credentials: Fields = {name: read_variable(f"{ENV_PREFIX}_{name.upper()}") for name in CREDENTIALS}
     there = Invocation(endpoints=str(settings.client_endpoint), **credentials)
-    is_in_chart = config.with_name(CHART_FILE).exists()
+    is_in_chart = path_exists(config.with_name(CHART_FILE))
     if is_in_chart:  # the operator reaches the pods at another address, so the commands omit --endpoints
         there = replace(there, endpoints=read_variable(f"{ENV_PREFIX}_ENDPOINTS") or Invocation.endpoints)
     has_tls = settings.api_tls.listen or settings.api_tls.certificates_listen

@@ -7,6 +7,7 @@ from itertools import chain
 from pathlib import Path
 from typing import IO, assert_never
 
+from garbagetruck.base.files import path_is_file
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings import documents, s3, tables
 from garbagetruck.cli.listings.rows import Row
@@ -120,7 +121,7 @@ def _read_rows_in_format(text: Text, found: Format, column: str | None, file: IO
             return tables.read_psql(text, column)
         case Format.JSON:
             name = getattr(file, "name", None)
-            path = Path(name) if isinstance(name, str) and Path(name).is_file() else None
+            path = Path(name) if isinstance(name, str) and path_is_file(Path(name)) else None
             return documents.read_json(text, column, path)
         case Format.S3_LS:
             return s3.read_ls_output(text)

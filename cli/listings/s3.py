@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote_plus
 
+from garbagetruck.base.files import path_is_file
 from garbagetruck.base.reading import TextError
 from garbagetruck.cli.listings.columns import parse_size, parse_time
 from garbagetruck.cli.listings.rows import Row
@@ -134,7 +135,7 @@ def _find_data_file(manifest: Path, name: str) -> Path:
     """Return the path of a data file that the manifest names. S3 puts it in `data`, beside the manifest's folder."""
     folder = manifest.resolve().parent
     for each in (folder.parent / "data", folder / "data", folder):
-        if (each / name).is_file():
+        if path_is_file(each / name):
             return each / name
     raise TextError(f"names the data file {name!r}, which is missing", f"put it in {folder.parent / 'data'}")
 

@@ -22,6 +22,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from garbagetruck.base.files import path_is_link
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.cli.arguments.flags import Invocation
 from garbagetruck.cli.calling import allow_unusable_token, run_with_client
@@ -67,7 +68,7 @@ def run_in_folder(invocation: Invocation, argv: Sequence[str], parent: str | Non
 
     `terms` are the keyword arguments for `Truck.temp_dir`.
     """
-    descriptors = [int(each.name) for each in Path("/proc/self/fd").iterdir() if each.is_symlink()]
+    descriptors = [int(each.name) for each in Path("/proc/self/fd").iterdir() if path_is_link(each)]
     inherited = SignalState.capture()
     awaited = PASSED_ON | {signal.SIGCHLD}
     signal.pthread_sigmask(signal.SIG_BLOCK, awaited)

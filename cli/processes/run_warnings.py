@@ -17,6 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from garbagetruck.base.commands import PROGRAM, format_inline, shell_quote
+from garbagetruck.base.files import path_is_link
 from garbagetruck.cli.output.render import print_note
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.command_lines import find_programs
@@ -86,7 +87,7 @@ class Warnings:
         self._check_user_can_write(uid)
         with suppress(OSError):
             tests = [*self.folder.glob("pytest-of-*/*/*"), *self.folder.glob("pytest-of-*/*/popen-*/*")]
-            longest = max((len(bytes(each)) for each in tests if not each.is_symlink()), default=0)
+            longest = max((len(bytes(each)) for each in tests if not path_is_link(each)), default=0)
             self._check_socket_path_length(longest - len(bytes(self.folder)) + NAME_BYTES, "pytest's tmp_path")
 
     def _check_socket_path_length(self, added_bytes: int, where: str) -> None:

@@ -21,6 +21,7 @@ from pathlib import Path
 
 from garbagetruck.base import pods
 from garbagetruck.base.durations import format_remaining
+from garbagetruck.base.files import path_exists, path_is_file
 from garbagetruck.cli.exits import UsageError
 from garbagetruck.cli.processes import guardian
 from garbagetruck.cli.processes.guarded import Command, start_guardian, without_credentials
@@ -74,8 +75,9 @@ def find_program(name: str) -> str:
         return str(Path(found).absolute())
     if "/" in name:
         remedy = pods.choose_remedy("use chmod +x", in_pod="give its volume `defaultMode: 0555`, or mend the `image`")
-        problem = f"is not an executable file; {remedy}" if Path(name).exists() else "does not exist; check the path"
-    elif name and Path(name).is_file():
+        exists = path_exists(Path(name))
+        problem = f"is not an executable file; {remedy}" if exists else "does not exist; check the path"
+    elif name and path_is_file(Path(name)):
         problem = f"is not on PATH; write ./{name}"
     else:
         problem = "is not on PATH; pass the program and each argument separately, because no shell is used"

@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.hosts import HostError
 from garbagetruck.base.in_use import lacks_file_lock_support
 from garbagetruck.base.platforms import IS_LINUX, NEEDS_LINUX
@@ -41,7 +42,7 @@ def open_root(folder: str, handler: str) -> "HostRoot":
     if not IS_LINUX:
         fail(NEEDS_LINUX)
     try:  # a missing folder is reported by `root.open` below, with a better message
-        path = real_path(folder) if Path(folder).exists() else str(Path(folder).absolute())
+        path = real_path(folder) if path_exists(Path(folder)) else str(Path(folder).absolute())
         root = HostRoot(path, handler)
     except OSError as error:
         raise HostError(f"{error.strerror}; name the folder by its real path") from error

@@ -16,6 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from garbagetruck.base.files import path_exists
 from garbagetruck.cli.scan import psql
 from garbagetruck.cli.scan.inputs import copy_to_temporary_file
 from garbagetruck.cli.scan.stores import ScanError
@@ -88,7 +89,7 @@ def _run_command(argv: Sequence[str], environment: Mapping[str, str], stack: Exi
         assert process.stdout is not None
         output = stack.enter_context(copy_to_temporary_file(process.stdout))
         code = process.wait()
-        has_psql_failed = Path(folder, psql.FAILURE_FILE).exists()
+        has_psql_failed = path_exists(Path(folder, psql.FAILURE_FILE))
     return _Run(output, code, errors, has_psql_failed)
 
 

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import AnyStr
 
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.forking import grpc
 from garbagetruck.base.reading import FileError, provide_utf8_pem_file, read_first_line, read_pem
 from garbagetruck.base.variables import read_variable, unquote
@@ -86,7 +87,9 @@ class Credentials:
         except ValueError as error:
             # A missing, unreadable or malformed token file is tolerated, because it may be written later. A malformed
             # token string, or a token that was passed in place of a path, will never become valid.
-            if isinstance(self._token, str) or (self._token.name.startswith(TOKEN_PREFIX) and not self._token.exists()):
+            if isinstance(self._token, str):
+                raise
+            if self._token.name.startswith(TOKEN_PREFIX) and not path_exists(self._token):
                 raise
             self.token_problem = str(error)
         self._load_tls_files()

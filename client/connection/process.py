@@ -26,6 +26,7 @@ from typing import Any
 
 from typing_extensions import override
 
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.forking import SETTING, ForkStep, at_fork, fork_handlers_are_off, turn_fork_handlers_off
 from garbagetruck.client.connection.tracebacks import HIDDEN
 from garbagetruck.client.logs import CLIENT_THREAD, get_client_logger
@@ -380,8 +381,8 @@ def _is_grpc_poller_missing() -> bool:
     If C code made the fork, Python still lists the lost thread as running. If Python code made it, the lost thread
     appears only in the private set `threading._dangling`.
     """
-    if PROC_TASK_FOLDER.exists() and any(
-        not (PROC_TASK_FOLDER / str(each.native_id)).exists() for each in _grpc_poller_threads()
+    if path_exists(PROC_TASK_FOLDER) and any(
+        not path_exists(PROC_TASK_FOLDER / str(each.native_id)) for each in _grpc_poller_threads()
     ):
         return True
     other_threads = set(getattr(threading, "_dangling", ())) - set(_grpc_poller_threads())

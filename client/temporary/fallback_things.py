@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Self
 
 from garbagetruck.base import mounts
+from garbagetruck.base.files import path_is_folder, path_is_link
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.roots import DRAWN_NAME
@@ -240,7 +241,7 @@ def check_keep_as(source: Path, destination: Place) -> None:
     With `fallback=True` the source may be in the system's temporary folder. From there, `keep_as` can move only a file,
     and only into a root.
     """
-    if source.is_dir():
+    if path_is_folder(source):
         raise build_fallback_forbids_error(
             "keep_as", "it cannot be kept as a whole folder", "keep its files, with `use(work / name)` and keep_as"
         )
@@ -281,7 +282,7 @@ def _delete(path: Path, owner_pid: int) -> None:
     if os.getpid() != owner_pid:
         return
     try:
-        if path.is_symlink() or not path.is_dir():
+        if path_is_link(path) or not path_is_folder(path):
             path.unlink(missing_ok=True)
         else:
             _delete_folder(path)

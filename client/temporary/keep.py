@@ -6,6 +6,7 @@ without a lease is kept by its path.
 
 from contextlib import suppress
 
+from garbagetruck.base.files import path_is_folder, path_is_link
 from garbagetruck.client.errors import Gone, LeaseEnded, LeaseNotFound, invalid
 from garbagetruck.client.lease import Lease
 from garbagetruck.client.temporary import fallback_things, links, places
@@ -34,7 +35,7 @@ async def run(block: BlockState, timeout: float | None) -> None:
     if block.lease_block is None and places.is_missing(place):  # no lease protected the file before the keep
         raise Gone(f"{block} was removed before it was kept")
     with suppress(OSError, RuntimeError):  # the keep has succeeded, so a failed check must not raise
-        may_have_links = not places.is_in_bucket(place) and (block.path.is_dir() or block.path.is_symlink())
+        may_have_links = not places.is_in_bucket(place) and (path_is_folder(block.path) or path_is_link(block.path))
         if may_have_links:
             problem = await links.describe_link_to_temporary(block, timeout, stays=True)
             if problem:

@@ -21,6 +21,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from garbagetruck.base.files import path_is_folder, path_is_link
 from garbagetruck.base.object_stores import is_object_url
 from garbagetruck.base.variables import read_variable
 from garbagetruck.client.errors import (
@@ -54,7 +55,7 @@ def validate(block: BlockState, path: Location, mode: int | None) -> Path:
         remedy = "copy it to its key with your own client, or keep() it where it is"
         raise invalid("path", f"keep_as works only between paths, because a bucket cannot rename; {remedy}")
     ends_with_slash = os.fsdecode(path).endswith(("/", os.sep))
-    if ends_with_slash and not (block.path.is_dir() or block.calls.renamed_to):
+    if ends_with_slash and not (path_is_folder(block.path) or block.calls.renamed_to):
         raise invalid("path", f"{typed}/ names a folder; give the name of the file, too")
     return Path(typed)
 
@@ -110,7 +111,7 @@ class KeepAs:
         if not is_same_mount and (is_folder or not (root and _is_on_mount_of(root, destination))):
             raise results.build_other_mount_error(source, destination)
         results.check_destination(destination, is_folder=is_folder)
-        is_alone = await self._is_sole_user() and not source.is_symlink()
+        is_alone = await self._is_sole_user() and not path_is_link(source)
         if is_folder and not is_alone:
             raise _build_shared_folder_error(source)
         if self.source.root and not is_alone:

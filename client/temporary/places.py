@@ -22,6 +22,7 @@ from pathlib import Path
 
 from garbagetruck.base import mounts, nfs, pods
 from garbagetruck.base.commands import format_words
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.hosts import HOST_FILE, fingerprint_root_folder
 from garbagetruck.base.in_use import Lock
 from garbagetruck.base.object_stores import (
@@ -447,7 +448,7 @@ def _suggest_worker_command(choices: str, endpoints: str, has_credentials: bool)
         return f"run `sudo systemctl enable --now garbagetruck-worker@var-{Path(root).name}`, and use the folder {root}"
     root = f"/var/tmp/garbagetruck-{os.geteuid()}"  # noqa: S108
     script = Path(sys.executable).with_name("garbagetruck")
-    program = str(script) if script.exists() else script.name
+    program = str(script) if path_exists(script) else script.name
     handler = "host" if "host" in handlers else handlers[0]
     worker = format_words([program, "worker", handler, "--root", root, "--endpoints", endpoints])
     remedy = f"keep `install -d -m 700 {root} && {worker}` running, and use the folder {root}"

@@ -16,6 +16,7 @@ from itertools import islice
 from pathlib import Path
 from typing import BinaryIO
 
+from garbagetruck.base.files import path_is_folder
 from garbagetruck.base.mounts import mount_id
 from garbagetruck.base.nfs import iter_path_lookups
 from garbagetruck.base.roots import DRAWN_NAME
@@ -48,7 +49,7 @@ def check_destination(destination: Path, *, is_folder: bool) -> None:
         destination.lstat()
         if is_folder:
             raise _build_file_exists_error(destination)
-        if destination.is_dir():
+        if path_is_folder(destination):
             raise IsADirectoryError(errno.EISDIR, "it is a folder; give the name of the file, too", str(destination))
 
 
@@ -178,7 +179,7 @@ def _set_attributes_and_sync(
     The file is opened before its mode is changed, because the new mode may forbid opening it. On Windows, it must be
     opened for writing, or it cannot be synced.
     """
-    if os.name == "nt" and path.is_dir():
+    if os.name == "nt" and path_is_folder(path):
         return
     descriptor = os.open(path, os.O_RDWR if os.name == "nt" else os.O_RDONLY)
     try:

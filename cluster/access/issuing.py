@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from garbagetruck.base.files import PRIVATE, create_file, open_replacement_file
+from garbagetruck.base.files import PRIVATE, create_file, open_replacement_file, path_exists
 from garbagetruck.base.reading import read_pem
 
 TRUST_DOMAIN = "garbagetruck.local"
@@ -111,7 +111,7 @@ def _issue_certificate(
 def ensure_authority(folder: Path, name: str, cluster_id: str, now: dt.datetime) -> Signed:
     """Return the CA `name` from the folder, and create it first if it is missing. Raises OSError, ValueError."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if not any((folder / f"{name}.{suffix}").exists() for suffix in ("pem", "key")):
+    if not any(path_exists(folder / f"{name}.{suffix}") for suffix in ("pem", "key")):
         write(folder, name, new_authority(name, cluster_id, now))
     return read(folder, name)
 
@@ -129,7 +129,7 @@ def ensure_loopback_certificates(folder: Path, clients: Sequence[str] = ()) -> N
     }
     wanted["api-localhost"] = make_api(authority, _LOOPBACK, now=now, days=AUTHORITY_DAYS)
     for name, signed in wanted.items():
-        if not (folder / f"{name}.pem").exists():
+        if not path_exists(folder / f"{name}.pem"):
             write(folder, name, signed)
 
 
@@ -160,7 +160,7 @@ def renew(folder: Path, name: str, *, now: dt.datetime, days: int) -> dt.datetim
 def _find_issuer(folder: Path, certificate: x509.Certificate) -> Signed | None:
     """Return the CA in the folder that has signed the certificate, or None if neither CA has."""
     for name in (NODE_AUTHORITY, API_AUTHORITY):
-        if not (path := folder / f"{name}.pem").exists():
+        if not path_exists(path := folder / f"{name}.pem"):
             continue
         try:
             authority = read_certificate(path)

@@ -12,6 +12,7 @@ from importlib.util import find_spec
 from typing import NoReturn, cast
 
 from garbagetruck.base import pods
+from garbagetruck.base.files import path_is_folder
 from garbagetruck.cluster.config.checks import Problem, postgres_settings
 from garbagetruck.cluster.config.settings import StorageSection
 from garbagetruck.cluster.handlers import format_import_error
@@ -83,7 +84,7 @@ def find_storage_access_problems(section: StorageSection) -> Iterator[Problem]:
     elif section.is_used and section.folder is not None:
         folder = section.folder.absolute()
         nearest = next(filter(os.path.lexists, (folder, *folder.parents)))
-        if not os.access(nearest, os.W_OK | os.X_OK) or not nearest.is_dir():
+        if not os.access(nearest, os.W_OK | os.X_OK) or not path_is_folder(nearest):
             remedy = pods.advise_on_writing(folder) if pods.is_in_pod() else "choose a writable folder"
             yield Problem("storage.folder", f"{nearest} is not a folder that this user can write to", remedy)
 

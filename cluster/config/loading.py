@@ -25,6 +25,7 @@ from typing import Any, get_args, get_type_hints
 from typing_extensions import override
 
 from garbagetruck.base import pods
+from garbagetruck.base.files import path_exists, path_is_file
 from garbagetruck.base.object_stores import OBJECT_STORES
 from garbagetruck.base.reading import FileError, read_secret, read_toml
 from garbagetruck.base.variables import describe_literal_extras, read_variable
@@ -177,7 +178,7 @@ def load_settings(
         *find_settings_warnings(settings),
     )
     files = tuple(each for each in (file, further) if each is not None)
-    has_pipe = any(each.exists() and not each.is_file() for each in files)
+    has_pipe = any(path_exists(each) and not path_is_file(each) for each in files)
     followed = () if has_pipe else files
     return LoadedSettings(settings, origins, warnings, followed, partial(load_settings, file, environment, flags))
 

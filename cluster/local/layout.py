@@ -32,7 +32,7 @@ from typing import Any
 import tomlkit
 
 from garbagetruck.base.addresses import PORT_MAX, split_address
-from garbagetruck.base.files import PRIVATE, replace_file
+from garbagetruck.base.files import PRIVATE, path_exists, path_is_file, path_is_folder, replace_file
 from garbagetruck.base.reading import TOML_BYTES_MAX, FileError, read_toml
 from garbagetruck.cluster.cleanup.registry import is_installed
 from garbagetruck.cluster.config.checks import SettingsError
@@ -154,7 +154,7 @@ def validate_options(options: UpOptions) -> None:
     if not 1 <= options.base_port <= base_port_max:
         raise UpUsageError(f"--base-port {options.base_port} is out of bounds; choose from 1 to {base_port_max}")
     for root in options.file_roots:
-        if not root.is_dir():
+        if not path_is_folder(root):
             raise UpUsageError(f"--file-root {root} is not a folder; make it first, or name another")
 
 
@@ -162,7 +162,7 @@ def plan_cluster(options: UpOptions, *, new_cluster_id: str) -> LocalCluster:
     """Plan the cluster's nodes, reusing the cluster id of an earlier `up` in the same folder. Raises `UpError`."""
     folder = _make_absolute(options.data_dir)
     earlier = None if options.fresh else _read_earlier_cluster(folder)
-    served = (folder / _RUNNING).exists() or (earlier is not None and earlier["served"])
+    served = path_exists(folder / _RUNNING) or (earlier is not None and earlier["served"])
     if earlier is not None and earlier["nodes"] != options.nodes:
         raise UpError(
             f"{folder} holds a cluster of {earlier['nodes']} nodes, and {options.nodes} were asked for;"
@@ -265,7 +265,7 @@ def _plan_node(options: UpOptions, folder: Path, number: int, *, served: bool) -
         data_dir=data_dir,
         config=folder / f"{node_id}.toml",
         log=folder / f"{node_id}.log",
-        bootstrap=options.fresh or (not served and not (data_dir / "node.json").exists()),
+        bootstrap=options.fresh or (not served and not path_exists(data_dir / "node.json")),
         tls=tls,
     )
 
@@ -342,7 +342,7 @@ def _build_handler_config(folder: Path, options: UpOptions) -> tuple[dict[str, A
     user_defined = [name for name in further if name != _FILE_HANDLER]
     uses = [f"{name} ({_USES[name].format(files=folder / _FILES)})" for name in defaults if name not in user_defined]
     greeting = f"handlers: {', '.join((*uses, *user_defined))}; see `garbagetruck docs handlers`"
-    if file is None or not file.is_file() or str(file).startswith(_PER_PROCESS_PATHS):
+    if file is None or not path_is_file(file) or str(file).startswith(_PER_PROCESS_PATHS):
         return {"handlers": merge_handler_tables(defaults, further)}, greeting
     return {"handlers": defaults, "cleanup": {"handlers_file": str(_get_handlers_copy_path(file, folder))}}, greeting
 
@@ -360,7 +360,7 @@ def _may_delete_directories(folder: Path, options: UpOptions) -> bool:
         earlier = read_toml(folder / "n1.toml")
         return options.fresh or earlier["handlers"][_FILE_HANDLER]["directories"] is True
     except (FileError, KeyError, TypeError):
-        return options.fresh or not (folder / "n1").exists()
+        return options.fresh or not path_exists(folder / "n1")
 
 
 def update_handlers_file_copy(folder: Path, options: UpOptions) -> None:
@@ -369,11 +369,11 @@ def update_handlers_file_copy(folder: Path, options: UpOptions) -> None:
     The copy lets the nodes restart even after the original file is gone.
     """
     file = options.handlers
-    if file is not None and file.is_file() and not str(file).startswith(_PER_PROCESS_PATHS):
+    if file is not None and path_is_file(file) and not str(file).startswith(_PER_PROCESS_PATHS):
         with file.open("rb") as stream:
             content = stream.read(TOML_BYTES_MAX + 1)  # the nodes report a file that is too large
         copy = _get_handlers_copy_path(file, folder)
-        if not copy.exists() or copy.read_bytes() != content:
+        if not path_exists(copy) or copy.read_bytes() != content:
             replace_file(copy, content, mode=PRIVATE)
 
 
@@ -409,12 +409,12 @@ def _write_cluster_toml(cluster: LocalCluster, *, served: bool) -> None:
 
 def _remove_earlier_cluster(folder: Path) -> None:
     """Remove the node folders, configurations and logs of an earlier `up`. Do nothing if there is no `cluster.toml`."""
-    if not (folder / _CLUSTER).exists():
+    if not path_exists(folder / _CLUSTER):
         return
     (folder / _RUNNING).unlink(missing_ok=True)
     for number in range(1, MEMBERS_MAX + 1):
         data_dir = folder / f"n{number}"
-        if (data_dir / "node.json").exists():
+        if path_exists(data_dir / "node.json"):
             shutil.rmtree(data_dir)
         for suffix in (".toml", ".log"):
             (folder / f"n{number}{suffix}").unlink(missing_ok=True)
@@ -438,5 +438,5 @@ def _describe_leftover_processes(folder: Path) -> str:
         pids = [content["supervisor_pid"], *(node["pid"] for node in content["nodes"])]
     except (OSError, ValueError, KeyError, TypeError):
         return ""
-    alive = [str(pid) for pid in pids if isinstance(pid, int) and Path(f"/proc/{pid}").exists()]
+    alive = [str(pid) for pid in pids if isinstance(pid, int) and path_exists(Path(f"/proc/{pid}"))]
     return f" (an earlier cluster in this folder has live processes: {', '.join(alive)})" if alive else ""

@@ -31,6 +31,7 @@ from garbagetruck.base.addresses import split_address
 from garbagetruck.base.backoff import Backoff
 from garbagetruck.base.children import python
 from garbagetruck.base.commands import shell_quote
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.printing import printable
 from garbagetruck.cluster.cleanup.references.checks import check_places
 from garbagetruck.cluster.config.checks import SettingsError
@@ -367,7 +368,7 @@ class Supervisor:
         Once the cluster has been ready, an empty data folder means a lost disk. If a majority of the nodes lost their
         disks and were bootstrapped, they would found a second, empty cluster under the same id.
         """
-        return node.bootstrap and not self._announced and not (node.data_dir / "node.json").exists()
+        return node.bootstrap and not self._announced and not path_exists(node.data_dir / "node.json")
 
     async def _stop_all(self) -> None:
         """Stop the nodes one by one with SIGTERM, so that a leader can hand over to a node that is still running.

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Self
 
 from garbagetruck.base import pods
-from garbagetruck.base.files import UNFINISHED, replace_file, sync_folder
+from garbagetruck.base.files import UNFINISHED, list_folder, path_exists, replace_file, sync_folder
 from garbagetruck.base.platforms import fcntl
 from garbagetruck.cluster.raft.journal.writer import SUFFIX
 from garbagetruck.cluster.raft.storage import JOURNAL
@@ -137,7 +137,7 @@ class DataFolder:
 
     @property
     def has_identity(self) -> bool:
-        return (self.path / _IDENTITY).exists()
+        return path_exists(self.path / _IDENTITY)
 
     def lock_and_read_identity(self) -> NodeIdentity:
         """Take a shared lock on the folder of a stopped node, and return its identity. This changes nothing on disk.
@@ -175,7 +175,7 @@ class DataFolder:
 
     def has_lost_journal(self, identity: NodeIdentity) -> bool:
         """Return True if this folder once had a Raft journal, but the journal's files are missing."""
-        return identity.has_journal and not any((self.raft / JOURNAL).glob(f"*{SUFFIX}"))
+        return identity.has_journal and not list_folder(self.raft / JOURNAL, f"*{SUFFIX}")
 
     def record_journal_created(self, identity: NodeIdentity) -> NodeIdentity:
         """Record in `node.json` that the journal exists, so that its loss can be detected.
@@ -199,7 +199,7 @@ class DataFolder:
         """
         self.check_api_still_exposed(loopback_only=loopback_only)
         mark = self.path / _OPEN_API
-        if not loopback_only and not mark.exists():
+        if not loopback_only and not path_exists(mark):
             self._replace_file_durably(mark, "")
 
     def check_api_still_exposed(self, *, loopback_only: bool) -> None:
@@ -209,7 +209,7 @@ class DataFolder:
         leases of all remote holders would expire.
         """
         mark = self.path / _OPEN_API
-        if loopback_only and mark.exists():
+        if loopback_only and path_exists(mark):
             raise IdentityError(
                 "the API would listen on loopback only, but other machines could reach it before."
                 " Their leases would run"

@@ -22,7 +22,7 @@ import shutil
 from pathlib import Path
 from typing import Protocol
 
-from garbagetruck.base.files import PRIVATE, sync_folder
+from garbagetruck.base.files import PRIVATE, path_is_folder, sync_folder
 from garbagetruck.base.platforms import IS_LINUX
 
 _UNSUPPORTED_ERRNOS = frozenset({errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP})
@@ -156,7 +156,7 @@ class RealDisk:
     """The `Disk` implementation for the real file system."""
 
     def make_folder(self, path: Path) -> bool:
-        if path.is_dir():
+        if path_is_folder(path):
             return False
         path.mkdir(mode=0o700, parents=True)
         return True
@@ -192,7 +192,7 @@ class ReadOnlyDisk:
     """A read-only view of the real file system. Any attempt to modify it raises OSError."""
 
     def make_folder(self, path: Path) -> bool:
-        if path.is_dir():
+        if path_is_folder(path):
             return False
         raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
 

@@ -45,7 +45,7 @@ def main() -> None:
         log(found(pod, FOUNDERS.read_text()))
     except OSError as error:
         sys.exit(f"the founding cannot be recorded: {error}; let this container reach the API of Kubernetes")
-    if not DATA.exists():
+    if not path_exists(DATA):
         log(
             "the volume is empty, so the node waits for `garbagetruck member add`. If half of the volumes or more are"
             ' lost, see "Restore" in `garbagetruck docs deploy/helm`'
@@ -58,20 +58,20 @@ def log(line: str) -> None:
 
 
 def wait_for_restore() -> None:
-    if RESTORING.exists():
+    if path_exists(RESTORING):
         log("the node waits until you upgrade the release without `restoring`; see `garbagetruck docs deploy/helm`")
-    while RESTORING.exists():
+    while path_exists(RESTORING):
         time.sleep(POLL_S)
 
 
 def check_owner() -> None:
     """Exit if the data folder is closed to this user, as after a change of `runAsUser`, or cannot be created."""
-    if not DATA.exists() and not os.access(DATA.parent, os.W_OK | os.X_OK):
+    if not path_exists(DATA) and not os.access(DATA.parent, os.W_OK | os.X_OK):
         sys.exit(
             f"this pod runs as user {os.geteuid()}, who cannot write to its volume at {DATA.parent};"
             " set podSecurityContext.fsGroup, unless your platform assigns one"
         )
-    if DATA.exists() and not os.access(DATA, os.R_OK | os.W_OK | os.X_OK):
+    if path_exists(DATA) and not os.access(DATA, os.R_OK | os.W_OK | os.X_OK):
         owner = DATA.stat().st_uid
         sys.exit(
             f"{DATA} belongs to user {owner}, and this pod runs as user {os.geteuid()};"
@@ -105,13 +105,13 @@ def wait_for_founding(pod: str) -> None:
     """
     release = pod.rpartition("-")[0]
     has_record = any(ACCOUNT.glob(f"{release}-*"))
-    is_unused = not DATA.exists() or has_only_waited_to_join(DATA)
-    if has_record or not is_unused or not MAY_FOUND_LATER.exists():
+    is_unused = not path_exists(DATA) or has_only_waited_to_join(DATA)
+    if has_record or not is_unused or not path_exists(MAY_FOUND_LATER):
         return
     log("nothing was founded; to begin a new cluster, set the value `found` to true. This pod waits until then")
     with subprocess.Popen(["garbagetruck", "serve", "--join"]) as node:  # noqa: S607 - the image's PATH
         try:
-            while MAY_FOUND_LATER.exists() and not has_been_in_a_cluster(DATA):
+            while path_exists(MAY_FOUND_LATER) and not has_been_in_a_cluster(DATA):
                 if node.poll() is not None:
                     sys.exit(node.returncode or "the node has stopped")
                 time.sleep(POLL_S)
@@ -124,7 +124,7 @@ def found(pod: str, founders: str) -> str:
     name = pod.rpartition("-")[0] + "-founders"
     if pod not in founders.split():
         return f"{pod} founds nothing"
-    recorded = {pod: founders} if (ACCOUNT / pod).exists() else read_record(name)
+    recorded = {pod: founders} if path_exists(ACCOUNT / pod) else read_record(name)
     if pod in recorded or set(recorded.values()) - {founders}:
         return f"{pod} founds nothing: the ConfigMap {name} shows that the cluster was founded before"
     if has_only_waited_to_join(DATA):
@@ -145,13 +145,23 @@ def has_only_waited_to_join(folder: Path) -> bool:
 
 
 def has_been_in_a_cluster(folder: Path) -> bool:
-    has_applied_entries = read_json(folder / "raft/founding.json").get("origin") or (folder / "members.json").exists()
-    has_snapshot = any(folder.glob("raft/snapshots/*"))
+    has_applied_entries = read_json(folder / "raft/founding.json").get("origin") or path_exists(folder / "members.json")
+    snapshots = folder / "raft/snapshots"
+    has_snapshot = path_exists(snapshots) and any(snapshots.iterdir())
     return bool(has_applied_entries) or has_snapshot
 
 
+def path_exists(path: Path) -> bool:
+    """Unlike `Path.exists`, this raises if the volume cannot be read. Such a volume must not count as empty."""
+    try:
+        path.stat()
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+    return True
+
+
 def read_json(file: Path) -> dict[str, Any]:
-    return dict(json.loads(file.read_bytes())) if file.exists() else {}
+    return dict(json.loads(file.read_bytes())) if path_exists(file) else {}
 
 
 def read_record(name: str) -> dict[str, str]:

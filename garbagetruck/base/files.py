@@ -1,12 +1,14 @@
-"""Writes small files so that a crash or a power loss leaves either the old content or the new.
+"""Looks at files without hiding errors, and writes small ones so that a crash leaves the old content or the new.
 
 Every function blocks, and may raise `OSError`. A `mode` is reduced by the umask, and applies from the moment the file
-is created, so that a secret is never readable by other users. Raft does not use this module. Its files are written
+is created, so that a secret is never readable by other users. Raft's files are not written by this module, but
 through `cluster.raft.disk`, which can be simulated.
 """
 
+import errno
 import os
 import secrets
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
@@ -37,6 +39,33 @@ def path_exists(path: Path) -> bool:
     except (FileNotFoundError, NotADirectoryError):
         return False
     return True
+
+
+def path_is_folder(path: Path) -> bool:
+    """Return True if the path leads to a folder. Unlike `Path.is_dir`, this raises if that cannot be found out."""
+    return stat.S_ISDIR(_read_mode(path, follow_links=True))
+
+
+def path_is_file(path: Path) -> bool:
+    """Return True if the path leads to a file. Unlike `Path.is_file`, this raises if that cannot be found out."""
+    return stat.S_ISREG(_read_mode(path, follow_links=True))
+
+
+def path_is_link(path: Path) -> bool:
+    """Return True if the path is a link. Unlike `Path.is_symlink`, this raises if that cannot be found out."""
+    return stat.S_ISLNK(_read_mode(path, follow_links=False))
+
+
+def _read_mode(path: Path, *, follow_links: bool) -> int:
+    """Return the `st_mode` of a path, or 0 if the path leads to nothing."""
+    try:
+        return path.stat(follow_symlinks=follow_links).st_mode
+    except ValueError:  # no file can have this name
+        return 0
+    except OSError as error:
+        if error.errno in {errno.ENOENT, errno.ENOTDIR, errno.ELOOP}:
+            return 0
+        raise
 
 
 def list_folder(folder: Path, pattern: str = "*") -> list[Path]:

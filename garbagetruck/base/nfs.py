@@ -52,7 +52,7 @@ def iter_path_lookups(path: Path, at: Path) -> Iterator[Path]:
     while remaining and links < LINKS_MAX:
         step = at / remaining.pop()
         yield step
-        if os.path.islink(step):  # noqa: PTH114 - unlike `Path.is_symlink`, this never raises
+        if os.path.islink(step):  # noqa: PTH114 - never raises
             remaining += reversed(step.readlink().parts)
             links += 1
         else:

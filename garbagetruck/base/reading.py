@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any, BinaryIO
 
 from garbagetruck.base import pods
+from garbagetruck.base.files import path_is_file
 from garbagetruck.base.problems import ProblemError
 
 TOML_BYTES_MAX = 1 << 20
@@ -133,7 +134,7 @@ def provide_utf8_pem_file(path: FilePath) -> Iterator[str]:
     """
     content = read_bytes(path, PEM_BYTES_MAX)
     plain = _normalize_pem(content)
-    if plain == content and Path(path).is_file():
+    if plain == content and path_is_file(Path(path)):
         yield os.fspath(path)
         return
     if not hasattr(os, "fork"):  # this detects Windows, which has no /dev/fd

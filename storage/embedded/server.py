@@ -30,7 +30,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
 
-from garbagetruck.base.files import PRIVATE, create_file
+from garbagetruck.base.files import PRIVATE, create_file, path_exists, path_is_file
 
 
 class EmbeddedPostgresError(Exception):
@@ -208,13 +208,13 @@ def _version_sort_key(path: Path) -> list[int]:
 def beside_python() -> Iterator[Path]:
     """Yield the folder of the PostgreSQL binaries in the current Python environment, if there are any."""
     program = Path(sysconfig.get_path("scripts")) / "postgres"
-    if program.exists():
+    if path_exists(program):
         yield program.resolve().parent
 
 
 def _find_binaries_in(folder: Path) -> Binaries | None:
     """Return the PostgreSQL binaries in `folder`, or None if they are missing, broken or too old."""
-    if not all((folder / name).is_file() for name in ("initdb", "postgres")):
+    if not all(path_is_file(folder / name) for name in ("initdb", "postgres")):
         return None
     try:
         output = subprocess.run(  # noqa: S603  # runs the installed `postgres` with fixed arguments
@@ -405,7 +405,7 @@ class EmbeddedPostgres:
             # The pid was reused, and PostgreSQL would mistake that process for a server that is still running.
             (self._data_folder / "postmaster.pid").unlink()
         port_file = self._folder / "port"
-        port = int(port_file.read_text()) if port_file.exists() else secrets.choice(PORTS)
+        port = int(port_file.read_text()) if path_exists(port_file) else secrets.choice(PORTS)
         for _ in range(PORT_TRIES_MAX):
             # Record the port first, so that a server that outlives this process can be found.
             port_file.write_text(str(port))
@@ -500,7 +500,7 @@ class EmbeddedPostgres:
             return []
 
     def _read_log_tail(self) -> str:
-        content = self.log_file.read_bytes() if self.log_file.exists() else b""
+        content = self.log_file.read_bytes() if path_exists(self.log_file) else b""
         return content[-LOG_TAIL_BYTES:].decode(errors="replace").strip()
 
 

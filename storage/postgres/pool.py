@@ -32,6 +32,7 @@ from urllib.parse import urlencode
 
 import asyncpg
 
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.reading import provide_utf8_pem_file
 from garbagetruck.storage.postgres.address import TLS_VARIABLES, Address, Host
 from garbagetruck.storage.postgres.advice import advise_on_certificate, advise_on_silence
@@ -440,7 +441,7 @@ def _find_default_tls_files() -> dict[str, str]:
     """Return those of libpq's default TLS files that exist in `~/.postgresql`, keyed by parameter name."""
     try:
         folder = Path.home() / ".postgresql"
-        return {name: str(folder / file) for name, file in _DEFAULT_TLS_FILES.items() if (folder / file).exists()}
+        return {name: str(folder / file) for name, file in _DEFAULT_TLS_FILES.items() if path_exists(folder / file)}
     except (OSError, RuntimeError):
         return {}
 

@@ -7,6 +7,7 @@ from pathlib import Path
 from tests.architecture.checkout import ROOT, handwritten_modules, statements, syntax_of
 
 FUNCTION_LINES_MAX = 60
+FOLDERS_THAT_USERS_RUN = ("cli", "client", "cluster", "garbagetruck", "storage", "testing")
 
 CALLS_WITH_EFFECTS = re.compile(
     r"_?(acquire|add|append|apply|clear|close|discard|extend|insert|next|open|pop|put|read|receive|release|remove|reset|send|set"
@@ -120,3 +121,24 @@ def test_one_module_registers_fork_hooks() -> None:
     product = [path for path in handwritten_modules() if path.parts[0] != "tests"]
     found = [str(path) for path in product if "register_at_fork" in (ROOT / path).read_text(encoding="utf-8")]
     assert found == ["garbagetruck/base/forking.py"], "add a `ForkStep` there"
+
+
+def test_product_does_not_take_an_error_for_absence() -> None:
+    """These methods of `Path` answer False also for what cannot be read (I17). Those of a `DirEntry` raise."""
+
+    def hides_errors(node: ast.AST) -> bool:
+        match node:
+            case ast.Call(func=ast.Attribute(value=ast.Name(id="entry"))):
+                return False
+            case ast.Call(func=ast.Attribute(attr="exists" | "is_dir" | "is_file" | "is_symlink"), args=[]):
+                return True
+            case _:
+                return False
+
+    product = [path for path in handwritten_modules() if path.parts[0] in FOLDERS_THAT_USERS_RUN]
+    found = [
+        f"{path}:{node.lineno}"
+        for path in (*product, Path("deploy/helm/found.py"))
+        for node in filter(hides_errors, ast.walk(syntax_of(path)))
+    ]
+    assert found == [], "use `path_exists` or its neighbours in garbagetruck/base/files.py"

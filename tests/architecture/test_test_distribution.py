@@ -11,7 +11,6 @@ import pytest
 from tests import durations, fixed_disk, folders
 from tests.architecture.checkout import ROOT
 
-
 GROUP = """
 import pathlib, pytest
 

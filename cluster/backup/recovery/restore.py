@@ -21,6 +21,7 @@ from pathlib import Path
 from random import Random, SystemRandom
 from typing import Any, Generic, TypeVar
 
+from garbagetruck.base.files import path_exists, path_is_folder
 from garbagetruck.cluster.backup.recovery.errors import (
     NothingToRestore,
     RecoveryError,
@@ -97,9 +98,9 @@ def require_empty_destination(path: Path, *, source: Path | None) -> None:
         raise RestoreRefused(
             f"{path} lies within {source}, which the restore must not change; choose a folder outside it"
         )
-    if not path.exists():
+    if not path_exists(path):
         return
-    if not path.is_dir() or any(each.name != LOST_AND_FOUND for each in path.iterdir()):
+    if not path_is_folder(path) or any(each.name != LOST_AND_FOUND for each in path.iterdir()):
         raise RestoreRefused(
             f"{path} is not empty, and a restore never overwrites files; choose another folder with --data-dir. The"
             " remains of an interrupted restore have no node.json, and can be deleted"

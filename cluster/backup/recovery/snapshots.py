@@ -11,7 +11,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import BinaryIO, TypeVar
 
-from garbagetruck.base.files import PRIVATE, open_replacement_file
+from garbagetruck.base.files import (
+    PRIVATE,
+    list_folder,
+    open_replacement_file,
+    path_exists,
+    path_is_file,
+    path_is_folder,
+)
 from garbagetruck.cluster.backup.recovery.errors import NothingToRestore, RecoveryError, SourceDamaged
 from garbagetruck.cluster.backup.recovery.restore import build_storage_section, open_for_recovery
 from garbagetruck.cluster.backup.recovery.sources import disable_gc
@@ -57,16 +64,16 @@ def find_snapshot_files(where: Path) -> Sequence[Path]:
 
     Raises NothingToRestore if `where` is neither a file nor a data folder.
     """
-    if where.is_file():
+    if path_is_file(where):
         return [where]
-    if not where.exists():
+    if not path_exists(where):
         raise NothingToRestore(f"{where} does not exist")
     folder = RaftFolder(where / RAFT, READ_ONLY_DISK).snapshots_folder
-    if not folder.is_dir():
+    if not path_is_folder(folder):
         raise NothingToRestore(
             f"{where} is neither a snapshot nor a node's data folder with {folder.relative_to(where)}"
         )
-    return sorted(folder.glob(f"*{SUFFIX}"), reverse=True)
+    return sorted(list_folder(folder, f"*{SUFFIX}"), reverse=True)
 
 
 def read_header(path: Path) -> LocalSnapshot | None:
@@ -117,7 +124,7 @@ def save_snapshot_file(path: Path) -> Iterator[BinaryIO]:
 
     When the block ends, the file's checksums are verified. It is then made durable, and renamed to `path`.
     """
-    if path.exists() and not path.is_file():
+    if path_exists(path) and not path_is_file(path):
         raise RecoveryError(f"{path} is not a regular file; give the path of the file to write")
     try:
         with open_replacement_file(path, mode=PRIVATE, shared_folder=True) as file:

@@ -22,6 +22,7 @@ from zlib import crc32
 import structlog
 
 from garbagetruck.base.commands import PROGRAM, flag_words, format_inline
+from garbagetruck.base.files import path_is_file, path_is_folder
 from garbagetruck.cluster.backup.recovery.errors import (
     NothingToRestore,
     RestoreRefused,
@@ -100,10 +101,10 @@ def read_source(path: Path, *, cluster_id: str, skips: Skips, level: int) -> Ite
 
     `level` is the highest feature level to accept. `skips` lists the log entries to skip, as on a running node.
     """
-    if path.is_file():
+    if path_is_file(path):
         yield _read_snapshot_file(path, cluster_id, level)
         return
-    if not path.is_dir():
+    if not path_is_folder(path):
         raise NothingToRestore(
             f"{path} is not a folder or file; name the data folder of a node (node.data_dir), or a file that `snapshot"
             " save` wrote"
@@ -153,7 +154,7 @@ def _read_snapshot_file(path: Path, cluster_id: str, level: int) -> Source:
 def _read_data_folder(folder: DataFolder, identity: NodeIdentity, skips: Skips, level: int) -> Source:
     path = folder.path
     raft = folder.raft
-    if not raft.is_dir():
+    if not path_is_folder(raft):
         raise NothingToRestore(f"{path} has no log: its node never started, or {raft} was deleted")
     try:
         log = read_log(raft, Owner(identity.cluster_id, identity.disk_id), lambda chunks: decode_state(chunks, level))

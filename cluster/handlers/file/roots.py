@@ -26,7 +26,7 @@ from pathlib import Path
 
 from garbagetruck.base import pods
 from garbagetruck.base.commands import format_inline
-from garbagetruck.base.files import path_exists, replace_file
+from garbagetruck.base.files import path_exists, path_is_folder, replace_file
 from garbagetruck.base.hosts import HOST_FILE
 from garbagetruck.base.in_use import lacks_file_lock_support
 from garbagetruck.base.mounts import MOUNTS, Mount, find_mount_of, read_table_rows
@@ -479,7 +479,7 @@ def find_mount_within(directory: str) -> str | None:
 def find_root_problem(root: str, fstab: str = FSTAB, mounts: str = MOUNTS) -> HandlerProblem | None:
     """Return why a folder cannot be used as a root, or None if it can. This does not write to the folder."""
     try:
-        is_folder = Path(root).is_dir()
+        is_folder = path_is_folder(Path(root))
     except OSError as error:
         return HandlerProblem(_format_unreachable(root, error))
     if not is_folder:

@@ -37,6 +37,7 @@ from msgspec import MsgspecError
 from typing_extensions import override
 
 from garbagetruck.base import pods
+from garbagetruck.base.files import path_exists
 from garbagetruck.base.reading import (
     PEM_BYTES_MAX,
     FileError,
@@ -149,7 +150,7 @@ class ApiConnection:
 def _load_service_account(options: KubernetesOptions) -> SingleConfig:
     """Build a client configuration from the `server` option and the service account's `token` and `ca.crt` files."""
     folder = Path(options.service_account)
-    if pods.is_in_pod() and not folder.exists():
+    if pods.is_in_pod() and not path_exists(folder):
         remedy = "set the pod's `automountServiceAccountToken: true`, which is the chart's `serviceAccount.mountToken`"
         raise ApiError(f"the service account's folder {folder} does not exist; {remedy}")
     parts = {

@@ -1,4 +1,4 @@
-"""Atomic and durable writes of small files."""
+"""Looks that hide no error, and atomic and durable writes of small files."""
 
 import errno
 import os
@@ -7,7 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from garbagetruck.base.files import PRIVATE, create_file, open_replacement_file, replace_file
+from garbagetruck.base.files import (
+    PRIVATE,
+    create_file,
+    open_replacement_file,
+    path_exists,
+    path_is_file,
+    path_is_folder,
+    path_is_link,
+    replace_file,
+)
 
 
 @pytest.fixture
@@ -99,3 +108,31 @@ def test_create_refuses_a_dangling_link(path):
     with pytest.raises(FileExistsError):
         create_file(path, b"new")
     assert list(path.parent.iterdir()) == [path]
+
+
+@pytest.mark.parametrize("look", [path_exists, path_is_file, path_is_folder, path_is_link])
+@pytest.mark.parametrize("number", [errno.EACCES, errno.EIO, errno.ESTALE])
+def test_i17_what_cannot_be_read_is_not_absent(path, monkeypatch, look, number):
+    def fail(*_, **__):
+        raise OSError(number, os.strerror(number))
+
+    assert look(path) is False
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "stat", fail)
+        with pytest.raises(OSError, match=os.strerror(number)):
+            look(path)
+
+
+def test_looks_tell_files_folders_and_links_apart(tmp_path):
+    (tmp_path / "file").touch()
+    (tmp_path / "folder").mkdir()
+    (tmp_path / "link").symlink_to("folder")
+    (tmp_path / "loop").symlink_to("loop")
+    names = ["file", "file/below", "folder", "link", "loop", "null\0"]
+
+    def found(look):
+        return [name for name in names if look(tmp_path / name)]
+
+    assert found(path_is_file) == ["file"]
+    assert found(path_is_folder) == ["folder", "link"]
+    assert found(path_is_link) == ["link", "loop"]
